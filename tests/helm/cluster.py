@@ -21,6 +21,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from functools import partial
 from pathlib import Path
 
 WORK = Path("/run/work")
@@ -114,7 +115,9 @@ def endpoints(service, port_name):
     ]
 
 
-def serve_port(listener, service, port_name):
+def serve_port(listener, addresses):
+    """Forwards each connection to one of the addresses that the function `addresses` returns."""
+
     def copy(source, target):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
@@ -124,13 +127,20 @@ def serve_port(listener, service, port_name):
 
     def forward(client):
         with client, contextlib.suppress(OSError, IndexError):
-            address = RANDOM.choice(endpoints(service, port_name))
+            address = RANDOM.choice(addresses())
             with socket.create_connection(address) as server:
                 background(copy, client, server)
                 copy(server, client)
 
     while True:
         background(forward, listener.accept()[0])
+
+
+def port_forward(pod, port):
+    """Returns a local address that leads to a pod's port, like `kubectl port-forward`."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    background(serve_port, listener, lambda: [(pods[pod].ip, port)])
+    return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 class Pod:
@@ -292,7 +302,7 @@ def reconcile():
                 run(f"echo {ip} {name} >>hosts")
                 for port in service["spec"]["ports"]:
                     listener = socket.create_server((ip, port["port"]))
-                    background(serve_port, listener, name, port["name"])
+                    background(serve_port, listener, partial(endpoints, name, port["name"]))
         for pod in listed:
             name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
             is_known = name in pods and pods[name].uid == uid

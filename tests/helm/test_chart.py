@@ -281,13 +281,13 @@ class Chart(unittest.TestCase):
         create("secrets", "notary", files("*.tgz"))
         values = {"notaryCluster": {"secret": "notary"}, "network": {"configMap": "network"}}
         helm("notary", values | {"component": "notary-cluster"})
-        join = """cd /generated && quorate channel join -o 127.0.0.1:7053 \
-            -b data/ledger/pendingops/join/notary.join \
-            --ca-file tls/ca.crt --client-cert tls/server.crt --client-key tls/server.key"""
+        forwarded = []
         for name in [f"notary-orderer-{n}" for n in (1, 2, 3)]:
             until(lambda: pods[name].container and pods[name].exec("quorate orderer status"))
             self.assertFalse(pods[name].probe("readinessProbe"))
-            pods[name].exec(join)
+            forwarded.append(cluster.port_forward(name, 7053))
+        create_channel = "quorate notary cluster create-channel --admin-dir network/notary-admin"
+        until(lambda: run(f"{create_channel} --orderers {','.join(forwarded)}"))
         workloads = ["notary-orderer", "notary-worker"]
         for workload in workloads:
             await_healthy(workload, 3)

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! NAME-worker1/ ...    node.conf, and the worker's channel credentials in ordering/
-//! NAME-orderer1/ ...   orderer.yaml, msp/, tls/ and data/
+//! NAME-orderer1/ ...   orderer.yaml, msp/ and tls/
 //! NAME-admin/          the CAs and administrators of the channel; never copied to a machine
 //! ```
 //!
@@ -13,6 +13,7 @@
 //! [`ClusterAdmin`] works on the admin directory.
 
 mod admin;
+mod channel;
 mod credentials;
 mod error;
 mod files;
@@ -89,6 +90,10 @@ impl Machine {
         format!("{}:{}", self.host, self.orderer_port)
     }
 
+    fn orderer_admin_address(&self) -> String {
+        format!("{}:{}", self.host, self.orderer_admin_port)
+    }
+
     fn worker_address(&self) -> WorkerAddress {
         WorkerAddress {
             host: self.host.clone(),
@@ -162,7 +167,7 @@ pub struct GeneratedMachine {
 }
 
 /// Writes a cluster into a network directory, on which the network bootstrapper then runs as usual.
-/// The orderers join the channel when they first start.
+/// The orderers have no channel until [`ClusterAdmin::create_channel`].
 ///
 /// # Errors
 /// Returns an error if the plan is invalid, if one of the cluster's directories exists, or if a
@@ -174,6 +179,7 @@ pub fn generate(plan: &ClusterPlan, network_directory: &Path) -> Result<Vec<Gene
         validating: plan.validating,
         dev_mode: plan.dev_mode,
         orderers: plan.machines.iter().map(Machine::orderer_address).collect(),
+        founders: plan.machines.iter().map(Machine::orderer_admin_address).collect(),
     };
     fs::create_dir_all(network_directory).map_err(GenerateError::write(network_directory))?;
     let mut staging = Staging::new(network_directory)?;
@@ -188,7 +194,7 @@ pub fn generate(plan: &ClusterPlan, network_directory: &Path) -> Result<Vec<Gene
     for (number, machine) in (1..).zip(&plan.machines) {
         let orderer = directory_name(&plan.service_name, &format!("orderer{number}"));
         let directory = staging.add(&orderer)?;
-        orderer::write(&directory, number, machine, &credentials, &genesis)?;
+        orderer::write(&directory, number, machine, &credentials)?;
         let worker = settings.worker_directory_name(number);
         let directory = staging.add(&worker)?;
         let configuration = settings.node_configuration(number, &machine.worker_address())?;

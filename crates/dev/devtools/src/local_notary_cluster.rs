@@ -7,10 +7,11 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use quorate_notary_cluster::generate::{CHANNEL, ClusterPlan, Machine, generate};
+use quorate_notary_cluster::generate::{CHANNEL, ClusterAdmin, ClusterPlan, Machine, generate};
 use quorate_rpc::api::NotaryWorkerStatus;
 use quorate_testkit::poll;
 use quorate_testkit::ports::free_port;
@@ -35,6 +36,8 @@ pub struct LocalNotaryCluster {
     /// The members, followed by the [workers](WORKERS).
     pub network: LocalNetwork,
     program: Program,
+    /// The admin directory, until the channel has been created.
+    new_channel: Option<PathBuf>,
 }
 
 impl LocalNotaryCluster {
@@ -56,8 +59,9 @@ impl LocalNotaryCluster {
             dev_mode: true,
             machines: WORKERS.map(machine).into(),
         };
-        let (mut network, generated) =
-            LocalNetwork::prepare_with(spec, |directory| Ok(generate(&plan, directory)?))?;
+        let (mut network, (generated, admin)) = LocalNetwork::prepare_with(spec, |directory| {
+            Ok((generate(&plan, directory)?, plan.admin_directory(directory)))
+        })?;
         let mut orderers = Vec::new();
         for (index, (machine, files)) in plan.machines.iter().zip(generated).enumerate() {
             let ports = local_orderers::Ports {
@@ -79,16 +83,20 @@ impl LocalNotaryCluster {
             let worker = LocalNode::existing(spec.program, WORKERS[index], name, directory, ports);
             network.nodes.push(worker?);
         }
-        Ok(Self { orderers, network, program: spec.program })
+        Ok(Self { orderers, network, program: spec.program, new_channel: Some(admin) })
     }
 
-    /// Starts the orderers that are not running, and waits until all are serving.
+    /// Starts the orderers that are not running, and waits until all are serving. The first call
+    /// also creates the channel.
     pub async fn start_orderers(&mut self) -> Result<()> {
         for orderer in &mut self.orderers {
             orderer.spawn_with((self.program)("orderer"))?;
         }
         for orderer in &mut self.orderers {
             orderer.wait_until_serving().await?;
+        }
+        if let Some(admin) = self.new_channel.take() {
+            ClusterAdmin::open(&admin)?.create_channel(None, poll::TIMEOUT).await?;
         }
         Ok(())
     }

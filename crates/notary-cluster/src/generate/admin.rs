@@ -1,5 +1,6 @@
-//! Changes to an existing cluster: its workers and its record keys.
+//! Changes to a generated cluster: its channel, its workers and its record keys.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,11 +10,13 @@ use quorate_fabric::BlockNumber;
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::mutual_tls::{self, ClientTls, Roots};
 use quorate_identity::{SealingKey, SealingKeyId, UnixTime, X500Name};
+use quorate_orderer_admin::admin_client::AdminClient;
 use quorate_orderer_admin::desired::{DesiredConfig, DesiredOrganization};
 use quorate_orderer_admin::genesis::DiskFiles;
 use quorate_orderer_admin::reconfigure::{ChannelSession, Outcome, Reconfiguration, UpdateMode};
 use quorate_runtime::{Clock, Entropy, Tasks};
 
+use super::channel::{self, Founder};
 use super::credentials::{Credentials, Organisation};
 use super::files::{Staging, read};
 use super::worker::{self, ClusterSettings, WorkerAddress};
@@ -68,6 +71,35 @@ impl ClusterAdmin {
     /// Returns the network directory, which contains the admin directory.
     pub fn network_directory(&self) -> &Path {
         &self.network
+    }
+
+    /// Joins all orderers of a new cluster to its channel. `endpoints` replaces the generated
+    /// addresses of their admin APIs. `timeout` applies to each orderer's response.
+    ///
+    /// An interrupted call can be repeated until the channel has ordered a block.
+    ///
+    /// # Errors
+    /// Returns an error if the channel has been created before, or if any orderer does not respond.
+    pub async fn create_channel(
+        &self,
+        endpoints: Option<&[String]>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let generated = &self.settings.founders;
+        let addresses = BTreeSet::from_iter(endpoints.unwrap_or(generated));
+        if addresses.len() != generated.len() {
+            return Err(GenerateError::FounderCount(generated.len()));
+        }
+        let tls = self.client_tls(Vec::new())?;
+        let mut founders = Vec::new();
+        for address in addresses {
+            let client = AdminClient::new(address, Some(tls.clone()), timeout);
+            founders.push(Founder {
+                address,
+                client: client.map_err(GenerateError::founder(address))?,
+            });
+        }
+        channel::create(&self.directory, &founders).await
     }
 
     /// Writes the directory of a new worker into the network directory, and returns the worker's
@@ -202,27 +234,30 @@ impl ClusterAdmin {
         Ok(Arc::new(msp.map_err(GenerateError::read(&directory))?))
     }
 
-    /// Creates a session of the orderers' administrator.
-    fn session(&self, timeout: Duration) -> Result<ChannelSession> {
-        let orderers = Organisation::Orderers;
-        let tls = self.credentials.administrator(orderers).join("tls");
+    /// Returns the TLS settings of the orderers' administrator.
+    fn client_tls(&self, alpn: Vec<Vec<u8>>) -> Result<ClientTls> {
+        let tls = self.credentials.administrator(Organisation::Orderers).join("tls");
         let file = |name: &str| read(&tls.join(name));
         let credentials =
             mutual_tls::Credentials::from_pem(&file("client.crt")?, &file("client.key")?);
         let roots = Roots::from_pem([file("ca.crt")?.as_slice()]);
         let clock = Clock::system();
-        let tls = ClientTls {
+        Ok(ClientTls {
             credentials: Some(credentials.map_err(GenerateError::read(&tls))?),
             roots: roots.map_err(GenerateError::read(&tls))?,
             clock: Arc::new(move || UnixTime(clock.now_seconds())),
             grace: Duration::ZERO,
-            alpn: vec![b"h2".to_vec()],
-        };
+            alpn,
+        })
+    }
+
+    /// Creates a session of the orderers' administrator.
+    fn session(&self, timeout: Duration) -> Result<ChannelSession> {
         Ok(ChannelSession {
             channel: CHANNEL.to_owned(),
             orderers: self.settings.orderers.clone(),
-            msp: self.administrator(orderers)?,
-            tls: Some(tls),
+            msp: self.administrator(Organisation::Orderers)?,
+            tls: Some(self.client_tls(vec![b"h2".to_vec()])?),
             timeout,
             clock: Clock::system(),
             entropy: Entropy::system(),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_identity::NameError;
 use quorate_node_config::ConfigurationError;
+use quorate_orderer_admin::admin_client::AdminError;
 use quorate_orderer_admin::crypto_material::CryptoError;
 use quorate_orderer_admin::genesis::GenesisError;
 use quorate_orderer_admin::reconfigure::ReconfigureError;
@@ -44,6 +45,20 @@ pub enum GenerateError {
     NotAdminDirectory(PathBuf),
     #[error("another command is using {}; wait until it has finished", .0.display())]
     Busy(PathBuf),
+    #[error(
+        "the channel has already been created ({0}), and creating it again could fork it; to bring \
+         back an orderer without data, run `quorate orderer restore` with another orderer's backup"
+    )]
+    ChannelExists(String),
+    #[error(
+        "cannot create the channel without the orderer at {address}; start all orderers, and \
+         repeat the command"
+    )]
+    Founder { address: String, source: Box<AdminError> },
+    #[error(
+        "creating the channel needs all its {0} orderers; list the admin endpoint of each once"
+    )]
+    FounderCount(usize),
     #[error("the cluster has no worker {number}; its workers are {known:?}")]
     UnknownWorker { number: u32, known: Vec<u32> },
     #[error("a cluster needs two workers to start signing; add a worker before removing this one")]
@@ -66,6 +81,11 @@ pub enum GenerateError {
 }
 
 impl GenerateError {
+    pub(super) fn founder(address: &str) -> impl FnOnce(AdminError) -> Self + use<> {
+        let address = address.to_owned();
+        move |source| Self::Founder { address, source: Box::new(source) }
+    }
+
     pub(super) fn read<E>(path: &Path) -> impl FnOnce(E) -> Self + use<E>
     where
         E: Into<Box<dyn Error + Send + Sync>>,

@@ -111,21 +111,17 @@ Profiles:
     )
 }
 
-/// Fills the directory of orderer `number`.
+/// Fills the directory of orderer `number`. It gets no block, so that a redeployed copy cannot
+/// start the channel again.
 pub(super) fn write(
     directory: &Path,
     number: u32,
     machine: &Machine,
     credentials: &Credentials,
-    genesis: &[u8],
 ) -> Result<()> {
     credentials.install(Organisation::Orderers, number, directory, "server")?;
     let workers_ca = read(&credentials.tls_ca(Organisation::Workers))?;
     write_public(&directory.join("tls/workers-ca.crt"), &workers_ca)?;
-    // The channel participation API saves a join block in this file, and an orderer completes
-    // such a join when it starts.
-    let join = format!("data/ledger/pendingops/join/{CHANNEL}.join");
-    write_public(&directory.join(join), genesis)?;
     let configuration = configuration(machine);
     write_public(&directory.join("orderer.yaml"), configuration.as_bytes())
 }

@@ -48,6 +48,8 @@ pub(super) struct ClusterSettings {
     pub(super) validating: bool,
     pub(super) dev_mode: bool,
     pub(super) orderers: Vec<String>,
+    /// The admin endpoints of the orderers in the genesis block.
+    pub(super) founders: Vec<String>,
 }
 
 impl ClusterSettings {

@@ -23,6 +23,7 @@ use quorate_notary_cluster::generate::{
 use quorate_orderer::config::CONFIG_PATH_VARIABLE;
 use quorate_orderer::metrics::OrdererMetrics;
 use quorate_orderer::service::{Orderer, OrdererContext};
+use quorate_orderer_admin::admin_client::AdminClient;
 use quorate_orderer_admin::deliver_client::{
     BlockRequest, BlockSelector, DeliverClient, DeliverContext, DeliverError,
 };
@@ -32,7 +33,7 @@ use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_testkit::poll::{TIMEOUT, until};
 use quorate_testkit::ports::free_port;
-use quorate_testkit::{directory, logs};
+use quorate_testkit::{assert_contains, directory, logs};
 use tempfile::tempdir;
 
 fn plan(hosts: &[&str]) -> ClusterPlan {
@@ -43,6 +44,16 @@ fn plan(hosts: &[&str]) -> ClusterPlan {
         dev_mode: true,
         machines: Machine::with_default_ports(&hosts),
     }
+}
+
+fn local_plan() -> ClusterPlan {
+    let mut plan = plan(&["127.0.0.1"; 3]);
+    for machine in &mut plan.machines {
+        machine.orderer_port = free_port();
+        machine.orderer_admin_port = free_port();
+        machine.orderer_operations_port = free_port();
+    }
+    plan
 }
 
 fn address(host: &str) -> WorkerAddress {
@@ -258,6 +269,18 @@ async fn start_orderer(directory: &Path) -> (Orderer, Tasks) {
     (Orderer::start(context).await.unwrap(), tasks)
 }
 
+async fn start_copy(generated: &Path, copy: &Path) -> (Orderer, Tasks) {
+    fs::create_dir(copy).unwrap();
+    directory::copy(generated, copy).unwrap();
+    start_orderer(copy).await
+}
+
+async fn stop(orderers: impl IntoIterator<Item = (Orderer, Tasks)>) {
+    for (_orderer, tasks) in orderers {
+        tasks.stop(TIMEOUT).await;
+    }
+}
+
 /// Uses a worker's credentials to write `bytes` bytes to the last orderer, and to read from it.
 async fn write_and_read(worker: &Path, bytes: usize) -> [Result<(), DeliverError>; 2] {
     let configuration = load(worker);
@@ -306,29 +329,67 @@ async fn wait_for_access(worker: &Path, bytes: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redeployed_orderers_do_not_start_a_second_chain() {
+    logs::init();
+    let [network, hosts] = [(); 2].map(|()| tempdir().unwrap());
+    let plan = local_plan();
+    let machines = generate(&plan, network.path()).unwrap();
+    let deploy = async |index: usize, host: &str| {
+        start_copy(&machines[index].orderer_directory, &hosts.path().join(host)).await
+    };
+    let has_channel =
+        |host: &str| hosts.path().join(host).join("data/ledger/chains/notary").exists();
+    let directory = plan.admin_directory(network.path());
+    let backup = network.path().join("backup");
+    directory::copy(&directory, &backup).unwrap();
+    let [admin, outdated] = [directory, backup].map(|it| ClusterAdmin::open(&it).unwrap());
+    let refusal =
+        async |admin: &ClusterAdmin| admin.create_channel(None, TIMEOUT).await.unwrap_err();
+
+    let orderers = [deploy(0, "a").await, deploy(1, "b").await, deploy(2, "c").await];
+    admin.create_channel(None, TIMEOUT).await.unwrap();
+    assert!(["a", "b", "c"].into_iter().all(has_channel));
+    wait_for_access(&machines[0].worker_directory, 1).await;
+    let operations = format!("127.0.0.1:{}", plan.machines[2].orderer_operations_port);
+    let operations = AdminClient::new(operations, None, TIMEOUT).unwrap();
+    until("the last orderer has the record", async || {
+        operations.overview().await.unwrap().channels[CHANNEL].height > 1
+    })
+    .await;
+    stop(orderers).await;
+
+    let redeployed = [deploy(0, "new-a").await, deploy(1, "new-b").await];
+    assert_contains(&refusal(&admin).await, "channel-created exists");
+    assert_contains(&refusal(&outdated).await, "start all orderers");
+    let majority =
+        [0, 1, 1].map(|it| format!("127.0.0.1:{}", plan.machines[it].orderer_admin_port));
+    let refused = outdated.create_channel(Some(&majority), TIMEOUT).await.unwrap_err();
+    assert_contains(&refused, "all its 3 orderers");
+    let intact = start_orderer(&hosts.path().join("c")).await;
+    assert_contains(&refusal(&outdated).await, "has it");
+    assert!(!has_channel("new-a") && !has_channel("new-b"));
+    stop(redeployed.into_iter().chain([intact])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_worker_loses_access_to_the_channel_and_to_new_keys() {
     logs::init();
     let [network, hosts] = [(); 2].map(|()| tempdir().unwrap());
-    let mut plan = plan(&["127.0.0.1"; 3]);
-    for machine in &mut plan.machines {
-        machine.orderer_port = free_port();
-        machine.orderer_admin_port = free_port();
-        machine.orderer_operations_port = free_port();
-    }
+    let plan = local_plan();
     let machines = generate(&plan, network.path()).unwrap();
-    // The first machine is down throughout. The others run from copies of their directories.
     let mut orderers = Vec::new();
-    for (index, machine) in machines.iter().enumerate().skip(1) {
+    for (index, machine) in machines.iter().enumerate() {
         let copy = hosts.path().join(index.to_string());
-        fs::create_dir(&copy).unwrap();
-        directory::copy(&machine.orderer_directory, &copy).unwrap();
+        orderers.push(start_copy(&machine.orderer_directory, &copy).await);
         fs::remove_dir_all(&machine.orderer_directory).unwrap();
-        orderers.push(start_orderer(&copy).await);
     }
+    let admin = ClusterAdmin::open(&plan.admin_directory(network.path())).unwrap();
+    admin.create_channel(None, TIMEOUT).await.unwrap();
     let worker = |number: usize| &machines[number - 1].worker_directory;
+    // The first machine is down from here on.
+    stop([orderers.remove(0)]).await;
     wait_for_access(worker(1), MAX_RECORD_BYTES).await;
 
-    let admin = ClusterAdmin::open(&plan.admin_directory(network.path())).unwrap();
     let (_, added) = admin.add_worker(&address("127.0.0.2")).unwrap();
     let remove = async |number| {
         let attempt = async || admin.remove_worker(number, TIMEOUT).await;
@@ -357,7 +418,5 @@ async fn removed_worker_loses_access_to_the_channel_and_to_new_keys() {
     admin.add_key().unwrap();
     let counts = [worker(1), worker(2), worker(3), &added].map(|it| key_ids(it).len());
     assert_eq!(counts, [1, 1, 2, 2]);
-    for (_orderer, tasks) in orderers {
-        tasks.stop(TIMEOUT).await;
-    }
+    stop(orderers).await;
 }

@@ -13,8 +13,7 @@
   "monitor" "node") }}
 
 {{- /*
-The generated `data` directory is never copied to an empty volume. With it, an orderer that has lost
-its volume would vote as a new member. The operator joins the orderers once instead.
+An orderer with an empty volume has no channel until the operator creates it or restores a backup.
 
 /readyz succeeds on an orderer without channels, which must not count in the disruption budget.
 */}}

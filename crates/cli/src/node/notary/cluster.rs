@@ -20,7 +20,7 @@ const DOORMAN_HINT: &str = "If the network has a doorman, do not run the bootstr
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Generate a notary cluster, or add or remove one of its workers
+    /// Generate a notary cluster, create its channel, or add or remove one of its workers
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Replace the key that encrypts the records of a notary cluster, in two phases
@@ -32,6 +32,18 @@ pub(super) enum Command {
 pub(super) enum ClusterCommand {
     /// Write the keys, configurations and genesis block of a cluster into a network directory
     Generate(GenerateArguments),
+    /// Join the orderers of a new cluster to its channel, once. All of them must be running
+    CreateChannel {
+        #[command(flatten)]
+        admin: AdminDirectory,
+        /// Admin endpoints of all orderers, separated by commas, if the generated ones are not
+        /// reachable from this machine
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+        orderers: Option<Vec<String>>,
+        /// Timeout in seconds for each orderer's response
+        #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+        timeout: u64,
+    },
     /// Write the directory of a new worker
     AddWorker {
         #[command(flatten)]
@@ -112,6 +124,13 @@ pub(super) async fn run(command: Command, dev_mode: bool) -> Result<ExitCode> {
         Command::Cluster(ClusterCommand::Generate(arguments)) => {
             generate_cluster(arguments, dev_mode)?;
         }
+        Command::Cluster(ClusterCommand::CreateChannel { admin, orderers, timeout }) => {
+            admin.open()?.create_channel(orderers.as_deref(), Duration::from_secs(timeout)).await?;
+            show!(
+                "Created the channel. Back up {}, which records that.",
+                admin.admin_dir.display()
+            );
+        }
         Command::Cluster(ClusterCommand::AddWorker {
             admin,
             host,
@@ -170,6 +189,10 @@ fn generate_cluster(arguments: GenerateArguments, dev_mode: bool) -> Result<()> 
             directories.worker_directory.display()
         );
     }
+    show!(
+        "\nWhen all orderers are running, run: quorate notary cluster create-channel --admin-dir {}",
+        plan.admin_directory(&arguments.dir).display()
+    );
     show!("\n{DOORMAN_HINT}");
     let hosts = &arguments.hosts;
     if (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
