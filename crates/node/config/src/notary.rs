@@ -4,7 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_identity::X500Name;
-use quorate_notary::{BATCH_INPUT_STATES, BATCH_SIZE, ETA_THRESHOLD, Options, QUEUE_SIZE};
+use quorate_notary::{
+    BATCH_INPUT_STATES, BATCH_SIZE, ETA_THRESHOLD, MEMBER_STATES_PER_SECOND, Options, QUEUE_SIZE,
+};
 use quorate_runtime::config::Section;
 
 use super::database::DatabaseConfiguration;
@@ -73,6 +75,11 @@ pub(crate) fn decode(
         batch_input_states: number("maxBatchInputStates", BATCH_INPUT_STATES, 1..=1_000_000),
         queue_size: number("maxQueueSize", QUEUE_SIZE, 1..=1_000_000),
         eta_threshold,
+        member_states_per_second: section.integer_or(
+            "maxMemberStatesPerSecond",
+            MEMBER_STATES_PER_SECOND,
+            1..=1_000_000_000,
+        ),
     };
     for key in ["batchTimeoutMs", "generateNativeSQL", "maxInputStates"] {
         jpa.note_unneeded(

@@ -636,7 +636,7 @@ fn all_settings_are_decoded() {
          rpcSettings { useSsl = true, ssl { keyStorePath = certificates/rpc.json, \
          keyStorePassword = p } }\n\
          notary { validating = true, serviceLegalName = \"O=Notary Cluster, L=Zurich, C=CH\", \
-         jpa.maxBatchSize = 7 }\n\
+         jpa.maxBatchSize = 7, maxMemberStatesPerSecond = 8 }\n\
          enterpriseConfiguration.mutualExclusionConfiguration { on = true, whenHeld = exit, \
          whenLost = STANDBY\n\
          updateInterval = 500, waitInterval = 1500 ms, machineName = m }\n\
@@ -644,6 +644,7 @@ fn all_settings_are_decoded() {
          json = true }\n\
          dataSourceProperties.dataSource.url = \"jdbc:sqlite:data/node.db\"",
     ));
+    assert_eq!(config.notary.as_ref().unwrap().service.member_states_per_second, 8);
     let addresses = to_strings(&config.advertised_addresses);
     assert_eq!(addresses, ["localhost:10002", "b.example:10002", "[::1]:10002"]);
     assert_eq!(config.p2p_listen.to_string(), "127.0.0.1:20002");

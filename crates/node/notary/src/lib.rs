@@ -21,6 +21,7 @@ mod metrics;
 mod queue;
 mod responses;
 mod service;
+mod shares;
 mod uniqueness;
 
 pub use conflicts::{Conflict, RecentConflicts};
@@ -28,7 +29,8 @@ pub use metrics::NotaryMetrics;
 pub use queue::NotaryHandle;
 pub use responses::Identity;
 pub use service::{
-    BATCH_INPUT_STATES, BATCH_SIZE, Directory, ETA_THRESHOLD, Options, QUEUE_SIZE, Service, Sink,
+    BATCH_INPUT_STATES, BATCH_SIZE, Directory, ETA_THRESHOLD, MEMBER_STATES_PER_SECOND, Options,
+    QUEUE_SIZE, Service, Sink,
 };
 pub use uniqueness::{
     Batch, Conditions, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessError,

@@ -1,6 +1,7 @@
 //! The notary's metrics. Their names mirror those in Corda.
 
-use prometheus::{Histogram, IntCounter, IntGauge};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
+use quorate_identity::X500Name;
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS};
 
@@ -22,6 +23,7 @@ pub struct NotaryMetrics {
     /// The seconds from the start of each batch until its results are durable.
     pub batch_duration: Histogram,
     pub(crate) sign: Histogram,
+    pub(crate) members: MemberFamilies,
 }
 
 impl NotaryMetrics {
@@ -77,6 +79,76 @@ impl NotaryMetrics {
                 "Time to sign a batch.",
                 DURATION_BUCKETS,
             ),
+            members: MemberFamilies::new(metrics),
         }
+    }
+}
+
+/// The metrics that have one series for each member.
+#[derive(Clone)]
+pub(crate) struct MemberFamilies {
+    requests: IntGaugeVec,
+    bytes: IntGaugeVec,
+    states: IntCounterVec,
+    overloads: IntCounterVec,
+}
+
+impl MemberFamilies {
+    fn new(metrics: &Metrics) -> Self {
+        Self {
+            requests: metrics.gauge_family(
+                "quorate_notary_member_queue_size",
+                "Requests of one member that wait for a batch.",
+                &["member"],
+            ),
+            bytes: metrics.gauge_family(
+                "quorate_notary_member_queue_bytes",
+                "Size of the requests of one member that wait for a batch.",
+                &["member"],
+            ),
+            states: metrics.counter_family(
+                "quorate_notary_member_states_total",
+                "States charged to one member's rate limit.",
+                &["member"],
+            ),
+            overloads: metrics.counter_family(
+                "quorate_notary_member_overloads_total",
+                "Requests declined with a retry delay because their member had used up its share.",
+                &["member"],
+            ),
+        }
+    }
+
+    pub(crate) fn of(&self, member: &X500Name) -> MemberMetrics {
+        let labels = [member.as_str()];
+        MemberMetrics {
+            requests: self.requests.with_label_values(&labels),
+            bytes: self.bytes.with_label_values(&labels),
+            states: self.states.with_label_values(&labels),
+            overloads: self.overloads.with_label_values(&labels),
+            families: self.clone(),
+            member: member.clone(),
+        }
+    }
+}
+
+/// The series of one member, which are exported until this value is dropped.
+pub(crate) struct MemberMetrics {
+    pub(crate) requests: IntGauge,
+    pub(crate) bytes: IntGauge,
+    pub(crate) states: IntCounter,
+    pub(crate) overloads: IntCounter,
+    families: MemberFamilies,
+    member: X500Name,
+}
+
+impl Drop for MemberMetrics {
+    fn drop(&mut self) {
+        let labels = [self.member.as_str()];
+        // A removal fails only if the series is already gone.
+        let _ = self.families.requests.remove_label_values(&labels);
+        let _ = self.families.bytes.remove_label_values(&labels);
+        let _ = self.families.states.remove_label_values(&labels);
+        let _ = self.families.overloads.remove_label_values(&labels);
     }
 }

@@ -1,25 +1,23 @@
 //! The notary's request queue, with admission control.
 //!
-//! If the queue is full or the expected wait is too long, a request is rejected immediately with a
-//! retry delay (load shedding). The message router therefore does not block on the notary, and a
-//! flood of requests neither exhausts memory nor delays other messages.
+//! If a member has used up its [share](crate::shares) or its expected wait is too long, its request
+//! is rejected immediately with a retry delay (load shedding). The message router therefore does
+//! not block on the notary, and a flood of requests neither exhausts memory nor delays other
+//! messages.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_flow::{Envelope, InboxId, SessionId, SessionMessage};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError};
-use tokio::sync::mpsc::error::TrySendError;
+use quorate_runtime::tasks::lock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::metrics::NotaryMetrics;
-
-/// Maximum total size of the notary's queued requests, in bytes. A request of any size is admitted
-/// if no other request holds part of this budget.
-const MAX_QUEUE_BYTES: usize = 64 * 1024 * 1024;
+use crate::shares::Shares;
 
 /// Maximum number of "notary overloaded" responses that wait for the next database commit. Beyond
 /// this limit, submitting a request blocks (backpressure), because the database is then so slow
@@ -43,6 +41,8 @@ pub(crate) struct QueueLimits {
     pub(crate) batch_size: usize,
     /// The longest expected wait in the notary's queue at which new requests are still accepted.
     pub(crate) max_eta: Duration,
+    /// The sustained rate of one member.
+    pub(crate) member_states_per_second: u64,
 }
 
 /// Identifies the flow session to which the notary sends its response to a request.
@@ -62,7 +62,6 @@ pub(crate) enum Job {
         return_address: ReturnAddress,
         /// The encoded notarisation request, or `None` if the peer's message has no payload.
         request: Option<Vec<u8>>,
-        permit: Permit,
         ticket: Ticket,
     },
     /// A notarisation request from a local flow that has already verified the transaction.
@@ -72,6 +71,16 @@ pub(crate) enum Job {
         invalid: Option<String>,
         reply: oneshot::Sender<NotarisationResponse>,
     },
+}
+
+impl Job {
+    /// Returns a number that differs between requests, to spread their retries.
+    pub(crate) fn jitter(&self) -> u8 {
+        match self {
+            Self::Message { return_address, .. } => return_address.session.as_bytes()[0],
+            Self::Call { message, .. } => message.payload.id().as_bytes()[0],
+        }
+    }
 }
 
 /// A notarisation request that was rejected because of overload, and whose "retry later" response
@@ -96,21 +105,9 @@ impl Drop for Ticket {
     }
 }
 
-/// A reservation of bytes in the notary queue's memory budget, released on drop.
-pub(crate) struct Permit {
-    shared: Arc<QueueState>,
-    bytes: usize,
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.shared.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 struct QueueState {
     limits: QueueLimits,
-    bytes: AtomicUsize,
+    shares: Mutex<Shares<Job>>,
     next_ticket: AtomicU64,
     /// The numbers of the tickets that have not been dropped.
     unanswered: watch::Sender<BTreeSet<u64>>,
@@ -130,24 +127,74 @@ struct RateEstimator {
 #[derive(Clone)]
 pub struct NotaryHandle {
     shared: Arc<QueueState>,
-    jobs: mpsc::Sender<Job>,
+    /// Wakes the service after a request was queued.
+    arrivals: mpsc::Sender<()>,
     declined: mpsc::Sender<DeclinedRequest>,
 }
 
 /// The receiving end of the request queue, owned by the notary service.
 pub(crate) struct Queue {
     shared: Arc<QueueState>,
-    pub(crate) jobs: mpsc::Receiver<Job>,
+    pub(crate) jobs: Jobs,
     pub(crate) declined: mpsc::Receiver<DeclinedRequest>,
+}
+
+/// The queued requests. Dropping it drops them, which leaves those of peers in the inbox.
+pub(crate) struct Jobs {
+    shared: Arc<QueueState>,
+    arrivals: mpsc::Receiver<()>,
+}
+
+impl Jobs {
+    /// Waits until a request is queued. Returns false if none can arrive any more.
+    /// Cancellation-safe.
+    pub(crate) async fn wait(&mut self) -> bool {
+        while lock(&self.shared.shares).queued() == 0 {
+            if self.arrivals.recv().await.is_none() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Removes the next request. The caller must then [charge](Self::charge) its member.
+    pub(crate) fn pop(&self) -> Option<(X500Name, Job)> {
+        lock(&self.shared.shares).pop()
+    }
+
+    /// Charges a member for a request. Returns the response to the request if the member is over
+    /// its rate.
+    pub(crate) fn charge(
+        &self,
+        member: &X500Name,
+        states: usize,
+        jitter: u8,
+    ) -> Result<(), NotaryError> {
+        let mut shares = lock(&self.shared.shares);
+        match shares.charge(member, states, Instant::now()) {
+            true => Ok(()),
+            false => Err(self.shared.overloaded(&mut shares, member, jitter)),
+        }
+    }
+}
+
+impl Drop for Jobs {
+    fn drop(&mut self) {
+        // Close first, so that no request is queued after the others were dropped.
+        self.arrivals.close();
+        lock(&self.shared.shares).clear();
+    }
 }
 
 /// Creates a request queue with the given limits, and returns its sending and receiving ends.
 pub(crate) fn queue(limits: QueueLimits, metrics: &NotaryMetrics) -> (NotaryHandle, Queue) {
-    let (jobs, job_receiver) = mpsc::channel(limits.requests.max(1));
+    let shares =
+        Shares::new(limits.requests, limits.member_states_per_second, metrics.members.clone());
+    let (arrivals, arrival_receiver) = mpsc::channel(1);
     let (declined, declined_receiver) = mpsc::channel(MAX_DECLINED_REQUESTS);
     let shared = Arc::new(QueueState {
         limits,
-        bytes: AtomicUsize::new(0),
+        shares: Mutex::new(shares),
         next_ticket: AtomicU64::new(0),
         unanswered: watch::Sender::default(),
         estimator: Mutex::new(RateEstimator {
@@ -156,8 +203,9 @@ pub(crate) fn queue(limits: QueueLimits, metrics: &NotaryMetrics) -> (NotaryHand
         }),
         metrics: metrics.clone(),
     });
-    let handle = NotaryHandle { shared: Arc::clone(&shared), jobs, declined };
-    let queue = Queue { shared, jobs: job_receiver, declined: declined_receiver };
+    let handle = NotaryHandle { shared: Arc::clone(&shared), arrivals, declined };
+    let jobs = Jobs { shared: Arc::clone(&shared), arrivals: arrival_receiver };
+    let queue = Queue { shared, jobs, declined: declined_receiver };
     (handle, queue)
 }
 
@@ -168,7 +216,7 @@ impl NotaryHandle {
     pub async fn submit(&self, inbox: InboxId, envelope: Envelope) {
         let ticket = self.new_ticket();
         let return_address = ReturnAddress {
-            peer: envelope.sender,
+            peer: envelope.sender.clone(),
             session: envelope.session,
             recipient: envelope.recipient,
         };
@@ -176,24 +224,14 @@ impl NotaryHandle {
             SessionMessage::Initiate { first, .. } => first,
             _ => None,
         };
-        if let Some(permit) = self.admit(request.as_ref().map_or(0, Vec::len)) {
-            match self.jobs.try_reserve() {
-                Ok(slot) => {
-                    slot.send(Job::Message { inbox, return_address, request, permit, ticket });
-                    return self.update_metrics();
-                }
-                Err(TrySendError::Full(())) => {}
-                // The service has stopped, so the request stays in the inbox.
-                Err(TrySendError::Closed(())) => return,
-            }
+        let bytes = request.as_ref().map_or(0, Vec::len);
+        let job = Job::Message { inbox, return_address, request, ticket };
+        if let Some((Job::Message { inbox, return_address, ticket, .. }, error)) =
+            self.admit(&envelope.sender, job, bytes)
+        {
+            let declined = DeclinedRequest { inbox, return_address, error, ticket };
+            let _ = self.declined.send(declined).await;
         }
-        let declined = DeclinedRequest {
-            error: self.overloaded(return_address.session.as_bytes()[0]),
-            inbox,
-            return_address,
-            ticket,
-        };
-        let _ = self.declined.send(declined).await;
     }
 
     /// Waits until every request that was [submitted](Self::submit) before has been answered, or
@@ -244,57 +282,38 @@ impl NotaryHandle {
         message: NotarisationMessage,
         invalid: Option<String>,
     ) -> Option<NotarisationResponse> {
-        let jitter = message.payload.id().as_bytes()[0];
-        if self.admit(0).is_none() {
-            return Some(NotarisationResponse::Refused(self.overloaded(jitter)));
-        }
+        let member = requester.name.clone();
         let (reply, response) = oneshot::channel();
         let job = Job::Call { requester, message: Box::new(message), invalid, reply };
-        match self.jobs.try_send(job) {
-            Ok(()) => {
-                self.update_metrics();
-                response.await.ok()
-            }
-            Err(TrySendError::Full(_)) => {
-                Some(NotarisationResponse::Refused(self.overloaded(jitter)))
-            }
-            Err(TrySendError::Closed(_)) => None,
+        // The calling flow's memory already counts towards its peer's share of the flow machine.
+        if let Some((_, error)) = self.admit(&member, job, 0) {
+            return Some(NotarisationResponse::Refused(error));
         }
+        response.await.ok()
     }
 
-    fn queued(&self) -> usize {
-        self.jobs.max_capacity() - self.jobs.capacity()
-    }
-
-    fn eta(&self) -> Duration {
-        self.shared.estimator().eta(self.queued())
-    }
-
-    fn update_metrics(&self) {
-        self.shared.update_metrics(self.queued());
-    }
-
-    /// Reserves `bytes` of the notary queue's memory budget. Returns `None` if the budget is
-    /// exhausted or the expected wait is too long.
-    fn admit(&self, bytes: usize) -> Option<Permit> {
+    /// Queues a request, or drops it if the service has stopped. Returns the request and its
+    /// response if it is declined.
+    fn admit(&self, member: &X500Name, job: Job, bytes: usize) -> Option<(Job, NotaryError)> {
         let shared = &self.shared;
-        let queued = self.queued();
-        if queued >= shared.limits.batch_size && self.eta() > shared.limits.max_eta {
+        let mut shares = lock(&shared.shares);
+        if self.arrivals.is_closed() {
             return None;
         }
-        let before = shared.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let permit = Permit { shared: Arc::clone(shared), bytes };
-        // On rejection, dropping the permit releases its bytes.
-        (before == 0 || before + bytes <= MAX_QUEUE_BYTES).then_some(permit)
-    }
-
-    /// Builds the "notary overloaded" error. `jitter` adds up to 50 % to the retry delay, so that
-    /// rejected requesters do not all retry at once.
-    fn overloaded(&self, jitter: u8) -> NotaryError {
-        self.shared.metrics.overloads.inc();
-        let delay = self.eta().clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
-        let delay = delay.mul_f64(1.0 + 0.5 * f64::from(jitter) / 255.0);
-        NotaryError::Overloaded { retry_after_millis: delay.as_millis() as u64 }
+        let ahead = shares.ahead_of(member);
+        let eta = shared.estimator().eta(ahead);
+        let pushed = match ahead >= shared.limits.batch_size && eta > shared.limits.max_eta {
+            true => Err(job),
+            false => shares.push(member, job, bytes, Instant::now()),
+        };
+        if let Err(job) = pushed {
+            let error = shared.overloaded(&mut shares, member, job.jitter());
+            return Some((job, error));
+        }
+        shared.update_metrics(shares.queued());
+        // If the channel is full, the service has already been woken.
+        let _ = self.arrivals.try_send(());
+        None
     }
 }
 
@@ -322,11 +341,22 @@ impl Queue {
 
     /// Updates the gauges for the length of the notary's queue and the expected wait in it.
     pub(crate) fn update_metrics(&self) {
-        self.shared.update_metrics(self.jobs.len());
+        self.shared.update_metrics(lock(&self.shared.shares).queued());
     }
 }
 
 impl QueueState {
+    /// Builds the "notary overloaded" error. `jitter` adds up to 50 % to the retry delay, so that
+    /// rejected requesters do not all retry at once.
+    fn overloaded(&self, shares: &mut Shares<Job>, member: &X500Name, jitter: u8) -> NotaryError {
+        self.metrics.overloads.inc();
+        let debt = shares.decline(member, Instant::now());
+        let delay = debt.max(self.estimator().eta(shares.ahead_of(member)));
+        let delay = delay.clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
+        let delay = delay.mul_f64(1.0 + 0.5 * f64::from(jitter) / 255.0);
+        NotaryError::Overloaded { retry_after_millis: delay.as_millis() as u64 }
+    }
+
     fn estimator(&self) -> std::sync::MutexGuard<'_, RateEstimator> {
         self.estimator.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -351,8 +381,12 @@ mod tests {
     use super::*;
 
     fn test_queue() -> (NotaryHandle, Queue) {
-        let limits =
-            QueueLimits { requests: 1_000, batch_size: 10, max_eta: Duration::from_secs(2) };
+        let limits = QueueLimits {
+            requests: 1_000,
+            batch_size: 10,
+            max_eta: Duration::from_secs(2),
+            member_states_per_second: 1,
+        };
         queue(limits, &NotaryMetrics::new(&quorate_runtime::Metrics::new()))
     }
 
@@ -375,20 +409,5 @@ mod tests {
         // An empty batch does not affect the estimate.
         queue.observe(0, false, Duration::from_secs(100));
         assert!(handle.shared.estimator().eta(0) < Duration::from_secs(1));
-    }
-
-    #[test]
-    fn byte_budget_is_limited_and_released() {
-        let (handle, _queue) = test_queue();
-        let large = handle
-            .admit(MAX_QUEUE_BYTES + 1)
-            .expect("an oversized request is admitted to an empty queue");
-        assert!(handle.admit(1).is_none());
-        drop(large);
-        let almost_all = handle.admit(MAX_QUEUE_BYTES - 1).unwrap();
-        let last = handle.admit(1).unwrap();
-        assert!(handle.admit(1).is_none());
-        drop((almost_all, last));
-        assert_eq!(handle.shared.bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -38,6 +38,10 @@ pub const QUEUE_SIZE: usize = 100_000;
 /// `etaMessageThresholdSeconds`). Beyond it, new requests are rejected with a retry delay.
 pub const ETA_THRESHOLD: Duration = Duration::from_secs(30);
 
+/// The default limit on one member's sustained rate (`notary.maxMemberStatesPerSecond`). Further
+/// requests of that member are rejected with a retry delay.
+pub const MEMBER_STATES_PER_SECOND: u64 = 10_000;
+
 /// Maximum number of "notary overloaded" responses that are queued in one database commit.
 const DECLINED_PER_BATCH: usize = 1_000;
 
@@ -68,6 +72,9 @@ pub struct Options {
     /// The maximum expected wait at which notarisation requests are still queued. Requests that fit
     /// in the next batch are always queued. See [`ETA_THRESHOLD`].
     pub eta_threshold: Duration,
+    /// The input and reference states per second that one member may request. Every request counts
+    /// as at least one state. See [`MEMBER_STATES_PER_SECOND`].
+    pub member_states_per_second: u64,
 }
 
 impl Default for Options {
@@ -78,6 +85,7 @@ impl Default for Options {
             batch_input_states: BATCH_INPUT_STATES,
             queue_size: QUEUE_SIZE,
             eta_threshold: ETA_THRESHOLD,
+            member_states_per_second: MEMBER_STATES_PER_SECOND,
         }
     }
 }
@@ -163,6 +171,7 @@ impl Service {
             requests: options.queue_size,
             batch_size: options.batch_size,
             max_eta: options.eta_threshold,
+            member_states_per_second: options.member_states_per_second,
         };
         let (handle, queue) = queue(limits, &metrics);
         let service = Self {
@@ -213,9 +222,8 @@ impl Service {
                 tokio::select! {
                     biased;
                     () = shutdown.requested() => return,
-                    job = self.queue.jobs.recv() => match job {
-                        Some(job) => self.carried_over = Some(self.prepare(job)),
-                        None => return,
+                    is_open = self.queue.jobs.wait() => if !is_open {
+                        return;
                     },
                     Some(request) = self.queue.declined.recv() => declined.push(request),
                 }
@@ -251,12 +259,8 @@ impl Service {
             if pending.len() >= self.options.batch_size {
                 break true;
             }
-            let next = match self.carried_over.take() {
-                Some(carried_over) => carried_over,
-                None => match self.queue.jobs.try_recv() {
-                    Ok(job) => self.prepare(job),
-                    Err(_) => break false,
-                },
+            let Some(next) = self.carried_over.take().or_else(|| self.dequeue()) else {
+                break false;
             };
             if !pending.is_empty() && states + next.state_count() > self.options.batch_input_states
             {
@@ -268,6 +272,18 @@ impl Service {
         };
         self.metrics.states.inc_by(states as u64);
         full
+    }
+
+    /// Takes the next request from the queue. Its states are known only once it is decoded, so the
+    /// member's rate is enforced here.
+    fn dequeue(&self) -> Option<PendingRequest> {
+        let (member, job) = self.queue.jobs.pop()?;
+        let jitter = job.jitter();
+        let mut request = self.prepare(job);
+        if let Err(overloaded) = self.queue.jobs.charge(&member, request.state_count(), jitter) {
+            request.data.validation = Err(overloaded);
+        }
+        Some(request)
     }
 
     fn prepare(&self, job: Job) -> PendingRequest {
@@ -282,14 +298,7 @@ impl Service {
                 reply: Some(reply),
                 ticket: None,
             },
-            Job::Message {
-                inbox,
-                return_address,
-                request,
-                // Hold the permit until the request's bytes are dropped.
-                permit: _permit,
-                ticket,
-            } => PendingRequest {
+            Job::Message { inbox, return_address, request, ticket } => PendingRequest {
                 data: RequestData {
                     validation: self.decode_and_validate(&return_address.peer, request.as_deref()),
                     digest: request.map(|bytes| RequestDigest::new(&return_address.peer, &bytes)),

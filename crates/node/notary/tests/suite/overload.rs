@@ -88,6 +88,66 @@ async fn long_eta_is_rejected_as_overload() {
     service.close().await;
 }
 
+#[track_caller]
+fn assert_member_metric(service: &TestNotary, metric: &str, member: &'static str, value: u64) {
+    let member = party(member).name;
+    let line = format!("quorate_notary_member_{metric}{{member=\"{member}\"}} {value}\n");
+    quorate_testkit::assert_contains(&service.metrics.render(), &line);
+}
+
+#[rstest]
+#[case::length(Options { queue_size: 9, ..Options::default() }, 5)]
+#[case::wait(Options { eta_threshold: Duration::ZERO, ..Options::default() }, 2)]
+#[tokio::test(flavor = "multi_thread")]
+async fn flooding_member_does_not_block_another(#[case] options: Options, #[case] queued: u64) {
+    let db = database(Sqlite).await;
+    let service = TestNotary::open(&db, Options { batch_size: 2, ..options }).await;
+    service.notarise(&spend(&["first"]).build()).await;
+    service.gate.close();
+    service.submit_tx(&spend(&["second"]).build()).await;
+    service.gate.wait_for_batches(2).await;
+    for _ in 0..20 {
+        service.submit_tx(&spend(&["contested"]).build()).await;
+    }
+    let other = party("PartyB").name;
+    let wire = spend(&["contested"]).build();
+    let session = service.send(&other, Some(request(&wire, "PartyB").encode())).await;
+    assert_member_metric(&service, "queue_size", "PartyA", queued);
+    assert_member_metric(&service, "overloads_total", "PartyA", 20 - queued);
+    service.gate.open();
+    // The request wins the state, so it has overtaken the flood.
+    assert_signs(service.wait_for_response_to(&other, session).await, &wire);
+    service.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_over_its_rate_is_declined_and_spends_nothing() {
+    let db = database(Sqlite).await;
+    let options = Options { member_states_per_second: 1, ..Options::default() };
+    let service = TestNotary::open(&db, options).await;
+    service.gate.close();
+    service.send(&party("PartyA").name, Some(b"malformed".to_vec())).await;
+    service.gate.wait_for_batches(1).await;
+    let inputs = (0..500).map(|number| state(&number.to_string())).collect();
+    let large = TxSpec { inputs, ..spend(&[]) }.build();
+    let small = spend(&["coin"]).build();
+    let sessions = [service.submit_tx(&large).await, service.submit_tx(&small).await];
+    service.gate.open();
+    assert_signs(service.wait_for_response(sessions[0]).await, &large);
+    for response in [
+        service.wait_for_response(sessions[1]).await,
+        service.notarise(&small).await,
+        service.handle.notarise(party("PartyA"), full_request(&small)).await.unwrap(),
+    ] {
+        assert!(retry_delay(&response) >= Some(Duration::from_secs(60)), "{response:?}");
+    }
+    let wire = spend(&["coin"]).build();
+    assert_signs(service.exchange("PartyB", Some(request(&wire, "PartyB").encode())).await, &wire);
+    assert_member_metric(&service, "states_total", "PartyA", 501);
+    assert_member_metric(&service, "states_total", "PartyB", 1);
+    service.close().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_notary_leaves_requests_in_inbox() {
     let db = database(Sqlite).await;

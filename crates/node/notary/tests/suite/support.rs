@@ -443,7 +443,7 @@ impl TestNotary {
     }
 
     /// Waits until the response to a request is queued for sending, and returns it.
-    async fn wait_for_response_to(
+    pub(crate) async fn wait_for_response_to(
         &self,
         from: &X500Name,
         session: SessionId,

@@ -51,7 +51,8 @@ impl Server {
                 key: load.notary_key.clone().into(),
                 owner: self.owner.clone(),
             },
-            Options::default(),
+            // The one requester stands for all members of a network.
+            Options { member_states_per_second: u64::MAX, ..Options::default() },
             Arc::new(provider),
             Arc::new(|_| None),
             Clock::system(),
