@@ -186,7 +186,7 @@ impl Host<'_> {
         }
         if name == CONTRACT_UPGRADE {
             let request: UpgradeRequest = serde_json::from_value(arguments).map_err(internal)?;
-            return Ok(request.perform(self.contracts.installed.registry())?);
+            return request.perform(self.contracts.installed.registry());
         }
         if name == NODE_INFOS {
             // Mock nodes have no node infos to offer, and already know each other.

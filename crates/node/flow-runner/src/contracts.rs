@@ -140,10 +140,11 @@ impl Contracts {
     /// Runs the contracts of a transaction. It is cancellation-safe, but a contract that has
     /// started runs to its end.
     pub async fn run(&self, run: ContractRun) -> Result<Verdict, HostError> {
-        match run.has_modules() {
-            true => self.runner.run_blocking(move || run.run()).await,
-            false => self.runner.run_built_in(move || run.run()).await,
-        }
+        let ran = match run.has_modules() {
+            true => self.runner.run_blocking(move || run.run()).await?,
+            false => self.runner.run_built_in(move || run.run()).await?,
+        };
+        ran.map_err(|failure| HostError::Transient(failure.reason_text()))
     }
 
     fn trust<'a>(&self, contract: &'a ContractRef) -> Option<Trust<'a>> {
@@ -176,7 +177,7 @@ impl SideEffect for UpgradeEffect {
             let request: UpgradeRequest = serde_json::from_value(arguments).map_err(|error| {
                 FlowError::internal(format!("invalid upgrade request: {error}"))
             })?;
-            Ok(runner.run_blocking(move || request.perform(&installed)).await??)
+            runner.run_blocking(move || request.perform(&installed)).await?
         })
     }
 }

@@ -61,13 +61,29 @@ pub trait Contract: Send + Sync {
 #[error("{rule}")]
 pub struct ContractViolation {
     rule: String,
+    is_transient: bool,
 }
 
 impl ContractViolation {
     /// Creates a violation from the text of the rule, such as "the sum of outputs must equal the
     /// sum of inputs".
     pub fn new(rule: impl Into<String>) -> Self {
-        Self { rule: rule.into() }
+        Self { rule: rule.into(), is_transient: false }
+    }
+
+    /// Reports that the node could not run the contract, which says nothing about the transaction.
+    /// Only the sandbox has a use for it, because a contract's own result is deterministic.
+    #[cfg(not(target_family = "wasm"))]
+    pub fn transient(cause: impl Into<String>) -> Self {
+        Self { rule: cause.into(), is_transient: true }
+    }
+
+    /// Converts the error with `reject`, unless it is transient.
+    fn into_error(self, reject: impl FnOnce(Self) -> VerificationError) -> VerificationError {
+        match self.is_transient {
+            true => VerificationError::Transient(self.rule),
+            false => reject(self),
+        }
     }
 
     /// Returns `Ok` if `condition` is true, and a violation of `rule` otherwise.
@@ -151,8 +167,8 @@ impl ContractRegistry {
         if old.name != to.name || old == to || !new.predecessors().contains(&old.code) {
             return Err(UpgradeError::NotPredecessor(old.clone()).into());
         }
-        let converted = new.upgrade(state);
-        let converted = converted.map_err(|reason| UpgradeError::Refused(reason.to_string()))?;
+        let refuse = |reason: ContractViolation| UpgradeError::Refused(reason.rule).into();
+        let converted = new.upgrade(state).map_err(|error| error.into_error(refuse))?;
         if converted.participants != state.participants {
             return Err(UpgradeError::Participants.into());
         }
@@ -306,6 +322,9 @@ pub enum VerificationError {
         #[source]
         source: ContractViolation,
     },
+    /// The node could not run a contract. The transaction may be valid, so the caller must retry.
+    #[error("cannot run a contract: {0}")]
+    Transient(String),
     /// An input or reference state has a different notary from the transaction.
     #[error(
         "state {state} has notary {found}, but the transaction has notary {expected}; change \
@@ -439,11 +458,12 @@ impl LedgerTransaction {
             let Some(implementation) = contracts.get(contract) else {
                 return Err(contracts.unknown_contract_error(contract));
             };
-            implementation.verify(self).map_err(|source| VerificationError::ContractRejected {
+            let reject = |source| VerificationError::ContractRejected {
                 contract: contract.name.clone(),
                 tx: self.id(),
                 source,
-            })?;
+            };
+            implementation.verify(self).map_err(|error| error.into_error(reject))?;
         }
         Ok(())
     }

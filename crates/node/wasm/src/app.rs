@@ -349,7 +349,10 @@ struct FlowModule {
 
 impl FlowModule {
     fn compile(bytes: &[u8]) -> Result<Self, SandboxError> {
-        Ok(Self { module: Module::compile(ModuleKind::Flow, bytes)?, idle: Mutex::default() })
+        // The caller keeps the result for the life of the process.
+        let module = Module::compile(ModuleKind::Flow, bytes);
+        let module = module.inspect_err(SandboxError::abort_if_host_failed)?;
+        Ok(Self { module, idle: Mutex::default() })
     }
 
     fn instantiate(&self) -> Result<Instance, SandboxError> {
@@ -358,8 +361,13 @@ impl FlowModule {
         Ok(instance)
     }
 
-    /// Makes a call that is not part of a flow.
+    /// Makes a call that is not part of a flow. Its callers take an error as the package's final
+    /// result, for example for the row of a state.
     fn query<T: BorshDeserialize>(&self, input: &Input) -> Result<T, SandboxError> {
+        self.call(input).inspect_err(SandboxError::abort_if_host_failed)
+    }
+
+    fn call<T: BorshDeserialize>(&self, input: &Input) -> Result<T, SandboxError> {
         let bytes = encode(input);
         let fuel = match input {
             Input::Describe

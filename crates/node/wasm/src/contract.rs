@@ -81,7 +81,8 @@ impl ContractModule {
     }
 }
 
-/// One contract of a [`ContractModule`]. A failure of the module is a [`ContractViolation`].
+/// One contract of a [`ContractModule`]. A failure of the module is a [`ContractViolation`], which
+/// is [transient](ContractViolation::transient) if the node is out of memory.
 ///
 /// A call can block for seconds, so do not make it on an async thread.
 #[derive(Debug, Clone)]
@@ -126,6 +127,9 @@ impl Contract for WasmContract {
 }
 
 fn flatten<T>(result: Result<Result<T, String>, SandboxError>) -> Result<T, ContractViolation> {
-    let response = result.map_err(|error| ContractViolation::new(error.to_string()))?;
+    let response = result.map_err(|error| match error {
+        SandboxError::HostOutOfMemory => ContractViolation::transient(error.to_string()),
+        _ => ContractViolation::new(error.to_string()),
+    })?;
     response.map_err(|rule| ContractViolation::new(sanitise(rule)))
 }

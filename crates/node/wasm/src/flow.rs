@@ -5,7 +5,10 @@
 //! those inputs, and lowering one would hospitalise running flows. Start with [`run`].
 
 use std::collections::BTreeSet;
+use std::future::{pending, poll_fn};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -85,9 +88,17 @@ pub(crate) async fn run(
         arguments,
         initiator: sessions.first().map(|it| it.counterparty().clone()),
     };
-    let mut guest =
-        GuestFlow { package, ctx, instance, sessions, usage: Usage::default(), fault: None };
-    let fault = match guest.serve(Input::Start(start)).await {
+    let host_failed = &AtomicBool::new(false);
+    let usage = Usage::default();
+    let mut guest = GuestFlow { package, ctx, instance, sessions, usage, fault: None, host_failed };
+    let mut serving = guest.serve(Input::Start(start));
+    let served = poll_fn(|context| match serving.as_mut().poll(context) {
+        Poll::Pending if host_failed.load(Ordering::Relaxed) => {
+            Poll::Ready(Err(FlowError::NeedsOperator(SandboxError::HostOutOfMemory.to_string())))
+        }
+        polled => polled.map(Ok),
+    });
+    let fault = match served.await? {
         Ok(Call::Finish(Ok(result))) => match serde_json::from_str::<Value>(&result) {
             Ok(_) => return Ok(result),
             Err(error) => invalid_output(format!("the result is not JSON: {error}")).into(),
@@ -117,6 +128,9 @@ struct GuestFlow<'a> {
     usage: Usage,
     /// A fault in a callback, held while the standard flow that ran the callback returns.
     fault: Option<Fault>,
+    /// Set when the node is out of memory. The flow then suspends, and [`run`] hospitalises it. An
+    /// error would instead make a standard flow that is running a callback reject its transaction.
+    host_failed: &'a AtomicBool,
 }
 
 #[derive(Default)]
@@ -165,7 +179,13 @@ impl GuestFlow<'_> {
         self.instance.start(input, MAX_STEP_FUEL)?;
         loop {
             let before = self.instance.fuel_used();
-            let output = self.instance.resume(TIME_SLICE)?;
+            let output = match self.instance.resume(TIME_SLICE) {
+                Err(SandboxError::HostOutOfMemory) => {
+                    self.host_failed.store(true, Ordering::Relaxed);
+                    pending().await
+                }
+                resumed => resumed?,
+            };
             // A slice can end with a little fuel left.
             let fuel = match output {
                 Some(_) => self.instance.fuel_used() - before,

@@ -8,12 +8,13 @@
 
 mod imports;
 
+use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use quorate_ledger::limits::MAX_REASON_BYTES;
-use wasmi::errors::{HostError, LimiterError, MemoryError, TableError};
+use wasmi::errors::{ErrorKind, HostError, LimiterError, MemoryError, TableError};
 use wasmi::{
     CompilationMode, Config, CustomFuelCosts, EnforcedLimits, Engine, Linker, Memory,
     ResourceLimiter, Store, TrapCode, TypedFunc, TypedResumableCall, TypedResumableCallOutOfFuel,
@@ -42,6 +43,9 @@ const MAX_VALUE_STACK_BYTES: usize = 1 << 20;
 const BYTES_COPIED_PER_FUEL: u32 = 4;
 
 const ENTRY_POINT: &str = "quorate_v1_call";
+
+/// How wasmi's compiler describes a failed allocation. It does not export the error's type.
+const COMPILER_OUT_OF_MEMORY: &str = "ran out of system memory";
 
 /// One of the two modules of an application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +116,10 @@ pub enum SandboxError {
         /// The memory limit, in bytes.
         limit: usize,
     },
+    /// The node could not allocate memory to which the guest is entitled. Unlike all other errors,
+    /// it says nothing about the module or its input.
+    #[error("the node is out of memory; raise its memory limit, or reduce its load")]
+    HostOutOfMemory,
     /// The guest's calls are nested too deeply.
     #[error("the application overflowed its stack; it recurses too deeply")]
     StackOverflow,
@@ -137,6 +145,27 @@ pub enum SandboxError {
 }
 
 impl HostError for SandboxError {}
+
+impl SandboxError {
+    /// Aborts the process if the node is out of memory, as any failed allocation in Rust does. It
+    /// is for callers that cannot retry, and would otherwise blame the guest permanently.
+    pub(crate) fn abort_if_host_failed(&self) {
+        if *self == Self::HostOutOfMemory {
+            // The size of the failed allocation is unknown, so report one WebAssembly page.
+            handle_alloc_error(Layout::new::<[u8; 1 << 16]>());
+        }
+    }
+}
+
+fn compiler_error(error: &wasmi::Error) -> SandboxError {
+    match error.kind() {
+        // Other kinds can quote the module, which could then imitate this text.
+        ErrorKind::Translation(cause) if cause.to_string().contains(COMPILER_OUT_OF_MEMORY) => {
+            SandboxError::HostOutOfMemory
+        }
+        _ => invalid_module(error),
+    }
+}
 
 pub(crate) fn check_size(
     what: &'static str,
@@ -192,7 +221,8 @@ impl Module {
     /// Validates and compiles a module, without running any of its code.
     ///
     /// # Errors
-    /// Returns an error if the module is malformed, exceeds a limit or does not follow the ABI.
+    /// Returns an error if the module is malformed, exceeds a limit or does not follow the ABI, or
+    /// if the node is out of memory.
     pub fn compile(kind: ModuleKind, bytes: &[u8]) -> Result<Self, SandboxError> {
         check_size("module", bytes.len(), kind.max_module_bytes())?;
         if largest_declaration_section(bytes) > MAX_SECTION_BYTES {
@@ -203,8 +233,13 @@ impl Module {
         // An engine frees compiled code only when it is dropped, so modules do not share one.
         let engine = Engine::new(&kind.config());
         let compiled = catch_unwind(AssertUnwindSafe(|| wasmi::Module::new(&engine, bytes)))
-            .map_err(|_| invalid_module("the compiler panicked"))?
-            .map_err(invalid_module)?;
+            .map_err(|panic| match panic.downcast_ref::<String>() {
+                Some(text) if text.ends_with(COMPILER_OUT_OF_MEMORY) => {
+                    SandboxError::HostOutOfMemory
+                }
+                _ => invalid_module("the compiler panicked"),
+            })?
+            .map_err(|error| compiler_error(&error))?;
         if compiled.imports().len() + compiled.exports().count() > MAX_IMPORTS_AND_EXPORTS {
             return Err(invalid_module(format!(
                 "it has more than {MAX_IMPORTS_AND_EXPORTS} imports and exports"
@@ -213,7 +248,7 @@ impl Module {
         let linker = Arc::new(imports::linker(&engine).expect("the imports have distinct names"));
         let module = Self { compiled, linker };
         // Instantiation checks the imports, the exports and the initial sizes.
-        module.instantiate()?;
+        module.link()?;
         Ok(module)
     }
 
@@ -222,11 +257,19 @@ impl Module {
     /// # Errors
     /// Returns an error if the host cannot allocate the instance's memory.
     pub fn instantiate(&self) -> Result<Instance, SandboxError> {
+        // `compile` has created an instance, so the module cannot be the cause of a failure. wasmi
+        // reports some failed allocations by panicking.
+        let linked = catch_unwind(AssertUnwindSafe(|| self.link()));
+        linked.ok().and_then(Result::ok).ok_or(SandboxError::HostOutOfMemory)
+    }
+
+    fn link(&self) -> Result<Instance, SandboxError> {
         let state = HostState { memory_limit: MAX_INITIAL_MEMORY_BYTES, ..HostState::default() };
         let mut store = Store::new(self.compiled.engine(), state);
         store.limiter(|state| state);
         let instance = self.linker.instantiate_and_start(&mut store, &self.compiled);
         let instance = instance.map_err(|error| match &store.data().denied {
+            Some(SandboxError::HostOutOfMemory) => SandboxError::HostOutOfMemory,
             Some(reason) => invalid_module(format!("before its first call, {reason}")),
             None => invalid_module(error),
         })?;
@@ -354,7 +397,10 @@ impl Instance {
         if let Some(error) = self.store.data().denied.as_ref().or(error.downcast_ref()) {
             return error.clone();
         }
+        // wasmi never compiles a function of a flow module again after a failure.
+        compiler_error(error).abort_if_host_failed();
         match error.as_trap_code() {
+            Some(TrapCode::OutOfSystemMemory) => SandboxError::HostOutOfMemory,
             Some(TrapCode::OutOfFuel) => SandboxError::OutOfFuel { limit: self.fuel_limit },
             Some(TrapCode::StackOverflow) => SandboxError::StackOverflow,
             // Rust keeps a second stack at the start of the memory, which grows towards address 0.
@@ -407,7 +453,7 @@ impl HostState {
 
     /// Traps, because a guest that saw the failure could compute another result than on other nodes.
     fn host_allocation_failed(&mut self) -> Result<(), LimiterError> {
-        self.deny(SandboxError::Trap("the node is out of memory".to_owned()))
+        self.deny(SandboxError::HostOutOfMemory)
     }
 }
 

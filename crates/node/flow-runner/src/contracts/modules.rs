@@ -95,7 +95,12 @@ impl ModuleError {
 
     pub(super) fn is_transient(&self) -> bool {
         use QueryError::{Connection, Timeout, Unavailable};
-        matches!(self, Self::Local(_) | Self::Fetch(Connection(_) | Timeout(_) | Unavailable))
+        matches!(
+            self,
+            Self::Local(_)
+                | Self::Compile(SandboxError::HostOutOfMemory)
+                | Self::Fetch(Connection(_) | Timeout(_) | Unavailable)
+        )
     }
 }
 

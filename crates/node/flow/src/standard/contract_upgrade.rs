@@ -11,14 +11,14 @@ use quorate_ledger::limits::MAX_WIRE_BYTES;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{
     ContractRef, ContractRegistry, SignedTransaction, StateAndRef, StateRef, TransactionState,
-    UpgradedState,
+    UpgradedState, VerificationError,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Flow, Responder};
 use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
-use crate::error::FlowError;
+use crate::error::{FlowError, HostError};
 use crate::journal::{LockTarget, SignaturePolicy};
 use crate::standard::{
     UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality,
@@ -51,16 +51,16 @@ enum Conversion {
 
 impl UpgradeRequest {
     /// Runs the conversions, and returns the result of the side effect.
-    pub fn perform(&self, installed: &ContractRegistry) -> Result<serde_json::Value, FlowError> {
+    pub fn perform(&self, installed: &ContractRegistry) -> Result<serde_json::Value, HostError> {
         if self.states.len() > MAX_STATES {
             let reason = format!("at most {MAX_STATES} states can be converted at once");
-            return Err(FlowError::internal(reason));
+            return Err(FlowError::internal(reason).into());
         }
         // The result is one journal entry, and a contract can return megabytes for each state.
         let old_bytes: usize = self.states.iter().map(|it| it.data.len()).sum();
         let mut budget = old_bytes + MAX_WIRE_BYTES;
         let convert = |state| match installed.convert(state, &self.to) {
-            Ok(new) => match budget.checked_sub(new.data.len() + new.state_type.len()) {
+            Ok(new) => Ok(match budget.checked_sub(new.data.len() + new.state_type.len()) {
                 Some(remaining) => {
                     budget = remaining;
                     Conversion::Converted(new)
@@ -68,11 +68,15 @@ impl UpgradeRequest {
                 None => Conversion::Refused(
                     "the converted states are too large together; repeat the flow".to_owned(),
                 ),
-            },
-            Err(error) => Conversion::Refused(error.to_string()),
+            }),
+            Err(error @ VerificationError::Transient(_)) => {
+                Err(HostError::Transient(error.to_string()))
+            }
+            Err(error) => Ok(Conversion::Refused(error.to_string())),
         };
-        serde_json::to_value(Vec::from_iter(self.states.iter().map(convert)))
-            .map_err(|error| FlowError::internal(error.to_string()))
+        let conversions = self.states.iter().map(convert).collect::<Result<Vec<_>, _>>()?;
+        serde_json::to_value(conversions)
+            .map_err(|error| FlowError::internal(error.to_string()).into())
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_identity::SecureHash;
 
 use super::rejection::{InvalidTransaction, Rejection};
-use crate::ledger_transaction::{Contract, ContractRegistry, LedgerTransaction};
+use crate::ledger_transaction::{Contract, ContractRegistry, LedgerTransaction, VerificationError};
 use crate::state::ContractRef;
 
 /// The contracts of all versions of a node's applications.
@@ -78,18 +78,25 @@ impl ContractRun {
     }
 
     /// Checks the platform rules and runs the contracts, on the calling thread.
-    pub fn run(self) -> Verdict {
+    ///
+    /// # Errors
+    /// Returns an error only if the node could not run a contract. A node must then retry, and must
+    /// not report the transaction as invalid.
+    pub fn run(self) -> Result<Verdict, Rejection> {
         let tx = self.transaction.id();
         // The transaction is untrusted input to application code. If a contract panics on it, the
         // transaction is invalid.
         let verify = || self.transaction.verify(&self.contracts);
-        Verdict(match catch_unwind(AssertUnwindSafe(verify)) {
+        Ok(Verdict(match catch_unwind(AssertUnwindSafe(verify)) {
+            Ok(Err(error @ VerificationError::Transient(_))) => {
+                return Err(Rejection::new(tx, error));
+            }
             Ok(verified) => verified.map_err(|error| Rejection::new(tx, error)),
             Err(panic) => {
                 let message = panic_text(panic.as_ref()).to_owned();
                 Err(Rejection::new(tx, InvalidTransaction::ContractPanicked(message)))
             }
-        })
+        }))
     }
 }
 

@@ -100,7 +100,7 @@ impl Host for MemoryHost<'_> {
     }
 
     async fn run(&self, run: ContractRun) -> Result<Verdict, Rejection> {
-        Ok(run.run())
+        run.run()
     }
 
     async fn yield_now(&self) {}

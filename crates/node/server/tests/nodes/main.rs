@@ -36,6 +36,7 @@ mod ledger_recovery;
 mod lifecycle;
 mod map_server;
 mod map_service;
+mod memory_shortage;
 mod metrics;
 mod mismatches;
 mod modes;

@@ -5,14 +5,14 @@ use quorate_cash::{CashContract, IssuanceReference, Token};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::limits::{MAX_INPUTS, MAX_OUTPUTS, MAX_REFERENCES};
 use quorate_ledger::{
-    Attachment, Command, Contract, LedgerTransaction, StateRef, TimeWindow, Timestamp,
-    TransactionBuilder, TransactionState, TxId, UpgradedState, canonical, contract_abi,
+    Attachment, Command, Contract, ContractViolation, LedgerTransaction, StateRef, TimeWindow,
+    Timestamp, TransactionBuilder, TransactionState, TxId, UpgradedState, canonical, contract_abi,
 };
 use quorate_test_apps::TestApp;
 use quorate_wasm::contract::{ContractModule, WasmContract};
-use quorate_wasm::sandbox::{MAX_MEMORY_BYTES, Module, ModuleKind};
+use quorate_wasm::sandbox::{MAX_MEMORY_BYTES, Module, ModuleKind, SandboxError};
 
-use crate::sandbox::{call, guest};
+use crate::sandbox::{call, guest, with_little_memory};
 
 fn party(name: &str) -> Party {
     let key = KeyPair::ed25519_from_seed(SecureHash::sha256(name.as_bytes()).as_bytes());
@@ -79,6 +79,27 @@ fn returning(output: &[u8]) -> Vec<u8> {
     let data: String = output.iter().map(|byte| format!("\\{byte:02x}")).collect();
     let items = format!("(data (i32.const 65536) \"{data}\")");
     guest(&items, &call("output", &[65536, output.len() as i32]))
+}
+
+#[test]
+fn shortage_of_host_memory_is_transient() {
+    quorate_testkit::own_process::run(|| {
+        let body = call("output", &[0, 1]) + "(drop (memory.grow (i32.const 2000)))";
+        let contract = contract(&guest(r#"(data (i32.const 0) "\01")"#, &body));
+        let large = r#"(module (memory (export "memory") 100)
+            (func (export "quorate_v1_call") (param i32)))"#;
+        let module =
+            Module::compile(ModuleKind::Contract, &wat::parse_str(large).unwrap()).unwrap();
+        let tx = payment();
+        let expected = ContractViolation::transient(SandboxError::HostOutOfMemory.to_string());
+        with_little_memory(|| {
+            assert_eq!(contract.verify(&tx), Err(expected.clone()));
+            assert_eq!(contract.upgrade(&tx.outputs()[0]).err(), Some(expected));
+            let instances: Result<Vec<_>, _> = (0..100).map(|_| module.instantiate()).collect();
+            assert_eq!(instances.err(), Some(SandboxError::HostOutOfMemory));
+        });
+        contract.verify(&tx).unwrap();
+    });
 }
 
 #[test]

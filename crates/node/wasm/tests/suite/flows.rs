@@ -78,6 +78,21 @@ fn issue(signer: &str) -> SignedTransaction {
 }
 
 #[test]
+fn shortage_of_host_memory_hospitalises_the_flow() {
+    quorate_testkit::own_process::run(|| {
+        let on_step = "(drop (memory.grow (i32.const 1000)))";
+        let mut network = network(&Script { on_step, ..script([finish("1")]) });
+        let flow = crate::sandbox::with_little_memory(|| {
+            let flow = network.start_by_name("Alice", FLOW, Value::Null);
+            network.run_until_idle();
+            flow
+        });
+        let reason = network.view(&flow).and_then(|view| view.hospital_reason);
+        quorate_testkit::assert_contains(&reason.unwrap(), "the node is out of memory");
+    });
+}
+
+#[test]
 fn faults_fail_only_their_flow() {
     let deep = "[".repeat(10_000) + &"]".repeat(10_000);
     for (script, expected) in [

@@ -31,6 +31,21 @@ pub(crate) fn call(function: &str, arguments: &[i32]) -> String {
     format!("(call ${function} {})", arguments.collect::<String>())
 }
 
+/// Runs `work` while this process can allocate only 16 MiB more. The test needs its own process.
+pub(crate) fn with_little_memory<T>(work: impl FnOnce() -> T) -> T {
+    let set_limit = |bytes: &str| {
+        let arguments = [format!("--pid={}", std::process::id()), format!("--data={bytes}:")];
+        assert!(std::process::Command::new("prlimit").args(arguments).status().unwrap().success());
+    };
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let mut words = status.split_whitespace().skip_while(|word| *word != "VmData:");
+    let used_kib: u64 = words.nth(1).unwrap().parse().unwrap();
+    set_limit(&((used_kib << 10) + (16 << 20)).to_string());
+    let result = work();
+    set_limit("unlimited");
+    result
+}
+
 fn instance(items: &str, body: &str) -> Instance {
     let module = Module::compile(ModuleKind::Contract, &guest(items, body));
     module.unwrap().instantiate().unwrap()
