@@ -3,6 +3,9 @@
 //! One request locks the cash under all notaries, so two payments cannot each lock a part and then
 //! both fail. Each move is a complete notary change. If the flow ends after one, the node still
 //! owns all its cash.
+//!
+//! Cash never moves from a validating notary to a non-validating one, where any member that knows a
+//! coin can destroy it. Otherwise a peer could cause such a move with a gift or with an IOU.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +60,8 @@ impl Coins {
                 Err(shortage) => shortage,
             };
             explained.notary = None;
-            remedy = "; the flow quorate.ChangeNotary moves cash to one notary";
+            remedy = "; the flow quorate.ChangeNotary moves cash to one notary, and only that flow \
+                      moves it from a validating notary to a non-validating one";
         }
         let currency = amount.currency;
         let describe = |(notary, sum): (&String, &i128)| {
@@ -71,7 +75,8 @@ impl Coins {
     }
 
     /// Locks `amount` under any of `notaries`, and moves it to the notary of `filter`, or else to
-    /// the one that has the most of it. Returns the shortage under all notaries together otherwise.
+    /// the one that has the most of it, preferring validating notaries. Otherwise returns the
+    /// shortage under all notaries from which cash may move.
     async fn gather(
         ctx: &Context,
         amount: Amount,
@@ -82,10 +87,18 @@ impl Coins {
         let named = notaries.iter().find(|it| Some(&it.name) == filter.notary);
         let notary = named.or(notaries.first()).ok_or_else(no_notary_error)?;
         let mut coins = Self::from_states(notary.clone(), Vec::new())?;
+        let known = ctx.notaries().await?;
+        let validates =
+            |party: &Party| known.iter().any(|it| it.identity == *party && it.validating);
         for _ in 0..MAX_GATHER_ROUNDS {
+            let has_target = named.is_some() || !coins.states.is_empty();
+            let mut sources = notaries.to_vec();
+            if has_target && !validates(&coins.notary) {
+                sources.retain(|source| !validates(source));
+            }
             let missing = Amount::new(coins.missing(amount), amount.currency);
             let request = SelectionRequest {
-                alternatives: vec![filter.criteria(&ctx.me(), amount, notaries)],
+                alternatives: vec![filter.criteria(&ctx.me(), amount, &sources)],
                 schema: cash::SCHEMA.to_owned(),
                 column: cash::AMOUNT.to_owned(),
                 at_least: missing.quantity,
@@ -105,14 +118,15 @@ impl Coins {
                 }
             };
             let parts = coins.needed_by_notary(selected, missing)?;
-            if named.is_none() && coins.states.is_empty() {
-                let value = |notary: &&Party| {
+            if !has_target {
+                let rank = |notary: &&Party| {
                     let states = parts.get(&notary.name).into_iter().flatten();
-                    states.map(|coin| i128::from(coin.cash.amount.quantity)).sum::<i128>()
+                    let sum: i128 = states.map(|coin| i128::from(coin.cash.amount.quantity)).sum();
+                    (sum > 0 && validates(notary), sum)
                 };
                 // The last maximum wins, so a tie goes to the oldest notary.
-                let richest = notaries.iter().rev().max_by_key(value);
-                coins.notary = richest.unwrap_or(notary).clone();
+                let best = notaries.iter().rev().max_by_key(rank);
+                coins.notary = best.unwrap_or(notary).clone();
             }
             for (from, mut states) in parts {
                 if from != coins.notary.name {

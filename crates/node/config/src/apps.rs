@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_flow::App;
+use quorate_flow::standard::StandardApp;
 use quorate_runtime::config::Section;
 use quorate_runtime::hocon::Value;
 
@@ -21,13 +22,14 @@ pub enum AppSettingsError {
 impl NodeConfiguration {
     /// Checks that each of the `installed` applications accepts its entry of the `apps` section. Other
     /// entries are allowed, because their packages may be installed later. The entry of an application
-    /// in `cordapps.replaceBuiltIn` belongs to its package.
+    /// in `cordapps.replaceBuiltIn` belongs to its package. [`StandardApp`] is always installed.
     ///
     /// # Errors
     /// Returns the problem of the first entry that has one.
     pub fn check_app_settings(&self, installed: &[Arc<dyn App>]) -> Result<(), AppSettingsError> {
+        let standard: Arc<dyn App> = Arc::new(StandardApp);
         for (name, settings) in &self.app_settings {
-            let named = installed.iter().filter(|app| app.name() == name);
+            let named = installed.iter().chain([&standard]).filter(|app| app.name() == name);
             let is_replaced = self.cordapps.replace_built_in.contains(name);
             let named = named.filter(|app| app.package().is_some() || !is_replaced);
             if let Some(app) = named.max_by_key(|app| app.version()) {

@@ -92,8 +92,7 @@ fn built_in_apps_need_the_key_or_development_mode() {
 
 #[test]
 fn applications_validate_their_settings() {
-    let installed: [Arc<dyn quorate_flow::App>; 2] =
-        [Arc::new(quorate_cash::CashApp), Arc::new(quorate_flow::standard::StandardApp)];
+    let installed: [Arc<dyn quorate_flow::App>; 1] = [Arc::new(quorate_cash::CashApp)];
     let valid = parse_valid(&minimal_with("apps.cash.additionalCurrencies = [BTC]"));
     valid.check_app_settings(&installed).unwrap();
     let for_later = parse_valid(&minimal_with("apps.bonds.size = 1"));
@@ -101,11 +100,11 @@ fn applications_validate_their_settings() {
     let listing = valid.describe();
     assert_contains(&listing, r#"apps.cash.additionalCurrencies = ["BTC"]  # "#);
     assert!(!listing.contains(r#"["BTC"]  # default"#), "{listing}");
-    let standard = format!("apps.{}.size = 1", installed[1].name());
     for (extra, expected) in [
         ("apps.cash.additionalCurrencies = [btc]", "three letters"),
         ("apps.cash.currencies = [BTC]", "unknown field `currencies`"),
-        (standard.as_str(), "has no settings"),
+        ("apps.quorate.size = 1", "unknown field `size`"),
+        ("apps.quorate.acceptedNotaries = [Notary]", "apps.quorate is invalid"),
     ] {
         let checked = parse_valid(&minimal_with(extra)).check_app_settings(&installed);
         let error = quorate_runtime::tasks::error_chain(&checked.unwrap_err());

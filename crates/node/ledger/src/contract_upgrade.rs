@@ -117,6 +117,10 @@ pub enum UpgradeError {
     /// The command lacks a signer for the input with this index.
     #[error("a party that must agree to the upgrade of input {0} is not among the signers")]
     Signer(usize),
+    /// The command has a signer that no conversion requires. Nodes sign upgrades automatically, so
+    /// any member could otherwise make any node sign and store one.
+    #[error("a signer is neither a participant nor required by the new contract")]
+    UnneededSigner,
 }
 
 /// Builds the transaction that upgrades states to `code`. Each state is paired with its

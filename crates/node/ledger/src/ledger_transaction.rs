@@ -483,6 +483,7 @@ impl LedgerTransaction {
     fn verify_upgrade(&self, contracts: &ContractRegistry) -> Result<(), VerificationError> {
         let to = contract_upgrade::check_structure(&self.wire)?;
         let signers = self.signers_of(Command::CONTRACT_UPGRADE);
+        let mut unneeded = signers.clone();
         for (index, (input, output)) in self.inputs.iter().zip(self.outputs()).enumerate() {
             let converted = contracts.convert(&input.state, to)?;
             if converted.output(&input.state, to.code) != *output {
@@ -491,14 +492,21 @@ impl LedgerTransaction {
             if !converted.signers().all(|key| signers.contains(key)) {
                 return Err(UpgradeError::Signer(index).into());
             }
+            for key in converted.signers() {
+                unneeded.remove(key);
+            }
+        }
+        if !unneeded.is_empty() {
+            return Err(UpgradeError::UnneededSigner.into());
         }
         Ok(())
     }
 
-    /// Verifies that each output differs from its input only in the notary, and that every
-    /// participant is a required signer.
+    /// Verifies that each output differs from its input only in the notary, and that the signers
+    /// are exactly the participants.
     fn verify_notary_change(&self) -> Result<(), VerificationError> {
         let signers = self.signers_of(Command::NOTARY_CHANGE);
+        let mut unneeded = signers.clone();
         for (index, (input, output)) in self.inputs.iter().zip(self.outputs()).enumerate() {
             let mut moved = input.state.clone();
             moved.notary = output.notary.clone();
@@ -511,6 +519,13 @@ impl LedgerTransaction {
                 let reason = format!("participant {key} of input {index} is not among the signers");
                 return Err(VerificationError::NotaryChange(reason));
             }
+            for key in &output.participants {
+                unneeded.remove(key);
+            }
+        }
+        if let Some(key) = unneeded.first() {
+            let reason = format!("signer {} is not a participant", key.to_string_short());
+            return Err(VerificationError::NotaryChange(reason));
         }
         Ok(())
     }

@@ -379,7 +379,9 @@ impl Cases {
         };
         let old = || plain(Token::Old);
         let new = || plain(Token::New);
-        add("upgrade", old(), new(), &with_verifiers, IN_TIME, VALID);
+        let shared = |state| TransactionState { participants: with_verifiers.clone(), ..state };
+        add("upgrade", shared(old()), shared(new()), &with_verifiers, IN_TIME, VALID);
+        add("unneeded signer", old(), new(), &with_verifiers, IN_TIME, "neither a participant");
         add("upgrade without consent", old(), new(), &thief, IN_TIME, "is not among the signers");
         add("upgrade of retired code", plain(Token::Retired), new(), &owner, IN_TIME, VALID);
         let expiring = || plain(Token::PastDeadline);

@@ -20,6 +20,7 @@ use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
 use crate::error::{FlowError, HostError};
 use crate::journal::{LockTarget, SignaturePolicy};
+use crate::standard::consent::signs_as_party;
 use crate::standard::{
     UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality,
     sign_transaction,
@@ -256,6 +257,10 @@ impl Responder for UpgradeContractResponder {
             if !states.all(|state| state.participants.contains(&initiator)) {
                 let reason = "only a participant of a state can request its upgrade";
                 return Err(FlowError::failed(reason));
+            }
+            // A valid upgrade lists only the signers that the new contract requires.
+            if !signs_as_party(wire, &ctx.me().owning_key) {
+                return Err(FlowError::failed("the upgrade does not need this node's consent"));
             }
             Ok(())
         })

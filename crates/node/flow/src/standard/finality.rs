@@ -321,6 +321,7 @@ async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
         receive_and_verify(ctx, session, expected, |_| SignaturePolicy::AllButNotary).await?;
     let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
+    super::consent::check_offer(ctx, &transaction).await?;
     received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
     record_in_flight(ctx, &transaction).await?;
     ctx.reach_stage(&transaction, Stage::InDoubt);

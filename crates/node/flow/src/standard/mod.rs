@@ -20,6 +20,7 @@
 
 mod backchain;
 mod cancellation;
+mod consent;
 mod contract_upgrade;
 mod delivery;
 mod finality;
@@ -76,6 +77,10 @@ impl App for StandardApp {
 
     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
         vec![Arc::new(recovery::ProbeContract)]
+    }
+
+    fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
+        <consent::Settings as serde::Deserialize>::deserialize(settings).map(drop)
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {

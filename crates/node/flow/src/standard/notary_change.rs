@@ -83,6 +83,13 @@ impl Responder for ChangeNotaryResponder {
                 let reason = "only a participant of a state can request a notary change";
                 return Err(FlowError::failed(reason));
             }
+            let me = ctx.me().owning_key;
+            if !wire.outputs().iter().all(|state| state.participants.contains(&me)) {
+                return Err(FlowError::failed(
+                    "this node is not a participant of every state; move states with different \
+                     participants separately",
+                ));
+            }
             let has_known_notary = |state: &TransactionState| {
                 notaries.iter().any(|known| known.identity == state.notary)
             };

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A flow that moves states to another notary. Every participant's node is asked to sign, and
-/// agrees if the initiator is also a participant and the new notary belongs to the network.
+/// agrees if the initiator is also a participant and its operator accepts the new notary.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ChangeNotary {

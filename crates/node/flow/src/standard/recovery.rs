@@ -56,6 +56,14 @@ impl Contract for ProbeContract {
         ContractViolation::require(
             tx.inputs().is_empty() && tx.outputs().len() == 1,
             "a probe transaction must have no inputs and exactly one output",
+        )?;
+        // Every node has this contract, so it must not let a member create states for others.
+        let state = &tx.outputs()[0];
+        ContractViolation::require(state.data.is_empty(), "a probe state must have no data")?;
+        let signs = |key| tx.commands().iter().any(|command| command.signers.contains(key));
+        ContractViolation::require(
+            state.participants.iter().all(signs),
+            "the participants of a probe state must sign",
         )
     }
 }
@@ -67,16 +75,16 @@ pub(super) async fn build_probe(
     builder: TransactionBuilder,
     notary: &Party,
 ) -> Result<SignedTransaction, FlowError> {
+    // A one-time key keeps the state out of every vault. Also, a command cannot name the notary's
+    // key as a signer, and this node may be the notary.
+    let signer = KeyPair::ed25519_from_seed(&ctx.entropy().await?);
     let state = TransactionState {
         contract: ContractRef { name: PROBE_CONTRACT.to_owned(), code: ProbeContract.code() },
         state_type: PROBE_CONTRACT.to_owned(),
         data: Vec::new(),
-        participants: vec![ctx.me().owning_key],
+        participants: vec![signer.public().clone()],
         notary: notary.clone(),
     };
-    // Use a one-time key. A command cannot name the notary's key as a signer, and this node may be
-    // the notary.
-    let signer = KeyPair::ed25519_from_seed(&ctx.entropy().await?);
     let wire = builder
         .add_output(state)
         .add_command(Command::new(PROBE_CONTRACT, [signer.public().clone()]))

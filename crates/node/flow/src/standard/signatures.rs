@@ -125,6 +125,7 @@ where
         return Err(session.malformed("a transaction to sign", NO_SUBMITTER));
     }
     check(transaction.clone()).await?;
+    super::consent::check_offer(ctx, &transaction).await?;
     received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
     accept(session).await?;
     let notary = transaction.wire().notary();

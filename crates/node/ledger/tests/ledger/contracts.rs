@@ -161,6 +161,14 @@ fn notary_change_alters_only_the_notary() {
         let error = resolve(wire).verify(&ContractRegistry::new()).unwrap_err();
         assert!(matches!(error, VerificationError::NotaryChange(_)));
     }
+    let with_outsider = Command::new(Command::NOTARY_CHANGE, ["Alice", "Bob"].map(public));
+    let wire = TransactionBuilder::new(party("Notary"))
+        .add_input(from.reference)
+        .add_output(moved(from.state.clone()))
+        .add_command(with_outsider.with_data(&party("Other")))
+        .build([6; 32]);
+    let error = resolve(wire.unwrap()).verify(&ContractRegistry::new()).unwrap_err();
+    assert!(error.to_string().contains("is not a participant"), "{error}");
     let unchanged = change(coin(100, "Alice"), "Alice");
     assert!(matches!(unchanged, Err(BuildError::NotaryChange(_))));
     assert!(

@@ -110,6 +110,7 @@ fn upgrade_follows_the_new_contract() {
         (&old, to(new_coin(500, "Bank"), &both), Err(Output(0))),
         (&old, to(new.clone(), &["Bank"]), Err(Signer(0))),
         (&old, to(new.clone(), &["Alice"]), Err(Signer(0))),
+        (&old, to(new.clone(), &["Alice", "Bank", "Bob"]), Err(UnneededSigner)),
         (&old, valid().add_output(new.clone()), Err(Shape)),
         (&old, valid().time_window(window(0, 3601)), Err(TimeWindow)),
         (&old, untimed(new.clone(), &both), Err(TimeWindow)),

@@ -374,7 +374,10 @@ fn failed(error: impl ToString) -> FlowError {
     FlowError::failed(error.to_string())
 }
 
-async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
+pub(crate) async fn sign(
+    ctx: &Context,
+    builder: TransactionBuilder,
+) -> Result<SignedTransaction, FlowError> {
     let builder = match ctx.network_parameters().await? {
         Some(hash) => builder.parameters(hash),
         None => builder,
@@ -535,7 +538,7 @@ impl Flow for Coax {
     }
 }
 
-async fn change_notary(
+pub(crate) async fn change_notary(
     ctx: &Context,
     states: &[StateAndRef],
     to: &Party,

@@ -96,7 +96,7 @@ async fn states_change_their_notary() {
         node_spec("PartyA"),
         node_spec("PartyB"),
         node_spec("PartyC"),
-        node_spec("Notary").notary(),
+        node_spec("Notary").notary().accepting(&["Notary", "OtherNotary"]),
         node_spec("OtherNotary").notary(),
     ];
     let world = TestNetwork::new(plans).await;
@@ -125,11 +125,8 @@ async fn states_change_their_notary() {
     let again = json!({ "states": [state] });
     let error = run_err(&client_a, "test.SpendAgain", again).await;
     assert_contains(&error, "already consumed");
-    // The old notary must not sign as a party, because that signature would also count as a
-    // notarisation.
     let coax = json!({ "state": state, "notary": name("OtherNotary") });
-    let signed = run_ok(&client_a, "test.Coax", coax).await;
-    assert_eq!(signed, json!(false));
+    assert_contains(&run_err(&client_a, "test.Coax", coax).await, "not a participant");
 
     // A state in which the old notary is a participant can also change notary, and the old notary
     // receives the transaction.
@@ -138,6 +135,10 @@ async fn states_change_their_notary() {
     });
     let issued = run_ok(&client_a, "cash.IssueIOU", debt).await;
     let issued: TxId = serde_json::from_value(issued["tx"].clone()).unwrap();
+    // The old notary must not sign as a party, because that signature would also count as a
+    // notarisation.
+    let coax = json!({ "state": StateRef::new(issued, 0), "notary": name("OtherNotary") });
+    assert_eq!(run_ok(&client_a, "test.Coax", coax).await, json!(false));
     let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("OtherNotary") });
     let changed = run_ok(&client_a, "quorate.ChangeNotary", change).await;
     let changed: TxId = serde_json::from_value(changed).unwrap();

@@ -61,6 +61,12 @@ impl NodeSpec {
         self.with("notary { validating = false }")
     }
 
+    /// Lists the notaries that the node accepts for its states.
+    pub(crate) fn accepting(self, notaries: &[&str]) -> Self {
+        let names = Vec::from_iter(notaries.iter().map(|notary| name(notary)));
+        self.with(&format!("apps.quorate.acceptedNotaries = {}", json!(names)))
+    }
+
     pub(crate) fn on_postgres(mut self) -> Self {
         self.postgres = true;
         self

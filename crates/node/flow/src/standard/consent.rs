@@ -1,0 +1,169 @@
+//! Decides whether a peer may give this node a state, or change a state's notary or contract.
+//!
+//! These checks apply in addition to those of an application. Decision 0047 explains them. Start
+//! with [`check_offer`].
+
+use std::collections::BTreeSet;
+
+use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_ledger::contract_policy::PLATFORM_APP;
+use quorate_ledger::limits::MAX_CRITERION_VALUES;
+use quorate_ledger::vault::{Aggregate, AggregateQuery, Criteria};
+use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, WireTransaction};
+use serde::Deserialize;
+
+use crate::context::Context;
+use crate::error::FlowError;
+
+/// The section `apps.quorate` of `node.conf`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Settings {
+    /// The notaries under which peers may put this node's states. Without the list, a new state may
+    /// have any notary, and no peer can change it.
+    accepted_notaries: Option<BTreeSet<X500Name>>,
+}
+
+/// Checks a verified transaction that a peer asks this node to sign or accept. Call it before
+/// recording anything.
+pub(super) async fn check_offer(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+) -> Result<(), FlowError> {
+    let wire = transaction.wire();
+    let me = ctx.me();
+    let accepted = ctx.settings::<Settings>(PLATFORM_APP).await?.accepted_notaries;
+    let is_replacement = wire.is_notary_change() || wire.is_contract_upgrade();
+    if accepted.is_none() && !is_replacement {
+        return Ok(());
+    }
+    // The node has consented already, and the settings or the vault may have changed since. Its
+    // signature alone does not show that, because notaries and oracles sign tear-offs.
+    if signs_as_party(wire, &me.owning_key) && is_in_flight(ctx, wire.id()).await? {
+        return Ok(());
+    }
+    let keys = own_keys(ctx).await?;
+    let is_own = |state: &TransactionState| state.participants.iter().any(|it| keys.contains(it));
+    let own_outputs = wire.outputs().iter().filter(|state| is_own(state));
+    for notary in BTreeSet::from_iter(own_outputs.map(|state| &state.notary)) {
+        let is_accepted = match &accepted {
+            Some(accepted) => accepted.contains(&notary.name),
+            None => !wire.is_notary_change(),
+        };
+        if !is_accepted {
+            return Err(FlowError::failed(format!(
+                "'{}' does not accept the notary '{}' for its states; its operator can add the \
+                 notary to apps.{PLATFORM_APP}.acceptedNotaries",
+                me.name, notary.name
+            )));
+        }
+        if let Some(old) = wire.notary().filter(|_| wire.is_notary_change()) {
+            check_no_downgrade(ctx, old, notary).await?;
+        }
+    }
+    if is_replacement {
+        // Each output has the participants of the input at its position.
+        let own = wire.inputs().iter().zip(wire.outputs()).filter(|(_, output)| is_own(output));
+        let inputs = Vec::from_iter(own.map(|(input, _)| *input));
+        check_accepted_before(ctx, inputs).await?;
+    }
+    Ok(())
+}
+
+/// Checks that a validating notary's signature will not stand in for its consent as a participant.
+///
+/// # Errors
+/// Returns [`FlowError::Verification`] if the notary must refuse the transaction.
+pub(super) async fn check_notarisation(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+) -> Result<(), FlowError> {
+    let wire = transaction.wire();
+    let tx = wire.id();
+    let is_party = wire.notary().is_some_and(|notary| signs_as_party(wire, &notary.owning_key));
+    // A repeated request finds the transaction final.
+    if !is_party
+        || is_in_flight(ctx, tx).await?
+        || ctx.missing_transactions(vec![tx]).await?.is_empty()
+    {
+        return Ok(());
+    }
+    let reason = "the notary is a participant and has not agreed to the transaction; use the flow \
+                  quorate.ChangeNotary";
+    Err(FlowError::Verification { tx, reason: reason.to_owned() })
+}
+
+/// Returns whether a command needs `key`. The required signers also include the notary.
+pub(super) fn signs_as_party(wire: &WireTransaction, key: &PublicKey) -> bool {
+    wire.commands().iter().any(|command| command.signers.contains(key))
+}
+
+/// Returns the keys whose states enter this node's vault. The peer chooses whether the flow runs as
+/// the node or as one of its services.
+async fn own_keys(ctx: &Context) -> Result<BTreeSet<PublicKey>, FlowError> {
+    let me = ctx.me();
+    let mut names = ctx.services().await?;
+    if names.contains(&me.name) {
+        names.extend(ctx.nodes_of(&me.name).await?);
+    }
+    let mut keys = BTreeSet::from([me.owning_key]);
+    for name in names {
+        keys.insert(ctx.party(&name).await?.owning_key);
+    }
+    Ok(keys)
+}
+
+async fn check_no_downgrade(ctx: &Context, old: &Party, new: &Party) -> Result<(), FlowError> {
+    let notaries = ctx.notaries().await?;
+    let validates =
+        |party: &Party| notaries.iter().any(|known| known.identity == *party && known.validating);
+    if validates(old) && !validates(new) {
+        return Err(FlowError::failed(format!(
+            "a shared state cannot move from the validating notary '{}' to '{}', where one party \
+             could destroy it; choose another validating notary",
+            old.name, new.name
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that an application of this node has accepted each of `states`.
+async fn check_accepted_before(ctx: &Context, mut states: Vec<StateRef>) -> Result<(), FlowError> {
+    states.sort();
+    let by_producer = Vec::from_iter(states.chunk_by(|one, other| one.tx == other.tx));
+    for outputs in by_producer {
+        let producer = outputs[0].tx;
+        // The peer may have learnt first that the producer is final. It can become final here at any
+        // time, so the vault must be read second.
+        if !is_in_flight(ctx, producer).await? && !are_in_vault(ctx, outputs).await? {
+            return Err(FlowError::failed(format!(
+                "an output of transaction {producer} is not an unconsumed state in the vault of \
+                 '{}'; share the state through its application first",
+                ctx.me().name
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn is_in_flight(ctx: &Context, tx: TxId) -> Result<bool, FlowError> {
+    let now = ctx.now().await?;
+    Ok(!ctx.in_flight_transactions(Some(tx), now).await?.is_empty())
+}
+
+/// Counts the states instead of loading them, which would copy them into the flow's journal.
+async fn are_in_vault(ctx: &Context, states: &[StateRef]) -> Result<bool, FlowError> {
+    for states in states.chunks(MAX_CRITERION_VALUES) {
+        let query = AggregateQuery {
+            criteria: Criteria::Refs(states.to_vec()),
+            group_by: Vec::new(),
+            aggregates: vec![Aggregate::Count],
+        };
+        let groups = ctx.aggregate(query).await?;
+        let count = groups.first().and_then(|group| group.values.first()?.as_integer());
+        if count != Some(states.len() as i128) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
