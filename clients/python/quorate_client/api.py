@@ -814,6 +814,7 @@ class VaultUpdate(TypedDict):
     produced: list[State]
     consumed: list[State]
     recordedAt: Time
+    more: NotRequired[bool]
 
 class VaultUpdates(TypedDict):
     """A batch of vault updates."""

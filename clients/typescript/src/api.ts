@@ -922,6 +922,7 @@ export interface VaultUpdate {
   produced: Array<State>;
   consumed: Array<State>;
   recordedAt: Time;
+  more?: boolean;
 }
 
 /** A batch of vault updates. */

@@ -350,7 +350,7 @@ async fn vault_track(
         position_only: true,
         ..Default::default()
     };
-    let updates = updates.map_ok(|update| fit_to_message(update.into_proto()));
+    let updates = updates.map_ok(api::VaultUpdate::into_proto);
     Ok(stream::iter([Ok(position)]).chain(updates).boxed())
 }
 
@@ -410,18 +410,6 @@ fn in_parts<T: Wire<P>, P: Message, M: Send + 'static>(
     let parts = split_into_parts(items.into_iter().map(T::into_proto).collect());
     let messages: Vec<_> = parts.into_iter().map(|part| Ok(message(part))).collect();
     stream::iter(messages).boxed()
-}
-
-/// Drops the JSON form of the states if a vault update exceeds the message size limit.
-///
-/// The JSON only repeats the states' bytes, and a large transaction must not block the stream
-/// forever.
-fn fit_to_message(mut update: proto::VaultUpdate) -> proto::VaultUpdate {
-    if update.encoded_len() > MAX_MESSAGE_BYTES {
-        let states = update.produced.iter_mut().chain(&mut update.consumed);
-        states.for_each(|state| state.content_json = None);
-    }
-    update
 }
 
 /// Converts a flow status for RPC clients that watch all flows, dropping the result and truncating

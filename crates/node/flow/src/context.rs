@@ -349,7 +349,8 @@ impl Context {
     }
 
     /// Queries the vault and returns one page of states. They are unconsumed unless the
-    /// [`Criteria`] ask for consumed states.
+    /// [`Criteria`] ask for consumed states. Only [`Page::next`] shows whether more states match,
+    /// because large states shorten a page.
     pub async fn query(&self, query: VaultQuery) -> Result<Page, FlowError> {
         let reply = self.host_request(HostRequest::Query(query)).await?;
         expect_reply!(reply, Reply::Page, "a page of states")

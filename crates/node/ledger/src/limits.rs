@@ -86,6 +86,9 @@ pub const MAX_REASON_BYTES: usize = 4_096;
 
 /// Maximum number of states on one page of a vault query.
 pub const MAX_PAGE_SIZE: u32 = 1_000;
+/// Maximum size of the encoded states on one page of a vault query, or in one vault update, in
+/// bytes. A single state may exceed it. The RPC encodings enlarge small states up to fourfold.
+pub const MAX_PAGE_BYTES: usize = 2 * 1024 * 1024;
 /// The number of states per page for a vault query that does not specify a page size.
 pub const DEFAULT_PAGE_SIZE: u32 = 200;
 /// Maximum number of conditions and logical operators in the criteria of a vault query.

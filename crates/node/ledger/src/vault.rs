@@ -16,7 +16,7 @@ use crate::{
     limits::{
         DEFAULT_PAGE_SIZE, MAX_AGGREGATE_VALUE_LENGTH, MAX_AGGREGATES, MAX_CRITERIA,
         MAX_CRITERIA_DEPTH, MAX_CRITERION_VALUES, MAX_CURSOR_BYTES, MAX_GROUP_FIELDS, MAX_GROUPS,
-        MAX_PAGE_SIZE, MAX_SORT_KEYS,
+        MAX_PAGE_BYTES, MAX_PAGE_SIZE, MAX_SORT_KEYS,
     },
     reference::{StateRef, TxId, UniqueId},
     schema::{ColumnValue, is_identifier},
@@ -333,7 +333,7 @@ pub struct PageRequest {
     /// pages, and states move between pages while the vault changes.
     #[schemars(range(min = 1))]
     pub number: u32,
-    /// The number of states per page, from 1 to 1000.
+    /// The maximum number of states per page, from 1 to 1000. A page of large states has fewer.
     #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
     pub size: u32,
     /// Returns the states that follow this cursor, without counting the total.
@@ -606,6 +606,17 @@ pub struct Page {
     pub next: Option<PageCursor>,
 }
 
+/// Returns how many items with these sizes fit into [`MAX_PAGE_BYTES`]. The first always fits, so
+/// that no item can block a reader.
+pub fn page_length(sizes: impl IntoIterator<Item = usize>) -> usize {
+    let mut bytes = 0_usize;
+    let fits = |(index, size): &(usize, usize)| {
+        bytes = bytes.saturating_add(*size);
+        *index == 0 || bytes <= MAX_PAGE_BYTES
+    };
+    sizes.into_iter().enumerate().take_while(fits).count()
+}
+
 /// A position in the stream of vault updates. A subscriber resumes with the updates that follow its
 /// cursor.
 #[derive(
@@ -639,6 +650,8 @@ pub struct VaultUpdate {
     pub consumed: Vec<StateAndRef>,
     /// The time at which this node recorded the transaction.
     pub recorded_at: Timestamp,
+    /// Whether the changes exceed [`MAX_PAGE_BYTES`] and continue in the next update.
+    pub more: bool,
 }
 
 #[cfg(test)]

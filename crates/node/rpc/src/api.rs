@@ -611,6 +611,9 @@ pub struct VaultUpdate {
     pub consumed: Vec<State>,
     /// The time at which the transaction was recorded.
     pub recorded_at: Timestamp,
+    /// True if the transaction's changes are too large for one update, and continue in the next.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub more: bool,
 }
 
 /// A batch of vault updates.

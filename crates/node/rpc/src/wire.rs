@@ -7,6 +7,7 @@
 //! Start reading at [`Wire`]. It is implemented first for field types, and then field by field for
 //! messages. A new data type usually needs only one `message!` line.
 
+mod abridge;
 mod codec;
 
 use std::collections::BTreeMap;
@@ -355,10 +356,24 @@ message!(Party => Party { name, owning_key });
 message!(api::VaultState => VaultState {
     state, status, recorded_at, consumed_at, consumed_by, locked_by,
 });
-message!(api::VaultPage => VaultPage { states, total, number, size, next });
+convert!(api::VaultPage => proto::VaultPage:
+|page| abridge::page(proto::VaultPage {
+    states: page.states.into_proto(),
+    total: page.total.into_proto(),
+    number: page.number.into_proto(),
+    size: page.size.into_proto(),
+    next: page.next.into_proto(),
+}),
+|_, page| Ok(api::VaultPage {
+    states: Wire::from_proto("states", page.states)?,
+    total: Wire::from_proto("total", page.total)?,
+    number: Wire::from_proto("number", page.number)?,
+    size: Wire::from_proto("size", page.size)?,
+    next: Wire::from_proto("next", page.next)?,
+}));
 message!(Group => Group { key, values });
 convert!(api::VaultUpdate => proto::VaultUpdate:
-|update| proto::VaultUpdate {
+|update| abridge::update(proto::VaultUpdate {
     cursor: update.cursor.position,
     incarnation: update.cursor.incarnation,
     tx: update.tx.into_proto(),
@@ -366,13 +381,15 @@ convert!(api::VaultUpdate => proto::VaultUpdate:
     consumed: update.consumed.into_proto(),
     recorded_at: update.recorded_at.into_proto(),
     position_only: false,
-},
+    more: update.more,
+}),
 |_, update| Ok(api::VaultUpdate {
     cursor: api::VaultCursor::new(update.incarnation, update.cursor),
     tx: Wire::from_proto("tx", update.tx)?,
     produced: Wire::from_proto("produced", update.produced)?,
     consumed: Wire::from_proto("consumed", update.consumed)?,
     recorded_at: Wire::from_proto("recorded_at", update.recorded_at)?,
+    more: update.more,
 }));
 message!(api::Holding => Holding { amount, unit, owner, issuer });
 required!(api::Holding => Holding);
@@ -384,7 +401,19 @@ enumeration!(TransactionStatus { Final, InFlight, Archived, Missing });
 convert!(SignedTransaction => Vec<u8>:
     |signed| signed.encode(),
     |field, bytes| SignedTransaction::decode(&bytes).map_err(|error| WireError::new(field, error)));
-message!(api::TransactionDetails => TransactionDetailsReply { status, recorded_at, signed, states });
+convert!(api::TransactionDetails => proto::TransactionDetailsReply:
+|details| abridge::details(proto::TransactionDetailsReply {
+    status: details.status.into_proto(),
+    recorded_at: details.recorded_at.into_proto(),
+    signed: details.signed.into_proto(),
+    states: details.states.into_proto(),
+}),
+|_, details| Ok(api::TransactionDetails {
+    status: Wire::from_proto("status", details.status)?,
+    recorded_at: Wire::from_proto("recorded_at", details.recorded_at)?,
+    signed: Wire::from_proto("signed", details.signed)?,
+    states: Wire::from_proto("states", details.states)?,
+}));
 message!(api::TransactionOutline => TransactionOutline {
     commands, input_count, output_count, holdings, parents, parent_count,
 });
@@ -468,13 +497,13 @@ impl Wire<proto::State> for api::State {
 
 impl Wire<proto::TransactionReply> for api::Transaction {
     fn into_proto(self) -> proto::TransactionReply {
-        proto::TransactionReply {
+        abridge::transaction(proto::TransactionReply {
             tx: self.id.into_proto(),
             signed: self.signed.encode(),
             r#final: self.is_final,
             recorded_at: self.recorded_at.into_proto(),
             content_json: self.content.into_proto(),
-        }
+        })
     }
 
     fn from_proto(_: &'static str, reply: proto::TransactionReply) -> WireResult<Self> {

@@ -1,11 +1,14 @@
 //! Reads pages of vault states and vault updates.
+//!
+//! Peers choose the size of states, so both reads look at the sizes before they load large states.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ledger::UniqueId;
 use quorate_ledger::vault::{
     Criteria, Cursor, Page, QueryError, SortKey, StateStatus, VaultQuery, VaultState, VaultUpdate,
+    page_length,
 };
+use quorate_ledger::{StateAndRef, UniqueId};
 
 use crate::Store;
 use crate::error::Error;
@@ -18,10 +21,12 @@ use crate::sql::{Connection, Row, Value, values};
 /// Maximum number of vault updates that one call returns.
 pub const MAX_UPDATES: u32 = 1_000;
 
-const STATE_COLUMNS: &str =
-    "v.tx_id, v.idx, v.state, v.status, v.recorded_at, v.consumed_at, v.consumed_by, l.flow_id";
-/// The number of columns in [`STATE_COLUMNS`].
-const STATE_COLUMN_COUNT: usize = 8;
+/// The largest state that the statement for a page returns, in bytes. A larger one is read
+/// separately, if it fits on the page.
+const MAX_INLINE_BYTES: usize = 16 * 1024;
+
+/// The column of a page's row that has the state's size. The sort keys follow it.
+const SIZE_COLUMN: usize = 8;
 
 /// Returns the order of a query, and the SQL and parameters that select its page.
 fn page_statement(
@@ -42,7 +47,11 @@ fn page_statement(
         let skipped = i64::from(page.size) * i64::from(page.number - 1);
         rest += &format!(" OFFSET {}", filter.bind(skipped));
     }
-    let columns = format!("{STATE_COLUMNS}, {}", order.columns());
+    let columns = format!(
+        "v.tx_id, v.idx, CASE WHEN LENGTH(v.state) <= {MAX_INLINE_BYTES} THEN v.state END, v.status,
+         v.recorded_at, v.consumed_at, v.consumed_by, l.flow_id, CAST(LENGTH(v.state) AS BIGINT), {}",
+        order.columns()
+    );
     let (select, values) = filter.select(schemas, &columns, &rest);
     Ok((order, select, values))
 }
@@ -68,8 +77,19 @@ async fn configure_planner(connection: &mut Connection, query: &VaultQuery) -> R
 
 impl Store {
     /// Returns one page of the vault states that match `query`, and the total number of matches if
-    /// the query asks for it, from one consistent snapshot.
+    /// the query asks for it, from one consistent snapshot. Large states shorten the page; see
+    /// [`page_length`].
     pub async fn vault_query(&self, query: &VaultQuery) -> Result<Page, Error> {
+        self.vault_query_up_to(query, usize::MAX).await
+    }
+
+    /// Like [`Self::vault_query`], but ends the page after `max_states`, which must be positive.
+    /// Unlike a smaller page size, this does not move the start of a numbered page.
+    pub async fn vault_query_up_to(
+        &self,
+        query: &VaultQuery,
+        max_states: usize,
+    ) -> Result<Page, Error> {
         let operation = "querying the vault";
         query.validate()?;
         let schemas = self.schemas();
@@ -91,21 +111,24 @@ impl Store {
                 let total = connection.fetch_dynamic(operation, count, count_values);
                 Some(total.await?.first().map_or(Ok(0), |row| row.count(0))?)
             };
-            Ok((rows, total))
+            let length = fitting_rows(&rows, SIZE_COLUMN)?.min(size).min(max_states);
+            let mut states = Vec::with_capacity(length);
+            for row in &rows[..length] {
+                states.push(vault_state(row, load_state(connection, row).await?)?);
+            }
+            let mut next = None;
+            if rows.len() > length {
+                let position = order.position(&rows[length - 1], SIZE_COLUMN + 1)?;
+                next = Some(query.cursor_after(&position));
+            }
+            Ok(Page { states, total, number, size: page.size, next })
         });
-        let (rows, total) = found.await?;
-        let mut next = None;
-        if rows.len() > size {
-            let position = order.position(&rows[size - 1], STATE_COLUMN_COUNT)?;
-            next = Some(query.cursor_after(&position));
-        }
-        let states = rows.iter().take(size).map(vault_state);
-        Ok(Page { states: states.collect::<Result<_, _>>()?, total, number, size: page.size, next })
+        found.await
     }
 
     /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
     /// A caller that continues from the cursor of the last update receives every update exactly
-    /// once.
+    /// once. Large updates shorten the result; see [`page_length`].
     pub async fn vault_updates_since(
         &self,
         cursor: Cursor,
@@ -113,21 +136,27 @@ impl Store {
     ) -> Result<Vec<VaultUpdate>, Error> {
         let operation = "reading vault updates";
         let after = i64::try_from(cursor.0).unwrap_or(i64::MAX);
-        let limit = i64::from(limit.min(MAX_UPDATES));
+        let limit = limit.min(MAX_UPDATES);
         self.database()
             .snapshot(async move |connection| {
-                let sql = "SELECT seq FROM (
-                        SELECT seq FROM (SELECT DISTINCT produced_seq AS seq FROM vault_states
-                            WHERE produced_seq > $1 ORDER BY produced_seq LIMIT $2) p
-                        UNION
-                        SELECT seq FROM (SELECT DISTINCT consumed_seq AS seq FROM vault_states
-                            WHERE consumed_seq > $1 ORDER BY consumed_seq LIMIT $2) c) both_kinds
-                    ORDER BY seq LIMIT $2";
-                let positions = connection.fetch(operation, sql, values![after, limit]);
-                let Some(last) = positions.await?.pop() else {
+                let sql = "SELECT seq, CAST(SUM(size) AS BIGINT) FROM (
+                        SELECT * FROM (SELECT produced_seq AS seq, SUM(LENGTH(state)) AS size
+                            FROM vault_states WHERE produced_seq > $1
+                            GROUP BY produced_seq ORDER BY produced_seq LIMIT $2) p
+                        UNION ALL
+                        SELECT * FROM (SELECT consumed_seq AS seq, SUM(LENGTH(state)) AS size
+                            FROM vault_states WHERE consumed_seq > $1
+                            GROUP BY consumed_seq ORDER BY consumed_seq LIMIT $2) c) both_kinds
+                    GROUP BY seq ORDER BY seq LIMIT $2";
+                // The extra row shows whether the last update has another part.
+                let sizes = connection.fetch(operation, sql, values![after, limit + 1]).await?;
+                let length = fitting_rows(&sizes, 1)?.min(limit as usize);
+                let Some(last) = sizes[..length].last() else {
                     return Ok(Vec::new());
                 };
                 let last = last.int(0)?;
+                let positions: BTreeSet<u64> =
+                    sizes.iter().map(|row| row.count(0)).collect::<Result<_, _>>()?;
                 let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state
                     FROM vault_states WHERE produced_seq > $1 AND produced_seq <= $2
                     ORDER BY produced_seq, idx";
@@ -146,6 +175,8 @@ impl Store {
                             produced: Vec::new(),
                             consumed: Vec::new(),
                             recorded_at: row.timestamp(2)?,
+                            // Only the parts of one update have consecutive positions.
+                            more: positions.contains(&(seq + 1)),
                         };
                         let update = updates.entry(seq).or_insert(update);
                         let state = row.state(3)?;
@@ -170,14 +201,32 @@ impl Store {
     }
 }
 
-fn vault_state(row: &Row) -> Result<VaultState, Error> {
+/// Returns how many of `rows` fit on a page, according to the sizes in `column`.
+fn fitting_rows(rows: &[Row], column: usize) -> Result<usize, Error> {
+    let sizes: Vec<u64> = rows.iter().map(|row| row.count(column)).collect::<Result<_, _>>()?;
+    Ok(page_length(sizes.into_iter().map(|size| size as usize)))
+}
+
+/// Returns the state of a page's row. Call it in the snapshot that has returned the row.
+async fn load_state(connection: &mut Connection, row: &Row) -> Result<StateAndRef, Error> {
+    if row.count(SIZE_COLUMN)? <= MAX_INLINE_BYTES as u64 {
+        return row.state(0);
+    }
+    let state = row.state_ref(0)?;
+    let sql = "SELECT tx_id, idx, state FROM vault_states WHERE tx_id = $1 AND idx = $2";
+    let found = connection.fetch_one("reading a large state", sql, values![&state.tx, state.index]);
+    let missing = || Error::corrupt(format!("vault state {state}"), "the row is missing");
+    found.await?.ok_or_else(missing)?.state(0)
+}
+
+fn vault_state(row: &Row, state: StateAndRef) -> Result<VaultState, Error> {
     let status = match row.int(3)? {
         0 => StateStatus::Unconsumed,
         _ => StateStatus::Consumed,
     };
     let holder = |row: &Row, column| row.array(column, "soft lock holder");
     Ok(VaultState {
-        state: row.state(0)?,
+        state,
         status,
         recorded_at: row.timestamp(4)?,
         consumed_at: row.opt_timestamp(5)?,

@@ -7,7 +7,7 @@ use quorate_ledger::limits::MAX_GROUPS;
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{
     Aggregate, AggregateQuery, AggregateValue, Field, Group, Page, QueryError, Sort, SortKey,
-    VaultQuery, VaultState,
+    VaultQuery, VaultState, page_length,
 };
 
 use super::{Entry, Vault};
@@ -37,6 +37,7 @@ impl Vault {
         let size = query.page.size as usize;
         let rest = rows.get((page.number as usize - 1) * size..);
         let rest = rest.unwrap_or_default();
+        let size = page_length(rest.iter().take(size).map(|(_, it)| it.state.state.encode().len()));
         let states = rest.iter().take(size).map(|(_, entry)| VaultState {
             state: entry.state.clone(),
             status: entry.status(),

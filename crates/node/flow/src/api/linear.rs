@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{LinearState, SignedTransaction, StateAndRef, UniqueId};
 
 use super::Context;
@@ -81,8 +81,17 @@ impl Context {
     ) -> Result<Vec<StateAndRef>, FlowError> {
         let criteria = Criteria::of_type(state_type).and(Criteria::LinearIds(ids.to_vec()));
         let mut query = VaultQuery::new(criteria);
-        query.page = PageRequest::first(ids.len() as u32 + 1);
-        let states = self.query(query).await?.states;
-        Ok(states.into_iter().map(|found| found.state).collect())
+        query.page.skip_total = true;
+        let mut states = Vec::new();
+        // Large states shorten a page, and must not hide a duplicate.
+        loop {
+            query.page.size = (ids.len() + 1 - states.len()) as u32;
+            let page = self.query(query.clone()).await?;
+            states.extend(page.states.into_iter().map(|found| found.state));
+            if page.next.is_none() || states.len() > ids.len() {
+                return Ok(states);
+            }
+            query.page.after = page.next;
+        }
     }
 }

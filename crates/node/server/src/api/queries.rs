@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, PartitionSet, describe_entry};
 use quorate_identity::{Party, SecureHash, X500Name};
-use quorate_ledger::vault::{AggregateQuery, Cursor, Group, VaultQuery, VaultUpdate};
+use quorate_ledger::vault::{AggregateQuery, Cursor, Group, Page, VaultQuery, VaultUpdate};
 use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_node_api::{Caller, check_cursor, store_error};
 use quorate_node_flow_runner::applications::Applications;
@@ -117,6 +117,7 @@ impl Queries {
             produced: states(update.produced),
             consumed: states(update.consumed),
             recorded_at: update.recorded_at,
+            more: update.more,
         }
     }
 
@@ -385,27 +386,27 @@ impl Operations<Caller> for Queries {
     }
 
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
-        let page = self.store.vault_query(&query).await.map_err(query_error)?;
-        self.advance_high_water_mark().await?;
-        let states = self.with_apps(|node| {
-            let reader = StateReader::new(&node.applications);
-            let states = Vec::from_iter(page.states.into_iter().map(|row| {
-                let content = reader.content(&row.state.state);
-                api::VaultState::new(row, content)
-            }));
-            if reader.is_exhausted() {
-                let message = "the JSON of the page's states is too large; use a smaller page size";
-                return Err(RpcError::new(ErrorCode::TooLarge, message));
+        let mut max_states = usize::MAX;
+        loop {
+            let page = self.store.vault_query_up_to(&query, max_states).await;
+            let Page { states, total, number, size, next } = page.map_err(query_error)?;
+            self.advance_high_water_mark().await?;
+            let found = states.len();
+            let read = |node: &Self| {
+                let reader = StateReader::new(&node.applications);
+                let rows = states.into_iter().take_while(|_| !reader.should_end_page());
+                Vec::from_iter(rows.map(|row| {
+                    let content = reader.content(&row.state.state);
+                    api::VaultState::new(row, content)
+                }))
+            };
+            let states = self.with_apps(read).await?;
+            if states.len() == found {
+                return Ok(api::VaultPage { states, total, number, size, next });
             }
-            Ok(states)
-        });
-        Ok(api::VaultPage {
-            total: page.total,
-            number: page.number,
-            size: page.size,
-            next: page.next,
-            states: states.await??,
-        })
+            // The JSON is too large. Only the store can make the cursor of a shorter page.
+            max_states = states.len();
+        }
     }
 
     async fn vault_aggregate(&self, _: &Caller, query: AggregateQuery) -> RpcResult<Vec<Group>> {

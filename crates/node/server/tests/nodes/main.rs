@@ -33,6 +33,7 @@ mod in_doubt;
 mod inbox_bypass;
 mod informed;
 mod instances;
+mod large_states;
 mod leases;
 mod ledger_recovery;
 mod lifecycle;

@@ -6,12 +6,15 @@
 //! later and its output must then be marked as consumed. Each transaction that changes the vault
 //! gets one position in the stream of vault updates. A consumption that is applied late, when the
 //! producing transaction arrives, gets its own position after that transaction.
+//!
+//! An update that is too large for one response is split into parts with consecutive positions. All
+//! other updates are separated by a gap, from which readers derive [`VaultUpdate::more`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_flow::{Finality, StatesToRecord};
-use quorate_ledger::vault::{Cursor, VaultUpdate};
+use quorate_ledger::vault::{Cursor, VaultUpdate, page_length};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, TxId};
 
 use super::{Batch, BatchError, ReadHandle};
@@ -140,11 +143,11 @@ pub(super) fn queue_reads(
                 producers.insert(recording.tx);
             }
             inputs.extend(&recording.inputs);
-            // One position for the transaction, and one for each possible late consumption.
-            position_count += 1 + recording.outputs.len();
+            // One position for each state, one gap, and both for each possible late consumption.
+            position_count += recording.inputs.len() + 1 + 3 * recording.outputs.len();
         }
         inputs.extend(unit.consumed_elsewhere.iter().map(|(state, _)| state));
-        position_count += unit.consumed_elsewhere.len();
+        position_count += 2 * unit.consumed_elsewhere.len();
     }
     let position_count = int(position_count as u64)?;
     let counter = match position_count {
@@ -335,83 +338,106 @@ async fn update_vault(
     let row = batch.rows(reads.last_position).await?.pop();
     let corrupt = || Error::corrupt("vault counter", "the row is missing");
     let first = row.ok_or_else(corrupt)?.int(0)? - reads.position_count + 1;
-    let mut late_position = first + effects.len() as i64;
+    let mut unconsumed = BTreeMap::new();
+    for row in batch.rows(reads.unconsumed_inputs).await? {
+        unconsumed.insert(row.state_ref(0)?, row);
+    }
 
     let now = batch.now;
-    let update = |position: i64, tx: TxId| VaultUpdate {
-        cursor: Cursor(position.unsigned_abs()),
+    let empty_update = |tx: TxId| VaultUpdate {
+        cursor: Cursor::START,
         tx,
         produced: Vec::new(),
         consumed: Vec::new(),
         recorded_at: now,
+        more: false,
     };
-    let mut new: BTreeMap<StateRef, NewState<'_>> = BTreeMap::new();
-    let mut updates: BTreeMap<i64, (usize, VaultUpdate)> = BTreeMap::new();
-    let mut by_tx: BTreeMap<TxId, i64> = BTreeMap::new();
-    // The inputs that this batch does not produce, with the consumer's id and position.
-    let mut stored_inputs: BTreeMap<StateRef, (TxId, i64)> = BTreeMap::new();
-    for (effect, position) in effects.iter().zip(first..) {
-        let mut own_update = update(position, effect.tx);
+    let mut outputs: BTreeMap<StateRef, &PreparedOutput> = BTreeMap::new();
+    let mut updates = Vec::new();
+    let mut late_updates = Vec::new();
+    // The inputs that this batch does not produce, with the index of the first consumer's update.
+    let mut stored_inputs: BTreeMap<StateRef, usize> = BTreeMap::new();
+    for effect in effects {
+        let mut update = empty_update(effect.tx);
         for input in effect.inputs {
-            if let Some(state) = new.get_mut(input) {
-                state.consumed = Some((position, effect.tx));
-                own_update.consumed.push(state.output.state.clone());
+            if let Some(output) = outputs.get(input) {
+                update.consumed.push(output.state.clone());
             } else if produced.contains(input) {
                 // The input is produced later in this batch, so treat it as a consumption that was
                 // recorded earlier.
                 consumed_before.insert(*input, effect.tx);
             } else {
-                stored_inputs.entry(*input).or_insert((effect.tx, position));
+                stored_inputs.entry(*input).or_insert(updates.len());
             }
         }
-        by_tx.entry(effect.tx).or_insert(position);
         for output in &effect.outputs {
-            own_update.produced.push(output.state.clone());
-            let reference = output.state.reference;
-            let mut state = NewState { output, position, consumed: None };
-            if let Some(consumer) = consumed_before.get(&reference) {
-                state.consumed = Some((late_position, *consumer));
-                let mut late = update(late_position, *consumer);
+            update.produced.push(output.state.clone());
+            if let Some(consumer) = consumed_before.get(&output.state.reference) {
+                let mut late = empty_update(*consumer);
                 late.consumed.push(output.state.clone());
-                updates.insert(late_position, (effect.unit, late));
-                late_position += 1;
+                late_updates.push((effect.unit, late));
             }
-            new.insert(reference, state);
+            outputs.insert(output.state.reference, output);
         }
-        updates.insert(position, (effect.unit, own_update));
+        updates.push((effect.unit, update));
     }
 
-    let mut unconsumed = BTreeMap::new();
-    for row in batch.rows(reads.unconsumed_inputs).await? {
-        unconsumed.insert(row.state_ref(0)?, row);
-    }
-    let mut consumed = Vec::new();
     let mut rows = Vec::new();
     let mut named = Vec::new();
-    for (input, (consumer, position)) in stored_inputs {
+    for (input, index) in stored_inputs {
+        let (_, update) = &mut updates[index];
         if let Some(row) = unconsumed.get(&input) {
-            consumed.extend(values![&input.tx, input.index, &consumer, position]);
-            let update = by_tx.get(&consumer).and_then(|first| updates.get_mut(first));
-            if let Some((_, update)) = update {
-                update.consumed.push(row.state(0)?);
-            }
+            update.consumed.push(row.state(0)?);
             continue;
         }
-        let hashed = HashedTxId::of(&consumer).placeholder();
-        rows.extend(values![&input.tx, input.index, &consumer]);
-        named.extend(values![&input.tx, input.index, &consumer, &hashed]);
+        let hashed = HashedTxId::of(&update.tx).placeholder();
+        rows.extend(values![&input.tx, input.index, &update.tx]);
+        named.extend(values![&input.tx, input.index, &update.tx, &hashed]);
     }
+
+    let mut new: BTreeMap<StateRef, NewState<'_>> = BTreeMap::new();
+    let mut consumed = Vec::new();
+    let mut position = first;
+    for (unit, update) in updates.into_iter().chain(late_updates) {
+        for mut part in split(update) {
+            part.cursor = Cursor(position.unsigned_abs());
+            for input in part.consumed.iter().map(|state| state.reference) {
+                if let Some(state) = new.get_mut(&input) {
+                    state.consumed.get_or_insert((position, part.tx));
+                } else {
+                    consumed.extend(values![&input.tx, input.index, &part.tx, position]);
+                }
+            }
+            for state in &part.produced {
+                let output = outputs[&state.reference];
+                new.insert(state.reference, NewState { output, position, consumed: None });
+            }
+            position += if part.more { 1 } else { 2 };
+            committed[unit].vault_updates.push(part);
+        }
+    }
+    assert!(position <= first + reads.position_count, "too few vault positions were reserved");
     batch.defer_write(&CONSUME, &[batch.now()], consumed);
     batch.defer_write(&NAME_CONSUMERS, &[], named);
     batch.defer_write(&WRITE_CONSUMPTIONS, &[], rows);
     insert_states(batch, new);
-
-    for (unit, update) in updates.into_values() {
-        if !(update.produced.is_empty() && update.consumed.is_empty()) {
-            committed[unit].vault_updates.push(update);
-        }
-    }
     Ok(())
+}
+
+/// Splits an update into parts that each fit into a response, with the consumed states first. An
+/// empty update has no parts.
+fn split(mut rest: VaultUpdate) -> Vec<VaultUpdate> {
+    let states = rest.consumed.iter().chain(&rest.produced);
+    let mut sizes = Vec::from_iter(states.map(|it| it.state.encode().len()));
+    let mut parts = Vec::new();
+    while !sizes.is_empty() {
+        let length = page_length(sizes.iter().copied());
+        sizes.drain(..length);
+        let consumed = Vec::from_iter(rest.consumed.drain(..length.min(rest.consumed.len())));
+        let produced = Vec::from_iter(rest.produced.drain(..length - consumed.len()));
+        parts.push(VaultUpdate { consumed, produced, more: !sizes.is_empty(), ..rest });
+    }
+    parts
 }
 
 pub(super) fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {

@@ -319,6 +319,47 @@ async fn vault_is_independent_of_recording_order(#[values(Sqlite, Postgres)] eng
     }
 }
 
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn large_states_shorten_pages_and_split_updates(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let state = |fifths: usize| TransactionState {
+        state_type: "coin.Large".into(),
+        data: vec![0; quorate_ledger::limits::MAX_PAGE_BYTES / 5 * fifths],
+        ..coin(1, "USD", &us())
+    };
+    let issue = transaction(&[], [2, 2, 6, 0].map(state));
+    let spend = transaction(&[0, 1, 3].map(|index| output(&issue, index)), [0, 2].map(state));
+    let mut committed = node.record(&issue).await.vault_updates;
+    committed.extend(node.record(&spend).await.vault_updates);
+    let shapes = committed.iter().map(|it| (it.consumed.len(), it.produced.len(), it.more));
+    let expected = [(0, 2, true), (0, 1, true), (0, 1, false), (3, 1, true), (0, 1, false)];
+    assert_eq!(Vec::from_iter(shapes), expected);
+
+    let mut read: Vec<VaultUpdate> = Vec::new();
+    for length in [1, 1, 2, 1, 0] {
+        let cursor = read.last().map_or(Cursor::START, |last| last.cursor);
+        let batch = node.store.vault_updates_since(cursor, 100).await.unwrap();
+        assert_eq!(batch.len(), length);
+        read.extend(batch);
+    }
+    assert!(read == committed);
+    assert!(node.store.vault_updates_since(Cursor::START, 1).await.unwrap()[0].more);
+
+    let mut all = VaultQuery::new(Criteria::All);
+    let first = node.store.vault_query_up_to(&all, 1).await.unwrap();
+    assert_eq!((first.states.len(), first.total, first.next.is_some()), (1, Some(6), true));
+    let mut states = Vec::new();
+    for length in [2, 1, 3] {
+        let page = query(&node, &all).await;
+        assert_eq!(page.states.len(), length);
+        states.extend(page.states.into_iter().map(|it| it.state));
+        all.page.after = page.next;
+    }
+    assert_eq!(all.page.after, None);
+    assert!(states.iter().eq(committed.iter().flat_map(|it| &it.produced)));
+}
+
 /// A reference model that evaluates queries by scanning all states.
 struct Model {
     states: Vec<VaultState>,

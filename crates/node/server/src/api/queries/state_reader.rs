@@ -14,6 +14,8 @@ use serde_json::Value;
 const BUDGET_BYTES: usize = 256 << 20;
 /// The approximate size of a map with few entries, in bytes.
 const MAP_BYTES: usize = 640;
+/// Maximum nesting depth of a state's JSON. Clients cannot parse a response beyond about 128 levels.
+const MAX_DEPTH: usize = 100;
 
 /// Reads the states of one response.
 pub(super) struct StateReader<'a> {
@@ -43,7 +45,7 @@ impl<'a> StateReader<'a> {
     }
 
     /// Returns whether further states are returned without their fields.
-    pub(super) fn is_exhausted(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.used_bytes.get() >= BUDGET_BYTES
     }
 
@@ -51,7 +53,7 @@ impl<'a> StateReader<'a> {
         if self.is_exhausted() {
             return None;
         }
-        let content = read()?;
+        let content = read().filter(|content| is_within_depth(content, MAX_DEPTH))?;
         self.used_bytes.update(|used| used + memory_bytes(&content));
         if self.is_exhausted() {
             tracing::warn!(
@@ -60,6 +62,15 @@ impl<'a> StateReader<'a> {
             );
         }
         Some(content)
+    }
+}
+
+fn is_within_depth(value: &Value, depth: usize) -> bool {
+    let fits = |child| depth > 0 && is_within_depth(child, depth - 1);
+    match value {
+        Value::Array(items) => items.iter().all(fits),
+        Value::Object(entries) => entries.values().all(fits),
+        _ => true,
     }
 }
 
@@ -84,6 +95,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn deeply_nested_json_is_omitted() {
+        let applications = Applications::default();
+        let reader = StateReader::new(&applications);
+        let nested = |depth| Some((0..depth).fold(json!(0), |inner, _| json!([inner])));
+        assert!(reader.within_budget(|| nested(MAX_DEPTH)).is_some());
+        assert!(reader.within_budget(|| nested(MAX_DEPTH + 1)).is_none());
+    }
 
     #[test]
     fn budget_counts_parsed_size_and_stops_reading() {

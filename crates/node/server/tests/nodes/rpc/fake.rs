@@ -175,6 +175,7 @@ impl FakeDatabase {
                 produced: vec![produced],
                 consumed: vec![],
                 recorded_at: Timestamp::from_micros(n as i64),
+                more: false,
             });
         });
     }
