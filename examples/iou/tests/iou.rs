@@ -175,6 +175,17 @@ fn lender_catches_up_after_an_outage() {
 }
 
 #[test]
+fn failed_overdue_flow_is_retried() {
+    let (mut net, _) = network();
+    net.edit_network_parameters(|it| it.max_transaction_size = 1);
+    net.advance(WEEK + CLOCK_TOLERANCE);
+    assert!(net.node("Bob").finished_flows().last().unwrap().result.is_err());
+    net.edit_network_parameters(|it| it.max_transaction_size = 100_000);
+    net.advance(Duration::from_secs(1));
+    assert!(net.node("Alice").states::<Iou>()[0].overdue);
+}
+
+#[test]
 fn settled_iou_starts_no_flow() {
     let (mut net, id) = network();
     let error = net.run("Bob", Settle { id, amount: 101 }).unwrap_err();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_flow::{
     Action, App, BackchainLimits, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStatus,
     FlowTimeout, FlowView, HostError, HostRequest, InboxId, Limits, Machine, NetworkView, Origin,
-    Owner, Reply, RetryPolicy, Selection, Shortage, StepCommit,
+    Owner, Reply, RetryPolicy, ScheduledAttempt, Selection, Shortage, StepCommit,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::network::NetworkParameters;
@@ -114,8 +114,9 @@ struct Process {
     /// The selections that wait for other flows' soft locks, in order of arrival.
     waiting: Vec<Request>,
     avoided: BTreeSet<StateRef>,
-    /// The states whose flows have started. A packaged flow can yield before its first checkpoint.
-    triggered: BTreeSet<StateRef>,
+    /// The states whose flows have started, each with the number of earlier failures. A packaged
+    /// flow can yield before its first checkpoint.
+    triggered: BTreeSet<(StateRef, u64)>,
 }
 
 struct Request {
@@ -336,16 +337,16 @@ impl MockNode {
         let timers = timeouts
             .chain(process.machine.next_wakeup())
             .chain(self.next_delivery().map(|it| it.started_at));
-        timers.chain(schedule.map(|(_, it)| it.due_at)).min()
+        timers.chain(schedule.map(|(_, it, _)| it.due_at)).min()
     }
 
-    fn next_schedule(&self) -> Option<(StateRef, Schedule)> {
+    fn next_schedule(&self) -> Option<(StateRef, Schedule, ScheduledAttempt)> {
         let triggered = &self.process.as_ref()?.triggered;
         self.store
             .schedules(self.key.public())
-            .filter(|(state, _)| !triggered.contains(state))
-            .min_by_key(|(_, schedule)| schedule.due_at)
-            .map(|(state, schedule)| (state, schedule.clone()))
+            .filter(|(state, _, attempt)| !triggered.contains(&(*state, attempt.failures)))
+            .min_by_key(|(_, schedule, _)| schedule.due_at)
+            .map(|(state, schedule, attempt)| (state, schedule.clone(), attempt))
     }
 
     fn next_delivery(&self) -> Option<FlowStart> {
@@ -358,11 +359,11 @@ impl MockNode {
         if let Some(delivery) = self.next_delivery().filter(|it| it.started_at <= env.now()) {
             self.start(delivery, env);
         }
-        if let Some((state, schedule)) = self.next_schedule()
+        if let Some((state, schedule, attempt)) = self.next_schedule()
             && schedule.due_at <= env.now()
         {
-            self.process().triggered.insert(state);
-            self.start(FlowStart::scheduled(state, &schedule.flow, env.now()), env);
+            self.process().triggered.insert((state, attempt.failures));
+            self.start(FlowStart::scheduled(state, &schedule.flow, attempt, env.now()), env);
         }
     }
 

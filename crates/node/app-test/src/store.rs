@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_flow::standard::dependencies_of;
 use quorate_flow::{
     Checkpoint, Envelope, Finality, FlowError, FlowId, FlowOutcome, InboxId, Origin, Recording,
-    StatesToRecord, StepCommit,
+    ScheduledAttempt, ScheduledRetry, StatesToRecord, StepCommit,
 };
 use quorate_identity::PublicKey;
 use quorate_ledger::scheduled::Schedule;
@@ -61,6 +61,8 @@ pub(crate) struct Store {
     spends: BTreeMap<StateRef, TxId>,
     /// The states whose scheduled flow has started.
     triggered: BTreeSet<StateRef>,
+    /// The latest retry of each state whose scheduled flow has failed.
+    retries: BTreeMap<StateRef, ScheduledRetry>,
 }
 
 impl Store {
@@ -86,8 +88,14 @@ impl Store {
         flow.header = step.checkpoint;
         flow.progress = step.progress.or(flow.progress.take());
         flow.entries.extend(step.entries);
-        if let Origin::Scheduled { state } = flow.start.origin {
+        if let Origin::Scheduled { state, .. } = flow.start.origin {
             self.triggered.insert(state);
+        }
+        if let Some(outcome) = &step.outcome
+            && let Some(retry) = flow.start.scheduled_retry(outcome, now)
+        {
+            self.triggered.remove(&retry.state);
+            self.retries.insert(retry.state, retry);
         }
         let journal = flow.entries.iter().map(|(_, entry)| entry.len()).sum();
         let statistics = &mut self.statistics;
@@ -187,12 +195,19 @@ impl Store {
     }
 
     /// Returns the schedules whose flows have no checkpoint yet, among the states of `me`.
-    pub(crate) fn schedules(&self, me: &PublicKey) -> impl Iterator<Item = (StateRef, &Schedule)> {
+    pub(crate) fn schedules(
+        &self,
+        me: &PublicKey,
+    ) -> impl Iterator<Item = (StateRef, &Schedule, ScheduledAttempt)> {
         self.vault
             .schedules()
             .filter(|(state, _)| state.state.participants.contains(me))
             .map(|(state, schedule)| (state.reference, schedule))
             .filter(|(state, _)| !self.triggered.contains(state))
+            .map(|(state, first)| match self.retries.get(&state) {
+                Some(retry) => (state, &retry.schedule, retry.attempt),
+                None => (state, first, ScheduledAttempt::default()),
+            })
     }
 }
 

@@ -716,9 +716,12 @@ impl FlowDriver {
         let lock = self.context.machine.pending_lock(flow).and_then(|(sequence, request)| {
             self.context.host.first_lock_attempt(flow, sequence, request)
         });
+        let outcome = step.outcome.as_ref();
+        let retry = outcome.and_then(|it| self.starts.get(flow)?.scheduled_retry(it, self.now()));
         self.queue_commit(Some(flow), summary, move || {
             let mut unit = UnitOfWork::step(step.clone());
             unit.lock.clone_from(&lock);
+            unit.rescheduled.extend(retry.clone());
             unit.flow_changes.extend(change.clone());
             unit
         });
@@ -883,7 +886,7 @@ impl FlowDriver {
             Origin::Rpc { user } => format!("user {user}"),
             Origin::Peer { name } => name.to_string(),
             Origin::Service => "the node".to_owned(),
-            Origin::Scheduled { state } => format!("state {state}"),
+            Origin::Scheduled { state, .. } => format!("state {state}"),
         };
         let client_id = view.client_id.as_ref().map(ClientId::as_str);
         tracing::info!(

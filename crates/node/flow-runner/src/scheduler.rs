@@ -1,7 +1,8 @@
 //! Starts the flows of scheduled states when they are due.
 //!
 //! The scheduler polls the vault and keeps no schedule in memory. The store guarantees one flow per
-//! state (see [`quorate_flow::Origin::Scheduled`]), so a repeated or concurrent start is harmless.
+//! attempt (see [`quorate_flow::Origin::Scheduled`]), so a repeated or concurrent start is harmless.
+//! The commit that ends a failed flow schedules the next attempt.
 //! Each flow name has its own queue and limit, so a blocked flow does not delay the others.
 
 use std::time::Duration;
@@ -138,9 +139,21 @@ impl Scheduler {
         now: Timestamp,
     ) -> Result<(), SchedulingError> {
         let state = due.state;
-        match self.flows.start(FlowStart::scheduled(state, class, now), None).await {
+        match self.flows.start(FlowStart::scheduled(state, class, due.attempt, now), None).await {
             Ok(started) => {
-                tracing::info!(flow = %started.flow, class, %state, "started a scheduled flow");
+                let flow = started.flow;
+                let failures = due.attempt.failures;
+                if due.attempt.starts_paused {
+                    tracing::warn!(
+                        %flow, class, %state,
+                        "a scheduled flow is paused, because its previous attempt may have changed \
+                         the ledger; check the vault, then retry or kill it"
+                    );
+                } else if failures > 0 {
+                    tracing::warn!(%flow, class, %state, failures, "retrying a scheduled flow");
+                } else {
+                    tracing::info!(%flow, class, %state, "started a scheduled flow");
+                }
                 Ok(())
             }
             Err(StartError::Rejected(FlowStartError::UnknownFlow { class, .. })) => {

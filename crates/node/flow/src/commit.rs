@@ -1,9 +1,11 @@
 //! The changes that a flow makes between two checkpoints (one step), as plain data for the store.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
@@ -85,11 +87,38 @@ pub enum Origin {
     /// The node itself or an application service started the flow.
     Service,
     /// A vault state was due. The store accepts the flow's first commit only if the state is still
-    /// unconsumed and has not started a flow yet.
+    /// unconsumed and has not started this attempt yet.
     Scheduled {
         /// The state that scheduled the flow.
         state: StateRef,
+        /// What happened to the state's earlier flows.
+        attempt: ScheduledAttempt,
     },
+}
+
+/// The delay after the first failure of a scheduled flow. It doubles up to the maximum.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+
+/// One start of a state's scheduled flow. The default is the first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledAttempt {
+    /// The number of earlier attempts.
+    pub failures: u64,
+    /// Whether the flow waits for an operator, because the previous attempt may have changed the
+    /// ledger. The hospital would not do, because a restart retries its flows.
+    pub starts_paused: bool,
+}
+
+/// The next start of a scheduled flow that has failed. It applies only to an unconsumed state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScheduledRetry {
+    /// The state that scheduled the flow.
+    pub state: StateRef,
+    /// The flow and the end of its backoff.
+    pub schedule: Schedule,
+    /// The attempt to start.
+    pub attempt: ScheduledAttempt,
 }
 
 /// The parameters with which a flow was started. They are stored with its first commit.
@@ -110,14 +139,40 @@ pub struct FlowStart {
 impl FlowStart {
     /// Describes the start of the flow named `class` for a
     /// [`SchedulableState`](quorate_ledger::SchedulableState) that is due.
-    pub fn scheduled(state: StateRef, class: &str, now: Timestamp) -> Self {
+    pub fn scheduled(
+        state: StateRef,
+        class: &str,
+        attempt: ScheduledAttempt,
+        now: Timestamp,
+    ) -> Self {
         Self {
             class: class.to_owned(),
             arguments: serde_json::json!({ "state": state }).to_string(),
             client_id: None,
-            origin: Origin::Scheduled { state },
+            origin: Origin::Scheduled { state, attempt },
             started_at: now,
         }
+    }
+
+    /// Returns the retry to commit with the `outcome` of this flow, if it is scheduled and needs one.
+    ///
+    /// The retry is a new flow, because a replay would repeat the recorded failure.
+    pub fn scheduled_retry(&self, outcome: &FlowOutcome, now: Timestamp) -> Option<ScheduledRetry> {
+        let Origin::Scheduled { state, attempt } = self.origin else {
+            return None;
+        };
+        let starts_paused = match outcome {
+            FlowOutcome::Completed { .. } | FlowOutcome::Killed => return None,
+            FlowOutcome::Failed { .. } => false,
+            FlowOutcome::Unknown(_) => true,
+        };
+        let factor = 2_u32.saturating_pow(attempt.failures.try_into().unwrap_or(u32::MAX));
+        let due_at = now + FIRST_RETRY_DELAY.saturating_mul(factor).min(MAX_RETRY_DELAY);
+        Some(ScheduledRetry {
+            state,
+            schedule: Schedule { due_at, flow: self.class.clone() },
+            attempt: ScheduledAttempt { failures: attempt.failures + 1, starts_paused },
+        })
     }
 }
 

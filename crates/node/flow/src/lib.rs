@@ -87,7 +87,8 @@ pub use values::{
 pub use {
     commit::{
         Checkpoint, Delivery, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus, InboxId,
-        Origin, Recording, StepCommit, TimelineEvent, TimelineKind,
+        Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit, TimelineEvent,
+        TimelineKind,
     },
     context::supervisor::Supervisor,
     header::{API_VERSION, pinned_package},

@@ -19,8 +19,9 @@ pub const FLOW_COLUMN: &str = "quorate_flow";
 /// A state that starts a flow when it is due, like Corda's `SchedulableState`. Declare
 /// [`MappedSchema::scheduled`] to enable it.
 ///
-/// The node of every participant starts the flow exactly once per state, unless it has recorded
-/// the state as consumed by then. To repeat an activity, replace the state with a later one.
+/// The node of every participant starts the flow once per state, unless it has recorded the state
+/// as consumed by then. If the flow fails, the node starts it again with backoff while the state is
+/// unconsumed. To repeat an activity, replace the state with a later one.
 pub trait SchedulableState: ContractState {
     /// The name of the flow, which must belong to the same application as the state. Its only
     /// argument is the field `state`, a [`StateRef`](crate::StateRef).

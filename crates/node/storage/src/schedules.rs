@@ -1,8 +1,9 @@
 //! Reads the flow starts that unconsumed vault states have scheduled.
 //!
 //! A schedule is part of its state's row, so consuming the state cancels it in the same commit.
-//! `apply::schedules` clears it in the first commit of its flow.
+//! `apply::schedules` clears it in the first commit of its flow, and sets it again after a failure.
 
+use quorate_flow::ScheduledAttempt;
 use quorate_identity::PublicKey;
 use quorate_ledger::{StateRef, Timestamp};
 
@@ -12,13 +13,15 @@ use crate::sql::{Row, values};
 
 const OPERATION: &str = "reading scheduled states";
 
-/// An unconsumed state that has not started its flow yet.
+/// An unconsumed state whose flow has not started yet or has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScheduledState {
     /// The reference of the state.
     pub state: StateRef,
     /// The earliest time at which the flow starts.
     pub due_at: Timestamp,
+    /// What happened to the state's earlier flows.
+    pub attempt: ScheduledAttempt,
     /// The concatenated hashes of the participants' keys.
     participants: Vec<u8>,
 }
@@ -52,7 +55,8 @@ impl Store {
         flow: &str,
         limit: u32,
     ) -> Result<Vec<ScheduledState>, Error> {
-        let sql = "SELECT tx_id, idx, due_at, participants FROM vault_states
+        let sql = "SELECT tx_id, idx, due_at, participants, COALESCE(due_failures, 0), due_paused
+                   FROM vault_states
                    WHERE status < 1 AND due_flow = $1 ORDER BY due_at LIMIT $2";
         let rows = self.fetch_rows(OPERATION, sql, values![flow, limit]);
         let decode = |row: &Row| {
@@ -60,6 +64,10 @@ impl Store {
                 state: row.state_ref(0)?,
                 due_at: row.timestamp(2)?,
                 participants: row.bytes(3)?,
+                attempt: ScheduledAttempt {
+                    failures: row.count(4)?,
+                    starts_paused: row.opt_int(5)? == Some(1),
+                },
             })
         };
         rows.await?.iter().map(decode).collect()

@@ -73,6 +73,8 @@ pub struct UnitOfWork {
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,
     /// Scheduled states that must not start their flows.
     pub unscheduled: Vec<StateRef>,
+    /// The retries of the scheduled flows that fail in this unit.
+    pub rescheduled: Vec<quorate_flow::ScheduledRetry>,
     /// Replacements for queued messages. Each envelope replaces the message with the given sequence
     /// number in its recipient's outbox.
     pub replaced: Vec<(u64, Envelope)>,

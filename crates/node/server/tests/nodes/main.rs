@@ -61,6 +61,7 @@ mod role_changes;
 mod rollback;
 mod routing;
 mod rpc;
+mod schedules;
 mod selection;
 mod storage_size;
 mod takeover;

@@ -1,22 +1,27 @@
-//! Clears a state's schedule in the first commit of its flow, so that the flow starts exactly once.
+//! Clears a state's schedule in the first commit of its flow, so that each attempt starts exactly
+//! once, and sets it again in the last commit of a flow that fails.
 //!
-//! The commit is rejected if the state is consumed or its schedule is already cleared.
+//! A first commit is rejected if the state is consumed or its attempt has already started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_flow::Origin;
+use quorate_flow::{Origin, ScheduledRetry};
 
 use super::{Batch, BatchError};
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, values};
+use crate::sql::{batch, int, values};
 use crate::unit::RejectionError;
 
 // `COALESCE` makes the planner use the primary key instead of the index `vault_due`.
 batch!(CLEAR_SCHEDULES, 0, [tx: Bytes, number: Int],
     "UPDATE vault_states SET due_flow = NULL FROM {rows}
      WHERE tx_id = d.tx AND idx = d.number AND status < 1 AND COALESCE(due_flow, '') <> ''
-     RETURNING tx_id, idx");
+     RETURNING tx_id, idx, COALESCE(due_failures, 0)");
+batch!(RESCHEDULE, 0, [tx: Bytes, number: Int, due: Int, flow: Text, failures: Int, paused: Int],
+    "UPDATE vault_states
+     SET due_at = d.due, due_flow = d.flow, due_failures = d.failures, due_paused = d.paused
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
 
 /// Rejects a unit that starts a flow for a state that is no longer scheduled.
 pub(super) async fn apply(
@@ -28,8 +33,8 @@ pub(super) async fn apply(
     for (index, unit) in units.iter().enumerate() {
         states.extend(unit.unscheduled.iter().copied());
         for start in unit.steps.iter().flat_map(|step| &step.start) {
-            if let Origin::Scheduled { state } = start.origin {
-                starts.push((index, state));
+            if let Origin::Scheduled { state, attempt } = start.origin {
+                starts.push((index, state, attempt.failures));
                 states.insert(state);
             }
         }
@@ -38,16 +43,27 @@ pub(super) async fn apply(
     let read = batch.defer_read(&CLEAR_SCHEDULES, &[], rows.collect());
     let mut cleared = BTreeSet::new();
     for row in batch.rows(read).await? {
-        cleared.insert(row.state_ref(0)?);
+        cleared.insert((row.state_ref(0)?, row.count(2)?));
     }
-    match starts.into_iter().find(|(_, state)| !cleared.remove(state)) {
-        Some((index, state)) => Err(BatchError::Unit(index, RejectionError::NotScheduled(state))),
-        None => Ok(()),
+    for (index, state, failures) in starts {
+        if !cleared.remove(&(state, failures)) {
+            return Err(BatchError::Unit(index, RejectionError::NotScheduled(state)));
+        }
     }
+    let mut rows = Vec::new();
+    for ScheduledRetry { state, schedule, attempt } in units.iter().flat_map(|it| &it.rescheduled) {
+        rows.extend(values![&state.tx, state.index]);
+        rows.extend(values![schedule.due_at.as_micros(), schedule.flow.as_str()]);
+        rows.extend(values![int(attempt.failures)?, attempt.starts_paused]);
+    }
+    // Not deferred: the batch may also consume the state, and PostgreSQL applies only one of two
+    // updates of a row in a combined statement.
+    batch.write("rescheduling failed flows", &RESCHEDULE, &[], rows).await?;
+    Ok(())
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&CLEAR_SCHEDULES]
+    vec![&CLEAR_SCHEDULES, &RESCHEDULE]
 }

@@ -247,6 +247,8 @@ CREATE TABLE archived_transactions (
 -- due_at: when a scheduled state starts its flow. It is kept afterwards, so that a backfill does
 --     not schedule the state again.
 -- due_flow: the name of that flow, or NULL if it has started or this node is not a participant.
+-- due_failures: how often that flow has failed. Each failure sets due_at and due_flow again.
+-- due_paused: 1 if the next attempt starts as a paused flow.
 CREATE TABLE vault_states (
     tx_id {bytes} NOT NULL,
     idx BIGINT NOT NULL,
@@ -266,6 +268,8 @@ CREATE TABLE vault_states (
     quantity BIGINT,
     due_at BIGINT,
     due_flow {text},
+    due_failures BIGINT,
+    due_paused BIGINT,
     PRIMARY KEY (tx_id, idx)
 );
 CREATE INDEX vault_produced ON vault_states (produced_seq);

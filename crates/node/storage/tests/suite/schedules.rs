@@ -1,6 +1,6 @@
 //! Scheduled states: one flow per state, cancellation and backfills.
 
-use quorate_flow::{Finality, FlowStart, StatesToRecord};
+use quorate_flow::{Finality, FlowOutcome, FlowStart, ScheduledAttempt, StatesToRecord};
 use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::{StateRef, Timestamp};
@@ -38,7 +38,8 @@ async fn scheduled(node: &Node) -> Vec<i64> {
 
 fn firing(number: u64, state: StateRef) -> UnitOfWork {
     let mut step = step(flow(number));
-    step.start = Some(FlowStart::scheduled(state, FLOW, Timestamp::EPOCH));
+    step.start =
+        Some(FlowStart::scheduled(state, FLOW, ScheduledAttempt::default(), Timestamp::EPOCH));
     UnitOfWork::step(step)
 }
 
@@ -80,4 +81,37 @@ async fn unconsumed_state_starts_one_flow(#[values(Sqlite, Postgres)] engine: En
     node.record(&old).await;
     let node = install(&db, node, "coin_due_again", FLOW).await;
     assert_eq!(scheduled(&node).await, [5]);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_flow_backs_off_until_its_state_is_consumed(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let db = database(engine).await;
+    let node = install(&db, node(&db).await, "coin_due", FLOW).await;
+    let state = output(&node.issue("USD", &[1]).await, 0);
+    let failure = async |number| {
+        let attempt = node.store.scheduled_states(FLOW, 1).await.unwrap()[0].attempt;
+        let start = FlowStart::scheduled(state, FLOW, attempt, Timestamp::EPOCH);
+        let outcome = FlowOutcome::Failed { error: String::new() };
+        let retry = start.scheduled_retry(&outcome, Timestamp::EPOCH);
+        let mut step = step(flow(number));
+        step.start = Some(start);
+        step.outcome = Some(outcome);
+        let mut unit = UnitOfWork::step(step);
+        unit.rescheduled.extend(retry);
+        unit
+    };
+    for number in 0..14 {
+        node.commit(failure(number).await).await;
+        assert_eq!(scheduled(&node).await, [(1_i64 << number).min(3600) * 1_000_000]);
+    }
+    // A scheduler that has read the first attempt must not start a later one.
+    assert!(node.writer.commit(firing(20, state)).await.is_err());
+
+    let mut unit = failure(21).await;
+    unit.consumed_elsewhere.push((state, transaction(&[state], []).id()));
+    node.commit(unit).await;
+    assert!(scheduled(&node).await.is_empty());
 }

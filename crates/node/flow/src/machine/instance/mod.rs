@@ -101,7 +101,12 @@ impl FlowInstance {
         let commits = Commits::new(DurableHeader::Decoded(Box::new(header)));
         let mut instance = Self::new(id, start, seed, commits, env);
         instance.body = FlowBody::unloaded(mailboxes);
-        instance.load_body(VecDeque::new(), env);
+        match instance.start.origin {
+            Origin::Scheduled { attempt, .. } if attempt.starts_paused => {
+                instance.stop(FlowStatus::Paused, env);
+            }
+            _ => instance.load_body(VecDeque::new(), env),
+        }
         instance
     }
 

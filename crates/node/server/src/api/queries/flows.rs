@@ -106,7 +106,7 @@ fn entry(mut flow: ListedFlow) -> api::FlowEntry {
         Origin::Rpc { user } => format!("user {user}"),
         Origin::Peer { name } => name.to_string(),
         Origin::Service => "the node".to_owned(),
-        Origin::Scheduled { state } => format!("state {state}"),
+        Origin::Scheduled { state, .. } => format!("state {state}"),
     };
     let is_suspended = flow.record.status == FlowStatus::Suspended;
     let wait = flow.timeline.pop_if(|last| is_suspended && last.kind == TimelineKind::Waiting);
