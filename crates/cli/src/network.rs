@@ -58,6 +58,9 @@ enum Command {
     Revoke(members::RevokeArguments),
     /// Publish a CRL of the root CA, or of another CA above the doorman
     ImportCrl(members::ImportCrlArguments),
+    /// Serve the map again after the database has lost commits. First repeat the lost revocations
+    /// and parameter changes
+    Resume(ServiceLocation),
 }
 
 /// Options that locate the configuration of the network services.
@@ -103,7 +106,14 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         Command::Members(arguments) => members::list(arguments).await,
         Command::Revoke(arguments) => members::revoke(arguments).await,
         Command::ImportCrl(arguments) => members::import_crl(arguments).await,
+        Command::Resume(location) => location.run(resume).await,
     }
+}
+
+async fn resume(registry: &Registry) -> Result<()> {
+    registry.resume().await?;
+    show!("The network services continue with the current content of the database.");
+    Ok(())
 }
 
 async fn migrate(location: &ServiceLocation) -> Result<ExitCode> {

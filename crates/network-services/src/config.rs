@@ -33,6 +33,8 @@ pub struct Configuration {
     pub tls_files: Option<[PathBuf; 2]>,
     /// The listen address of the operations endpoint, if enabled.
     pub operations_address: Option<String>,
+    /// The file that names the newest map. It must not be restored together with the database.
+    pub high_water_mark: PathBuf,
     /// The directory that holds the signing keys and their certificates.
     pub certificates_directory: PathBuf,
     /// The password of the signing keys. A migration needs none.
@@ -140,6 +142,7 @@ fn decode(
     Some(Configuration {
         tls_files,
         operations_address: listen_address(&root.section("operations")),
+        high_water_mark: base.join("network-high-water-mark"),
         certificates_directory: base.join(root.text_or("certificatesDirectory", "certificates")),
         key_store_password: secret("keyStorePassword"),
         hsm: decode_hsm(root, report, base, options),

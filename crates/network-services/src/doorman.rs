@@ -340,6 +340,7 @@ pub async fn approve(
             session.put_request(&other).await?;
         }
     }
+    change.renew_map();
     change.commit().await?;
     Ok(request)
 }

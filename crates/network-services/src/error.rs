@@ -1,5 +1,7 @@
 //! The errors of the network services.
 
+use std::path::PathBuf;
+
 use quorate_identity::IssueError;
 use quorate_identity::rpc_tls::RpcTlsError;
 use quorate_ledger::DecodeError;
@@ -31,6 +33,20 @@ pub enum Error {
     /// The request may succeed later or on another instance.
     #[error("{0}")]
     Unavailable(String),
+    /// The database lacks the signed map with this serial.
+    #[error(
+        "the database is quarantined, because it has lost commits: it lacks the network map with \
+         the serial {0}; bring back its latest copy, or repeat the lost revocations and parameter \
+         changes and then run `quorate network resume`"
+    )]
+    Quarantined(u64),
+    /// The high-water mark file cannot be read or written.
+    #[error(
+        "cannot use the high-water mark {}; make its directory writable, or delete the file if it \
+         is damaged and the database has lost no commits",
+        .0.display()
+    )]
+    Mark(PathBuf, #[source] std::io::Error),
     /// A database operation failed.
     #[error(transparent)]
     Database(#[from] quorate_storage::Error),
@@ -74,7 +90,7 @@ impl Error {
         match self {
             Self::Database(error) => error.is_transient(),
             Self::Signers(error) => error.is_transient(),
-            Self::Issue(_) | Self::Sign(_) | Self::Task(_) | Self::Bind(_) => true,
+            Self::Issue(_) | Self::Sign(_) | Self::Task(_) | Self::Bind(_) | Self::Mark(..) => true,
             _ => false,
         }
     }

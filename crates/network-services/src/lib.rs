@@ -20,7 +20,8 @@
 //!
 //! The database is never a node's. A name has at most one unrevoked key, and a revoked key is never
 //! certified again. A signer that has been replaced never signs again, even if an instance still
-//! holds it.
+//! holds it. A database that is known to have lost a signed map is quarantined, and its map is not
+//! served.
 //!
 //! Start reading at [`Registry`].
 

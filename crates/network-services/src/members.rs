@@ -254,7 +254,7 @@ pub(crate) async fn acknowledge(
 /// Refuses a name without certificates. Unless `force` is set, also refuses a current or proposed
 /// notary and its workers.
 pub async fn revoke(registry: &Registry, name: &X500Name, force: bool) -> Result<Revoked, Error> {
-    let mut change = registry.change().await?;
+    let mut change = registry.repair().await?;
     if !force && provides_notary(&mut change, name).await? {
         return Err(Error::Conflict(format!(
             "{name} provides a notary, whose states cannot be spent without it; move them to \

@@ -126,7 +126,7 @@ async fn proposal(published: &Published, session: &mut Session) -> Result<Option
 /// # Errors
 /// Refuses invalid changes, and a network that already has parameters.
 pub async fn set(registry: &Registry, changes: &Changes) -> Result<NetworkParameters, Error> {
-    let mut change = registry.change().await?;
+    let mut change = registry.repair().await?;
     if change.parameters().is_some() {
         return Err(Error::Conflict(
             "the network already has parameters; change them with `quorate network parameters \
@@ -156,7 +156,7 @@ pub async fn propose(
     description: &str,
     deadline: Timestamp,
 ) -> Result<NetworkParameters, Error> {
-    let mut change = registry.change().await?;
+    let mut change = registry.repair().await?;
     let mut parameters = change.parameters().ok_or_else(not_set)?.clone();
     if parameters.update.is_some() {
         return Err(Error::Conflict(
@@ -192,7 +192,7 @@ pub async fn propose(
 
 /// Withdraws the proposal, also from the nodes that have accepted it.
 pub async fn cancel(registry: &Registry) -> Result<(), Error> {
-    let mut change = registry.change().await?;
+    let mut change = registry.repair().await?;
     let mut parameters = change.parameters().ok_or_else(not_set)?.clone();
     parameters.update.take().ok_or_else(no_proposal)?;
     change.set_parameters(parameters).await?;
@@ -204,7 +204,7 @@ pub async fn cancel(registry: &Registry) -> Result<(), Error> {
 /// # Errors
 /// Refuses before the proposal's deadline.
 pub async fn flag_day(registry: &Registry) -> Result<Proposal, Error> {
-    let mut change = registry.change().await?;
+    let mut change = registry.repair().await?;
     let mut parameters = change.parameters().ok_or_else(not_set)?.clone();
     let proposal = proposal(&change.before, &mut change.session).await?;
     let (proposal, update) = proposal.zip(parameters.update.take()).ok_or_else(no_proposal)?;

@@ -1,6 +1,10 @@
 //! Reads the published state, and commits changes together with the map and CRLs that follow from
 //! them. Which changes are allowed is decided by the callers.
+//!
+//! Every signed map enters a history in the same transaction. A map that the high-water mark or a
+//! node's receipt names, and that the history lacks, proves a rollback and quarantines the database.
 
+mod mark;
 mod state;
 
 use std::collections::BTreeMap;
@@ -12,13 +16,15 @@ use quorate_identity::{
     CertRole, Certificate, CertificatePath, Crl, Revocation, SecureHash, TrustStore, UnixTime,
 };
 use quorate_ledger::network::{
-    NetworkMapContent, SignedNetworkMap, SignedNetworkParameters, SignedParametersUpdate,
+    MapId, MapReceipt, NetworkMapContent, SignedNetworkMap, SignedNetworkParameters,
+    SignedParametersUpdate,
 };
 use quorate_ledger::{Timestamp, canonical};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::{blocking, lock};
 use quorate_storage::network::{Filter, NetworkStore, Node, Session, Status};
 
+use self::mark::Mark;
 pub(crate) use self::state::Parameters;
 use self::state::{State, key_hash};
 use crate::config::{Configuration, SIGNATURES_PER_VALIDITY};
@@ -32,6 +38,10 @@ const MIN_EVENT_HORIZON: Duration = Duration::from_hours(48);
 /// Limits the size of the map. One former member is enough to mark a recovery as incomplete.
 const MAX_FORMER_MEMBERS: usize = 1_000;
 
+/// How long a map stays in the history, in milliseconds, which are also the unit of serials.
+const HISTORY_MILLIS: u64 = 30 * DAY_MILLIS;
+const DAY_MILLIS: u64 = 24 * 60 * 60 * 1_000;
+
 /// A process's access to the network's database and signing keys.
 ///
 /// Pass it to the functions of [`doorman`](crate::doorman), [`members`](crate::members) and
@@ -43,6 +53,7 @@ pub struct Registry {
     store: NetworkStore,
     clock: Clock,
     cache: Mutex<Option<Arc<Published>>>,
+    mark: Mark,
 }
 
 /// One committed version of the map, the parameters and the CRLs.
@@ -50,6 +61,7 @@ pub struct Registry {
 pub(crate) struct Published {
     hash: Option<SecureHash>,
     state: State,
+    map_id: Option<MapId>,
     /// The encoded signed map and its content.
     pub(crate) map: Option<(Bytes, NetworkMapContent)>,
     /// The roots and CRLs against which members are verified.
@@ -57,6 +69,10 @@ pub(crate) struct Published {
 }
 
 impl Published {
+    pub(crate) fn check_not_quarantined(&self) -> Result<(), Error> {
+        self.state.lost_serial.map_or(Ok(()), |serial| Err(Error::Quarantined(serial)))
+    }
+
     pub(crate) fn parameters(&self) -> Option<&Parameters> {
         self.state.parameters.as_ref()
     }
@@ -138,6 +154,7 @@ impl Registry {
             store,
             clock,
             cache: Mutex::default(),
+            mark: Mark::new(configuration.high_water_mark.clone()),
         })
     }
 
@@ -155,7 +172,7 @@ impl Registry {
     /// Refuses a CRL of another CA, and one that revokes a current signer.
     pub async fn import_crl(&self, file: &[u8]) -> Result<bool, Error> {
         let crl = self.signers.read_crl(file)?;
-        let mut change = self.change().await?;
+        let mut change = self.repair().await?;
         let trust = change.state.trust(&self.signers, change.now.into());
         trust.add_crl(&crl, change.now.into()).map_err(Error::invalid)?;
         if change.state.crls.iter().any(|known| known.covers(&crl)) {
@@ -167,6 +184,31 @@ impl Registry {
         change.renew_signatures();
         change.commit().await?;
         Ok(true)
+    }
+
+    /// Accepts the loss of all earlier maps, lifts any quarantine, and signs a new map and CRLs.
+    pub async fn resume(&self) -> Result<(), Error> {
+        let mut change = self.repair().await?;
+        let lost = change.state.lost_serial.take();
+        change.state.void_serial = change.next_serial(lost);
+        change.renew_signatures();
+        change.commit().await
+    }
+
+    /// Quarantines the database if it lacks the map that `receipt` proves.
+    pub(crate) async fn check_receipt(&self, receipt: &MapReceipt) -> Result<(), Error> {
+        let published = self.published().await?;
+        let now = self.now();
+        let map = receipt.verify(&published.trust, now.into()).map_err(Error::forbidden)?;
+        // Another network can have the same root CA.
+        if !published.state.signers.contains(receipt.signer()) {
+            return Err(Error::Forbidden("this service has not signed that map".into()));
+        }
+        // `resume` continues above the lost serial, so a stolen key could exhaust the serials.
+        if map.serial > millis(now) + DAY_MILLIS {
+            return Err(Error::Invalid("that map's serial is ahead of the clock".into()));
+        }
+        self.verify(Some(map)).await.map(drop)
     }
 
     /// Closes the database connections.
@@ -216,7 +258,75 @@ impl Registry {
 
     /// Returns the newest committed state. Unless it has changed, this costs one small query.
     pub(crate) async fn published(&self) -> Result<Arc<Published>, Error> {
-        self.published_in(&mut self.read().await?).await
+        let published = self.published_in(&mut self.read().await?).await?;
+        match published.map_id.is_some() && published.map_id == self.mark.seen() {
+            true => Ok(published),
+            false => self.verify(None).await,
+        }
+    }
+
+    /// Like [`Self::published`], but fails while the database is quarantined.
+    pub(crate) async fn served(&self) -> Result<Arc<Published>, Error> {
+        let published = self.published().await?;
+        published.check_not_quarantined()?;
+        Ok(published)
+    }
+
+    /// Returns the newest state after comparing it with the high-water mark and `reported`. It takes
+    /// the write turn only to set the quarantine.
+    async fn verify(&self, reported: Option<MapId>) -> Result<Arc<Published>, Error> {
+        let (published, lost) = self.inspect(&mut self.read().await?, reported).await?;
+        if lost.is_some() {
+            return Ok(self.write_verified(reported).await?.1);
+        }
+        self.advance_mark(&published.state, published.map_id).await?;
+        Ok(published)
+    }
+
+    /// Starts a write transaction, after committing the quarantine that the evidence requires.
+    async fn write_verified(
+        &self,
+        reported: Option<MapId>,
+    ) -> Result<(Session, Arc<Published>), Error> {
+        loop {
+            let mut session = self.write().await?;
+            let (published, lost) = self.inspect(&mut session, reported).await?;
+            let Some(serial) = lost else {
+                return Ok((session, published));
+            };
+            // Another network's database must not be written to.
+            self.check_signers(&published)?;
+            let state = State { lost_serial: lost, ..published.state.clone() };
+            session.put_state(state.encode()).await?;
+            session.commit().await?;
+            tracing::error!("{}", Error::Quarantined(serial));
+        }
+    }
+
+    /// Returns the newest state, and the highest serial of a lost map that it does not record yet.
+    async fn inspect(
+        &self,
+        session: &mut Session,
+        reported: Option<MapId>,
+    ) -> Result<(Arc<Published>, Option<u64>), Error> {
+        let evidence = [self.mark.seen(), self.mark.stored().await?, reported];
+        let published = self.published_in(session).await?;
+        let known = published.state.void_serial.max(published.state.lost_serial.unwrap_or(0));
+        let mut lost = None;
+        for map in evidence.into_iter().flatten() {
+            if map.serial > known && Some(map) != published.map_id && !session.has_map(map).await? {
+                lost = lost.max(Some(map.serial));
+            }
+        }
+        Ok((published, lost))
+    }
+
+    /// A quarantined database leaves the mark alone, so that its latest copy can still replace it.
+    async fn advance_mark(&self, state: &State, map: Option<MapId>) -> Result<(), Error> {
+        match map.filter(|_| state.lost_serial.is_none()) {
+            Some(map) => self.mark.advance(map).await,
+            None => Ok(()),
+        }
     }
 
     async fn published_in(&self, session: &mut Session) -> Result<Arc<Published>, Error> {
@@ -228,13 +338,15 @@ impl Registry {
         let bytes = session.state().await?;
         let state = bytes.as_deref().map(State::decode).transpose()?;
         let state = state.unwrap_or_default();
-        let map = match &state.map {
-            Some(map) => Some((map.clone().into(), SignedNetworkMap::decode(map)?.unverified()?)),
+        let signed = state.map.as_deref().map(SignedNetworkMap::decode).transpose()?;
+        let map = match &signed {
+            Some(signed) => Some((signed.encode().into(), signed.unverified()?)),
             None => None,
         };
         let published = Arc::new(Published {
             hash: bytes.as_deref().map(SecureHash::sha256),
             trust: state.clone().trust(&self.signers, self.now().into()),
+            map_id: signed.as_ref().map(SignedNetworkMap::id),
             state,
             map,
         });
@@ -244,8 +356,15 @@ impl Registry {
 
     /// Starts a transaction that may affect the map or the CRLs.
     pub(crate) async fn change(&self) -> Result<Change<'_>, Error> {
-        let mut session = self.write().await?;
-        let before = self.published_in(&mut session).await?;
+        let change = self.repair().await?;
+        change.before.check_not_quarantined()?;
+        Ok(change)
+    }
+
+    /// Like [`Self::change`], but also works during a quarantine, so that the operator can repeat a
+    /// lost change before any map is served.
+    pub(crate) async fn repair(&self) -> Result<Change<'_>, Error> {
+        let (session, before) = self.write_verified(None).await?;
         self.check_signers(&before)?;
         let mut change = Change {
             registry: self,
@@ -274,6 +393,10 @@ impl Registry {
         }
         Ok(change)
     }
+}
+
+fn millis(time: Timestamp) -> u64 {
+    u64::try_from(time.as_micros() / 1_000).unwrap_or(0)
 }
 
 /// Signs the same parameters with the current map signer. Their hashes do not change.
@@ -320,6 +443,11 @@ impl Change<'_> {
         self.state.crls_due = None;
     }
 
+    /// Makes the commit sign a new map, whose loss would reveal the loss of this change.
+    pub(crate) fn renew_map(&mut self) {
+        self.state.map_due = None;
+    }
+
     /// Signs what has changed or is due, and commits.
     pub(crate) async fn commit(mut self) -> Result<(), Error> {
         let has_new_crls = self.state.crls_due <= Some(self.now);
@@ -328,17 +456,18 @@ impl Change<'_> {
             self.delete_untrusted_nodes().await?;
             self.state.map_due = None;
         }
-        if self.sign_map().await? || has_new_crls {
+        let map = self.sign_map().await?;
+        if map.is_some() || has_new_crls {
             self.session.put_state(self.state.encode()).await?;
         }
-        Ok(self.session.commit().await?)
+        self.session.commit().await?;
+        self.registry.advance_mark(&self.state, map.or(self.before.map_id)).await
     }
 
     /// Returns a serial above `previous`. It follows the clock, so that it is also above the serials
     /// that were lost when a backup was restored.
     fn next_serial(&self, previous: Option<u64>) -> u64 {
-        let millis = u64::try_from(self.now.as_micros() / 1_000).unwrap_or(0);
-        millis.max(previous.unwrap_or(0).saturating_add(1))
+        millis(self.now).max(previous.unwrap_or(0).max(self.state.void_serial).saturating_add(1))
     }
 
     async fn sign_crls(&mut self) -> Result<(), Error> {
@@ -393,10 +522,10 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Signs a new map if its members have changed or a signature is due. Returns whether it did.
-    async fn sign_map(&mut self) -> Result<bool, Error> {
+    /// Signs a new map if its members have changed or a signature is due, and returns its id.
+    async fn sign_map(&mut self) -> Result<Option<MapId>, Error> {
         let Some(Parameters { current, update, .. }) = self.state.parameters.clone() else {
-            return Ok(false);
+            return Ok(None);
         };
         let now = self.now;
         let configuration = &self.registry.configuration;
@@ -414,7 +543,7 @@ impl Change<'_> {
         }
         let is_unchanged = previous.is_some_and(|map| map.node_infos == node_infos);
         if is_unchanged && Some(now) < self.state.map_due {
-            return Ok(false);
+            return Ok(None);
         }
         let known =
             previous.iter().flat_map(|map| map.node_infos.keys().chain(&map.former_members));
@@ -432,8 +561,14 @@ impl Change<'_> {
         let map = self
             .registry
             .sign(move |signers| Ok(SignedNetworkMap::sign(&content, signers.network_map())?));
-        self.state.map = Some(map.await?.encode());
+        let map = map.await?;
+        let id = map.id();
+        // Count from the previous map, so that the evidence outlasts a long outage.
+        let expired = previous.map_or(0, |map| map.serial.saturating_sub(HISTORY_MILLIS));
+        self.state.void_serial = self.state.void_serial.max(expired);
+        self.session.put_map(id, expired).await?;
+        self.state.map = Some(map.encode());
         self.state.map_due = Some(now + configuration.map_validity / SIGNATURES_PER_VALIDITY);
-        Ok(true)
+        Ok(Some(id))
     }
 }

@@ -43,7 +43,7 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\nretry-af
 pub struct Monitoring {
     /// Receives the checks `database` and `map`.
     pub health: Health,
-    /// Is ready while the instance can read the database.
+    /// Is ready while the instance can read the database, and that is not quarantined.
     pub readiness: Readiness,
     /// Receives the metrics.
     pub metrics: Metrics,
@@ -74,7 +74,7 @@ pub async fn start(
     let address = listener.address();
 
     // This applies changed settings, and gives a restored map a serial that nodes accept.
-    let mut change = registry.change().await?;
+    let mut change = registry.repair().await?;
     change.renew_signatures();
     change.commit().await?;
 
@@ -137,7 +137,7 @@ fn register_checks(registry: &Arc<Registry>, health: &Health) {
     health.register("map", move || {
         let registry = shared.clone();
         async move {
-            let published = registry.published().await?;
+            let published = registry.served().await?;
             registry.check_signers(&published)?;
             Ok(published.verify_map(registry.now())?)
         }
@@ -156,6 +156,7 @@ async fn refresh(registry: &Registry, monitoring: &Monitoring) {
         // An instance that cannot sign stays ready, because it still serves the newest map.
         let mut report = match update_gauges(registry, &monitoring.metrics).await {
             Ok(()) => ReadinessReport::new(true, "active"),
+            Err(Error::Quarantined(_)) => ReadinessReport::new(false, "quarantined"),
             Err(_) => ReadinessReport::new(false, "unavailable"),
         };
         if let Some(failure) = &failure {
@@ -179,7 +180,7 @@ async fn update_gauges(registry: &Registry, metrics: &Metrics) -> Result<(), Err
     metrics.set_certificate_expiry("doorman", signers.doorman().path().expires_at().0);
     metrics.set_certificate_expiry("network_map", signers.network_map().path().expires_at().0);
     let pending = registry.read().await?.count_pending(None).await?;
-    let published = registry.published().await?;
+    let published = registry.served().await?;
     let map = published.map.as_ref().map(|(_, map)| map);
     let set = |name, help, value: Option<i64>| {
         if let Some(value) = value {

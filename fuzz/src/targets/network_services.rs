@@ -10,7 +10,9 @@ use std::time::Duration;
 use axum::http::{Request, StatusCode};
 use quorate_identity::{CertRole, Csr};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::{NodeInfo, SignedNodeInfo, SignedParametersAck};
+use quorate_ledger::network::{
+    MapReceipt, NodeInfo, SignedNetworkMap, SignedNodeInfo, SignedParametersAck,
+};
 use quorate_network_services::config::Configuration;
 use quorate_network_services::parameters::{self, Changes};
 use quorate_network_services::server::fuzzing;
@@ -87,6 +89,7 @@ fn is_authentic(path: &str, body: &[u8]) -> bool {
     match path {
         "/certificate" => Csr::parse(body).is_ok(),
         "/network-map/publish" => SignedNodeInfo::decode(body).unwrap().verify(&trust, NOW).is_ok(),
+        "/network-map/receipt" => MapReceipt::decode(body).unwrap().verify(&trust, NOW).is_ok(),
         _ => SignedParametersAck::decode(body).unwrap().verify(&trust, NOW).is_ok(),
     }
 }
@@ -112,6 +115,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let (header, length) = der_lengths(content);
     let info = SignedNodeInfo::sign(&node_info(), &[MEMBER.key()]).unwrap();
     let ack = SignedParametersAck::sign(overview.proposal.unwrap().hash, &MEMBER).unwrap();
+    let request = Request::get("/network-map").body(Vec::new()).unwrap();
+    let map = SignedNetworkMap::decode(respond(fuzzing::router(REGISTRY.clone()), request).body());
     let post = |path: &str, body: &[u8]| [format!("hPOST {path}\n\n").as_bytes(), body].concat();
     let get = |path: &str| format!("hGET {path}\nx-forwarded-for:10.0.0.1, [::1]:80").into_bytes();
     vec![
@@ -120,6 +125,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         post("/certificate", csr("Other", 12).to_pem().as_bytes()),
         post("/network-map/publish", &info.encode()),
         post("/network-map/ack-parameters", &ack.encode()),
+        post("/network-map/receipt", &map.unwrap().receipt().encode()),
         get(&format!("/certificate/{id}")),
         get("/certificate-revocation-list/subordinate"),
         get("/network-map"),

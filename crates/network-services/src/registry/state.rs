@@ -33,6 +33,12 @@ pub(super) struct State {
     /// Until this time, the event horizon drops no node, because nodes could not publish while the
     /// service was down.
     pub(super) grace_until: Option<Timestamp>,
+    /// The highest serial of a signed map that the database has lost. It is quarantined while this
+    /// is set.
+    pub(super) lost_serial: Option<u64>,
+    /// Maps up to this serial are no evidence of a rollback. They have left the history, or the
+    /// operator has accepted their loss.
+    pub(super) void_serial: u64,
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -127,6 +133,12 @@ impl SignerHistory {
         signers.doormen().filter(|it| self.signs_crls(&key_hash(it)))
     }
 
+    /// Returns whether the leaf of `signer` is or was in use.
+    pub(super) fn contains(&self, signer: &CertificatePath) -> bool {
+        self.current.iter().any(|it| it.leaf() == signer.leaf())
+            || self.replaced.contains(&signer.leaf().fingerprint())
+    }
+
     pub(super) fn signs_crls(&self, doorman_key: &SecureHash) -> bool {
         self.doormen.contains(doorman_key)
     }
@@ -143,7 +155,7 @@ mod tests {
     #[test]
     fn stored_format_is_stable() {
         let golden = "00 00000000 00000000 00000000 00 00000000 0101000000ab \
-                      010100000000000000 010200000000000000 00";
+                      010100000000000000 010200000000000000 00 00 0300000000000000";
         let golden = hex::decode(golden.replace(' ', "")).unwrap();
         let state = State::decode(&golden).unwrap();
         assert_eq!(state.map, Some(vec![0xab]));

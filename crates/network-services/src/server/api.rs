@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::network::{SignedNodeInfo, SignedParametersAck};
+use quorate_ledger::network::{MapReceipt, SignedNodeInfo, SignedParametersAck};
 use quorate_node_network::services::{SUBMISSION_TOKEN_HEADER, zip_chain};
 use quorate_runtime::Metrics;
 use quorate_runtime::listener::client;
@@ -70,6 +70,7 @@ struct Api {
     registry: Arc<Registry>,
     reads: RateLimit<IpAddr>,
     posts: RateLimit<IpAddr>,
+    receipts: RateLimit<IpAddr>,
     submissions: RateLimit<IpAddr>,
     changes: RateLimit<X500Name>,
     logged_failures: RateLimit<String>,
@@ -86,6 +87,7 @@ pub(super) fn router(registry: Arc<Registry>, metrics: &Metrics) -> Router {
         registry,
         reads: RateLimit::new(READS_PER_MINUTE, "reads"),
         posts: RateLimit::new(POSTS_PER_MINUTE, "uploads"),
+        receipts: RateLimit::new(POSTS_PER_MINUTE, "map receipts"),
         submissions: RateLimit::new(submissions, "certificate requests"),
         changes: RateLimit::new(CHANGES_PER_MINUTE, "new node infos"),
         logged_failures: RateLimit::new(LOGGED_FAILURES_PER_MINUTE, "log lines"),
@@ -105,6 +107,7 @@ pub(super) fn router(registry: Arc<Registry>, metrics: &Metrics) -> Router {
         .route("/network-map", get(map))
         .route("/network-map/publish", post(publish))
         .route("/network-map/ack-parameters", post(acknowledge))
+        .route("/network-map/receipt", post(receipt))
         .route("/network-map/node-info/{hash}", get(node_info))
         .route("/network-map/network-parameters/{hash}", get(network_parameters))
         .route("/network-map/my-hostname", get(my_hostname))
@@ -171,6 +174,7 @@ async fn limit(api: &Api, peer: &Peer, request: Request, next: Next) -> Result {
     let origin = origin(peer.address, &head.headers, proxies);
     let rate = match (&head.method, head.uri.path()) {
         (&Method::POST, "/certificate") => &api.submissions,
+        (&Method::POST, "/network-map/receipt") => &api.receipts,
         (&Method::POST, _) => &api.posts,
         _ => &api.reads,
     };
@@ -232,7 +236,7 @@ async fn decision(State(api): Shared, Path(id): Path<String>) -> Result {
 }
 
 async fn crl(State(api): Shared, Path(ca): Path<String>) -> Result {
-    let published = api.registry.published().await?;
+    let published = api.registry.served().await?;
     let chain = api.registry.signers().doorman().path().certificates();
     let issuer = match ca.as_str() {
         "subordinate" => chain.first(),
@@ -247,7 +251,7 @@ async fn crl(State(api): Shared, Path(ca): Path<String>) -> Result {
 }
 
 async fn map(State(api): Shared) -> Result {
-    let published = api.registry.published().await?;
+    let published = api.registry.served().await?;
     let (signed, content) = published.map.as_ref().ok_or_else(parameters::not_set)?;
     Ok((poll_after(content.poll_interval()), signed.clone()).into_response())
 }
@@ -261,6 +265,10 @@ async fn publish(State(api): Shared, body: Bytes) -> Result<()> {
 async fn acknowledge(State(api): Shared, body: Bytes) -> Result<()> {
     let ack = SignedParametersAck::decode(&body).map_err(Error::invalid)?;
     members::acknowledge(&api.registry, &ack).await
+}
+
+async fn receipt(State(api): Shared, body: Bytes) -> Result<()> {
+    api.registry.check_receipt(&MapReceipt::decode(&body).map_err(Error::invalid)?).await
 }
 
 async fn node_info(State(api): Shared, Path(hash): Path<String>) -> Result<Vec<u8>> {

@@ -27,6 +27,7 @@ macro_rules! on_both_engines {
 
 mod doorman;
 mod map;
+mod rollback;
 mod server;
 mod signers;
 mod support;

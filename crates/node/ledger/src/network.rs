@@ -32,7 +32,7 @@ use crate::{
 mod map;
 mod notary_info;
 
-pub use map::{NetworkMapContent, SignedNetworkMap, SignedParametersAck};
+pub use map::{MapId, MapReceipt, NetworkMapContent, SignedNetworkMap, SignedParametersAck};
 pub use notary_info::NotaryInfo;
 
 /// A host (a name, an IPv4 address or an IPv6 address) and a TCP port. The text and JSON form is

@@ -5,6 +5,8 @@
 //! `MapService::start_active`: `cache` stores the follower's state under the lease, and
 //! `publisher` sends the node info and acknowledgements. Start reading at `MapFollower::poll`.
 //!
+//! `receipts` returns the signatures of earlier maps, with which the service detects a rollback.
+//!
 //! The connection to the service is not trusted, so the node acts only on what the map's signature
 //! covers. It never returns to a lower serial, unless the later map's signer is revoked or its root
 //! is removed. The database is trusted, so a stored map stays usable after it has expired or its
@@ -14,6 +16,7 @@ mod cache;
 mod follower;
 mod members;
 mod publisher;
+mod receipts;
 
 use std::sync::Arc;
 use std::time::Duration;

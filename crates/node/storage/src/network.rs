@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use quorate_identity::{CertRole, CertificatePath, PublicKey, SecureHash, X500Name};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::{SignedNetworkParameters, SignedNodeInfo};
+use quorate_ledger::network::{MapId, SignedNetworkParameters, SignedNodeInfo};
 
 use crate::database::DiscardGuard;
 use crate::error::{Error, ErrorContext, SchemaError};
-use crate::sql::{Connection, Row, Value, values};
+use crate::sql::{Connection, Row, Value, int, values};
 use crate::{Options, Store, migrate};
 
 /// How long a migration waits for that of another instance, and how often it retries.
@@ -197,6 +197,22 @@ impl Session {
         let sql = "UPDATE network_state SET hash = $1, content = $2";
         let parameters = values![SecureHash::sha256(&content).as_bytes(), content];
         self.execute("storing the network map", sql, parameters).await
+    }
+
+    /// Returns whether the history of signed maps contains `map`.
+    pub async fn has_map(&mut self, map: MapId) -> Result<bool, Error> {
+        let sql = "SELECT serial FROM network_map_history WHERE serial = $1 AND hash = $2";
+        let parameters = values![int(map.serial)?, map.hash.as_bytes()];
+        Ok(self.first("reading the map history", sql, parameters).await?.is_some())
+    }
+
+    /// Adds `map` to the history, and deletes the maps with serials up to `expired`.
+    pub async fn put_map(&mut self, map: MapId, expired: u64) -> Result<(), Error> {
+        let operation = "storing the map history";
+        let sql = "DELETE FROM network_map_history WHERE serial <= $1";
+        self.execute(operation, sql, values![int(expired)?]).await?;
+        let sql = "INSERT INTO network_map_history (serial, hash) VALUES ($1, $2)";
+        self.execute(operation, sql, values![int(map.serial)?, map.hash.as_bytes()]).await
     }
 
     /// Returns the selected requests, in the order in which they got their status.

@@ -93,7 +93,7 @@ impl SignedNetworkMap {
     pub fn sign(content: &NetworkMapContent, signer: &Identity) -> Result<Self, NetworkError> {
         content.validate_fields().map_err(NetworkError::Map)?;
         let raw = canonical::encode_v1(content);
-        let message = Self::message(&raw);
+        let message = MapId::of(&raw).message();
         let signed = Self {
             raw,
             signature: signer.key().sign(&message).map_err(NetworkError::Signing)?,
@@ -104,9 +104,14 @@ impl SignedNetworkMap {
         Ok(signed)
     }
 
-    /// Returns the bytes to sign. They contain a hash, because an HSM limits the size of a message.
-    fn message(raw: &[u8]) -> Vec<u8> {
-        SignaturePurpose::NetworkMap.message(SecureHash::sha256(raw).as_bytes())
+    /// Returns the map's identifier, without verifying the map.
+    pub fn id(&self) -> MapId {
+        MapId::of(&self.raw)
+    }
+
+    /// Returns the proof that this map was signed, which is small whatever the map's size.
+    pub fn receipt(&self) -> MapReceipt {
+        MapReceipt { id: self.id(), signature: self.signature.clone(), path: self.path.clone() }
     }
 
     /// Verifies the signature, the signer's role and path, and the expiry at time `now`, and returns
@@ -119,8 +124,7 @@ impl SignedNetworkMap {
         trust: &TrustStore,
         now: UnixTime,
     ) -> Result<NetworkMapContent, NetworkError> {
-        verify_path(&self.path, trust, now, CertRole::NetworkMap)?;
-        verify_signature(&self.path, &Self::message(&self.raw), &self.signature)?;
+        self.receipt().verify(trust, now)?;
         let content = self.unverified()?;
         if now > content.expires_at.into() {
             return Err(NetworkError::MapExpired(content.expires_at));
@@ -154,6 +158,64 @@ impl SignedNetworkMap {
 }
 
 serde_as_base64!(SignedNetworkMap);
+
+/// Identifies one network map. Identifiers are ordered by serial.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, BorshSerialize, BorshDeserialize)]
+pub struct MapId {
+    /// The map's [serial](NetworkMapContent::serial).
+    pub serial: u64,
+    /// The hash of the encoded content. A rollback of the network services can repeat a serial.
+    pub hash: SecureHash,
+}
+
+impl MapId {
+    fn of(raw: &[u8]) -> Self {
+        // The serial follows the version tag. The rest is decoded only after the signature is checked.
+        let prefix = <(u8, u64)>::deserialize(&mut &*raw);
+        Self { serial: prefix.map_or(0, |(_, serial)| serial), hash: SecureHash::sha256(raw) }
+    }
+
+    /// Returns the bytes to sign. They contain a hash, because an HSM limits the size of a message.
+    fn message(&self) -> Vec<u8> {
+        SignaturePurpose::NetworkMap.message(&canonical::encode(self))
+    }
+}
+
+/// The signature of a network map without its content. Nodes return it to the network services,
+/// which detect a rollback if their database lacks that map.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct MapReceipt {
+    id: MapId,
+    signature: Signature,
+    path: CertificatePath,
+}
+
+impl MapReceipt {
+    /// Returns the identifier of the signed map.
+    ///
+    /// # Errors
+    /// Returns an error unless a network map signer that is certified at time `now` has signed.
+    pub fn verify(&self, trust: &TrustStore, now: UnixTime) -> Result<MapId, NetworkError> {
+        verify_path(&self.path, trust, now, CertRole::NetworkMap)?;
+        verify_signature(&self.path, &self.id.message(), &self.signature)?;
+        Ok(self.id)
+    }
+
+    /// Returns the signer's certificate path, without validating it.
+    pub fn signer(&self) -> &CertificatePath {
+        &self.path
+    }
+
+    /// Returns the versioned canonical encoding, which is the body of `POST /network-map/receipt`.
+    pub fn encode(&self) -> Vec<u8> {
+        canonical::encode_v1(self)
+    }
+
+    /// Decodes a receipt without verifying it.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        canonical::decode_v1("network map receipt", bytes, MAX_NETWORK_FILE_BYTES)
+    }
+}
 
 /// A member's signed statement that its operator has accepted the network parameters with a hash.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]

@@ -167,6 +167,7 @@ fn network_parameters() {
     };
     let map = SignedNetworkMap::sign(&map, &self::identity()).unwrap();
     insta::assert_snapshot!("signed_network_map", dump(&map.encode()));
+    insta::assert_snapshot!("map_receipt", dump(&map.receipt().encode()));
     let ack = SignedParametersAck::sign(parameters.hash(), &self::identity()).unwrap();
     insta::assert_snapshot!("signed_parameters_ack", dump(&ack.encode()));
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cache::{self, Record};
 use super::members::Members;
+use super::receipts::Receipts;
 use super::{HeldMap, MapContext, MapService, MapServiceError, MapState, REQUEST_TIMEOUT, report};
 use crate::agreement::accepted_hash;
 use crate::map::{MapHandle, MapListing, ParametersProposal, VerifiedParameters};
@@ -48,6 +49,7 @@ pub struct MapFollower {
     record: Record,
     /// The CRLs of the last map, kept so that a malformed one is logged once.
     crls: Vec<Vec<u8>>,
+    receipts: Receipts,
     metrics: MapMetrics,
     published: watch::Sender<MapState>,
 }
@@ -93,6 +95,7 @@ impl MapFollower {
             members,
             record,
             crls: Vec::new(),
+            receipts: Receipts::default(),
             metrics: MapMetrics::new(metrics),
         })
     }
@@ -120,6 +123,7 @@ impl MapFollower {
 
     async fn run(mut self, map: MapHandle, mut last_poll: Instant) {
         let requests = Arc::clone(&self.state.listing.poll_requests);
+        self.receipts.send(&self.context).await;
         loop {
             let mut period = self.state.map.content.poll_interval().mul_f64(POLL_FRACTION);
             if self.state.failure.is_some() {
@@ -141,6 +145,9 @@ impl MapFollower {
                 self.poll(&map, REQUEST_TIMEOUT).await;
             }
             self.apply(&map).await;
+            if is_due {
+                self.receipts.send(&self.context).await;
+            }
         }
     }
 
@@ -187,6 +194,9 @@ impl MapFollower {
 
     fn adopt(&mut self, received: Arc<HeldMap>) -> Result<(), MapServiceError> {
         let held = &self.state.map;
+        if received.content != held.content {
+            self.receipts.add(held.signed.receipt());
+        }
         if self.context.supersedes(&received, held) {
             self.state.map = received;
         } else if received.content != held.content {

@@ -9,7 +9,7 @@ use axum::http::{StatusCode, Uri};
 use quorate_identity::{CertificateAuthority, Identity, SecureHash, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::{
-    NetworkMapContent, SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo,
+    MapReceipt, NetworkMapContent, SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo,
     SignedParametersAck,
 };
 use quorate_runtime::Clock;
@@ -35,6 +35,8 @@ pub(crate) struct Served {
     /// Every node info that was ever published.
     pub(crate) infos: BTreeMap<SecureHash, SignedNodeInfo>,
     pub(crate) acknowledged: Vec<(X500Name, SecureHash)>,
+    /// The receipts that nodes have returned.
+    pub(crate) receipts: Vec<MapReceipt>,
     /// Faults by path below `/network-map`. The path of the map itself is empty.
     pub(crate) faults: BTreeMap<String, Fault>,
     requests: Vec<String>,
@@ -68,6 +70,7 @@ impl Served {
         match path {
             "" => return Ok(self.signed()),
             "/publish" => self.publish(SignedNodeInfo::decode(body).unwrap())?,
+            "/receipt" => self.receipts.push(MapReceipt::decode(body).unwrap()),
             "/ack-parameters" => {
                 let ack = SignedParametersAck::decode(body).unwrap();
                 let trust = CertificateAuthority::development().trust();
@@ -118,6 +121,7 @@ impl MapServer {
             signer: CertificateAuthority::development().network_map().clone(),
             infos: BTreeMap::new(),
             acknowledged: Vec::new(),
+            receipts: Vec::new(),
             faults: BTreeMap::new(),
             requests: Vec::new(),
         })));

@@ -533,3 +533,18 @@ async fn differing_instances_converge_on_one_node_info() {
     assert_eq!(listed().unwrap().identities[0].path(), keys_in(&directory).legal_identity().path());
     stop_instances([one, moved, renewed]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn receipt_of_a_replaced_map_is_sent_until_the_service_takes_it() {
+    let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
+    let first = SignedNetworkMap::decode(&server.state().signed()).unwrap().id();
+    server.fail("/receipt", Fault::Unavailable);
+    // The node's own node info changes the map.
+    let a = world.start("PartyA").await;
+    until("a receipt has failed", async || server.requests("/receipt") > 0).await;
+    server.state().faults.clear();
+    until("a receipt has arrived", async || !server.state().receipts.is_empty()).await;
+    let trust = CertificateAuthority::development().trust();
+    assert_eq!(server.state().receipts[0].verify(&trust, now()).unwrap(), first);
+    a.stop().await;
+}

@@ -39,3 +39,9 @@ CREATE TABLE network_parameter_history (
     hash {bytes} NOT NULL PRIMARY KEY,
     signed {bytes} NOT NULL
 );
+
+-- The recently signed maps. A signed map that is missing here proves a rollback.
+CREATE TABLE network_map_history (
+    serial BIGINT NOT NULL PRIMARY KEY,
+    hash {bytes} NOT NULL
+);
