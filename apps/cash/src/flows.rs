@@ -214,21 +214,35 @@ impl Responder for ReceivePayment {
     }
 }
 
-/// Checks that a verified transaction is an acceptable payment. It must only move cash, pay this
-/// node in a single currency, and name the issuers of that cash with their genuine keys.
+/// Checks that a verified transaction is an acceptable payment, and names the issuers of this node's
+/// cash with their genuine keys.
 async fn check_payment(ctx: &Context, wire: &WireTransaction) -> Result<(), FlowError> {
+    check_is_payment(wire, &ctx.me())?;
+    check_received_cash(ctx, wire).await.map(drop)
+}
+
+/// Checks that a transaction only moves cash, and pays `me` in a single currency.
+pub(crate) fn check_is_payment(wire: &WireTransaction, me: &Party) -> Result<(), FlowError> {
     check_output_contracts(wire, &[Cash::CONTRACT])?;
     let mut commands = wire.commands().iter();
     if commands.any(|command| command.kind != cash::MOVE) {
         return Err(failed("a payment must have no command other than cash.Move"));
     }
-    let incoming = check_received_cash(ctx, wire).await?;
+    let incoming = received_cash(wire, me)?;
     let currencies: BTreeSet<Currency> = incoming.iter().map(|cash| cash.amount.currency).collect();
     match currencies.len() {
-        0 => Err(failed(format!("the transaction does not pay {}", ctx.me()))),
+        0 => Err(failed(format!("the transaction does not pay {me}"))),
         1 => Ok(()),
         _ => Err(failed("a payment must be in one currency")),
     }
+}
+
+/// Returns the cash outputs that a transaction assigns to `me`.
+pub(crate) fn received_cash(wire: &WireTransaction, me: &Party) -> Result<Vec<Cash>, FlowError> {
+    let mut cash = wire.outputs_of::<Cash>().map_err(failed)?;
+    // Match by key, as the vault does, because the owner's name could be forged.
+    cash.retain(|cash| cash.owner.owning_key == me.owning_key);
+    Ok(cash)
 }
 
 /// Returns the cash outputs that a transaction assigns to this node, after checking each issuer's
@@ -237,10 +251,7 @@ pub(crate) async fn check_received_cash(
     ctx: &Context,
     wire: &WireTransaction,
 ) -> Result<Vec<Cash>, FlowError> {
-    let me = ctx.me().owning_key;
-    let mut cash = wire.outputs_of::<Cash>().map_err(failed)?;
-    // Match by key, as the vault does, because the owner's name could be forged.
-    cash.retain(|cash| cash.owner.owning_key == me);
+    let cash = received_cash(wire, &ctx.me())?;
     let issuers: BTreeSet<&Party> = cash.iter().map(|cash| &cash.issuer).collect();
     for issuer in issuers {
         check_identity(ctx, issuer).await?;

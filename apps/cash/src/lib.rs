@@ -19,10 +19,11 @@ mod currencies;
 pub mod flows;
 pub mod iou;
 pub mod iou_flows;
+mod recovery;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, FlowRegistry, Holding};
+use quorate_flow::{App, Consent, FlowError, FlowRegistry, Holding, Recovered};
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
 use serde::Deserialize;
@@ -77,6 +78,10 @@ impl App for CashApp {
             .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()
             .responder::<iou_flows::SwapResponder>();
+    }
+
+    fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+        recovery::check(recovered)
     }
 
     fn check_settings(&self, settings: &Value) -> Result<(), serde_json::Error> {

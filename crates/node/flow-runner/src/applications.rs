@@ -199,6 +199,13 @@ impl Applications {
         built_in.cloned().chain(loaded.map(|(_, it)| it.app.clone() as _)).collect()
     }
 
+    /// Returns the current version of the application that provides the contract with this name.
+    pub fn provider_of(&self, contract: &str) -> Option<Arc<dyn App>> {
+        self.current().into_iter().find(|app| {
+            app.name() == app_of(contract) || app.contracts().iter().any(|it| it.name() == contract)
+        })
+    }
+
     /// Returns the contracts of all versions of each application.
     pub(crate) fn installed_contracts(&self) -> InstalledContracts {
         let packaged = self.loaded.iter().map(|(_, it)| it.app.as_ref() as &dyn App);

@@ -12,7 +12,9 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Criteria, VaultQuery};
-use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TransactionState, TxId};
+use quorate_ledger::{
+    AttachmentId, SignedTransaction, StateRef, TransactionState, TxId, WireTransaction,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,6 +45,9 @@ pub enum Input {
     ReadHolding(TransactionState),
     /// Maps a state with the schema at this index. Returns the optional row.
     MapState(u32, TransactionState),
+    /// `App::check_recovered`, with the fields of `Recovered`. Returns the consent, or the error as
+    /// JSON.
+    CheckRecovered(WireTransaction, Party, Json<serde_json::Value>),
 }
 
 /// What a flow module provides.

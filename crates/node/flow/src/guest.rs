@@ -13,6 +13,7 @@ use quorate_ledger::schema::MappedSchema;
 use crate::abi::{Call, Description, Input, Json, SessionHandle, Start, Step};
 use crate::context::{CALL, Context, PROGRESS, RESPONSE, Session};
 use crate::error::FlowError;
+use crate::recovered::Recovered;
 use crate::registry::{App, FlowFuture, FlowInput, FlowRegistry};
 
 thread_local! {
@@ -51,6 +52,10 @@ pub fn run_flows(app: &impl App, input: &[u8]) -> Vec<u8> {
         Input::LegalNames(flow) => encode(&registry().legal_names(&flow)),
         Input::ReadState(state) => encode(&Json(app.read_state(&state))),
         Input::ReadHolding(state) => encode(&app.read_holding(&state)),
+        Input::CheckRecovered(transaction, me, Json(settings)) => {
+            let recovered = Recovered { transaction: &transaction, me: &me, settings: &settings };
+            encode(&app.check_recovered(recovered).map_err(Json))
+        }
         Input::MapState(schema, state) => {
             let schemas = SCHEMAS.get_or_init(|| app.schemas());
             let row = schemas[schema as usize].map.apply(&state);

@@ -27,6 +27,7 @@ mod arguments;
 mod error;
 mod holding;
 mod ids;
+mod recovered;
 mod registry;
 mod values;
 
@@ -75,6 +76,7 @@ pub use holding::Holding;
 pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
 };
+pub use recovered::{Consent, Recovered};
 pub use registry::{
     App, FlowFuture, FlowInput, FlowPackage, FlowRegistry, RegistryError, SideEffect,
 };

@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use crate::arguments::{declared_schema, inferred_schema, legal_name_fields};
 use crate::error::{FlowError, HostError};
 use crate::holding::Holding;
+use crate::recovered::{Consent, Recovered};
 use crate::{Context, Flow, Responder, Session};
 
 /// An action outside the ledger that a flow can trigger. Its result is recorded in the flow's
@@ -70,6 +71,14 @@ pub trait App: Send + Sync {
     /// fields of the holding except its quantity.
     fn read_holding(&self, _state: &TransactionState) -> Option<Holding> {
         None
+    }
+    /// Decides whether `quorate node recover` adds this application's states in a transaction to the
+    /// vault. Recovery runs no flows, so repeat the checks of the responders that accept a
+    /// transaction without signing it.
+    ///
+    /// An error holds the transaction for the operator, who sees its text. The default holds all.
+    fn check_recovered(&self, _recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+        Err(FlowError::failed("it does not check recovered transactions"))
     }
     /// Validates the section `apps.<name>` of the node's configuration, if there is one. An error
     /// prevents a built-in application's node from starting, and a package from being installed.

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use borsh::BorshDeserialize;
 use quorate_flow::abi::{Description, Input, Json};
 use quorate_flow::{
-    App, Context, FlowError, FlowFuture, FlowInput, FlowPackage, FlowRegistry, Holding,
+    App, Consent, Context, FlowError, FlowFuture, FlowInput, FlowPackage, FlowRegistry, Holding,
+    Recovered,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::canonical::encode;
@@ -22,8 +23,10 @@ use crate::flow::{self, MAX_MEMORY_BYTES, decode, invalid_output, is_own_name};
 use crate::package::Package;
 use crate::sandbox::{Instance, Module, ModuleKind, SandboxError, check_size, sanitise};
 
-/// The most fuel for a call outside a flow. Such a call blocks its thread.
+/// The most fuel for a running node's call outside a flow. Such a call blocks its thread.
 const MAX_QUERY_FUEL: u64 = 50_000_000;
+/// The fuel to decode, hash and check a recovered transaction. Only a command makes this call.
+const RECOVERY_FUEL: u64 = 10 * MAX_QUERY_FUEL;
 /// The fuel for the calls that clients and peers trigger: a base, plus an amount per input byte.
 const BASE_QUERY_FUEL: u64 = 2_000_000;
 const QUERY_FUEL_PER_BYTE: u64 = 500;
@@ -178,6 +181,16 @@ impl App for WasmApp {
     fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
         let holding: Option<Holding> = self.read(state, Input::ReadHolding)?;
         holding.filter(|it| it.decimals <= MAX_DECIMALS && it.unit.len() <= MAX_UNIT_BYTES)
+    }
+
+    fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+        let Recovered { transaction, me, settings } = recovered;
+        let input = Input::CheckRecovered(transaction.clone(), me.clone(), Json(settings.clone()));
+        match self.flows.query::<Result<Consent, Json<FlowError>>>(&input) {
+            Ok(Ok(consent)) => Ok(consent),
+            Ok(Err(Json(error))) => Err(FlowError::failed(sanitise(error.to_string()))),
+            Err(error) => Err(FlowError::internal(error.to_string())),
+        }
     }
 
     fn check_settings(&self, settings: &Value) -> Result<(), serde_json::Error> {
@@ -374,6 +387,7 @@ impl FlowModule {
             | Input::CheckSettings(_)
             | Input::ArgumentsSchema(_)
             | Input::LegalNames(_) => MAX_QUERY_FUEL,
+            Input::CheckRecovered(..) => RECOVERY_FUEL,
             _ => MAX_QUERY_FUEL.min(BASE_QUERY_FUEL + QUERY_FUEL_PER_BYTE * bytes.len() as u64),
         };
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);

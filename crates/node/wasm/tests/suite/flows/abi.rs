@@ -115,6 +115,7 @@ fn encodings_are_stable() {
         Input::ReadState(state()),
         Input::ReadHolding(state()),
         Input::MapState(1, state()),
+        Input::CheckRecovered((**tx.wire()).clone(), party("Alice"), Json(json!({}))),
     ];
     let selected = Selected { states: tx.wire().outputs_with_refs(), ..Selected::default() };
     let row = vec![1.into(), "a".into(), vec![1].into(), ColumnValue::Null];
@@ -124,6 +125,7 @@ fn encodings_are_stable() {
         line(&Selection::Insufficient(vec![Shortage::default()])),
         line(&quorate_cash::CashApp.read_holding(&state()).unwrap()),
         line(&Some(row)),
+        line(&quorate_flow::Consent { known_parties: vec![party("Alice")] }),
     ];
     let actual =
         String::from_iter(inputs.iter().map(line).chain(outputs).chain(calls().iter().map(line)));

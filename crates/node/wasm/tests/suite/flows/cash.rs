@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use quorate_app_test::{MockNetwork, party};
 use quorate_cash::{Cash, CashApp, Iou};
-use quorate_flow::{App, FlowRegistry};
+use quorate_flow::{App, FlowRegistry, Recovered};
+use quorate_ledger::{StateRef, TransactionBuilder};
 use quorate_test_apps::TestApp;
 use quorate_wasm::WasmApp;
 use serde_json::{Value, json};
@@ -70,6 +71,24 @@ fn package_describes_itself_as_the_native_app_does() {
         })
     };
     assert_eq!(describe(packaged().as_ref()), describe(&CashApp));
+}
+
+#[test]
+fn package_consents_to_a_recovered_payment_but_not_to_an_issuance() {
+    let issuance = super::issue("Alice");
+    let mut payment = TransactionBuilder::new(party("Notary"))
+        .add_output(issuance.wire().outputs()[0].clone())
+        .add_command(quorate_cash::cash::move_command([party("Bob").owning_key]));
+    // The fuel must suffice for a large payment.
+    for index in 0..500 {
+        payment = payment.add_input(StateRef::new(issuance.id(), index));
+    }
+    let payment = payment.build([1; 32]).unwrap();
+    let recovered = Recovered { transaction: &payment, me: &party("Alice"), settings: &json!({}) };
+    let app = packaged();
+    assert_eq!(app.check_recovered(recovered).unwrap().known_parties, [party("Alice")]);
+    let refused = app.check_recovered(Recovered { transaction: issuance.wire(), ..recovered });
+    assert!(refused.unwrap_err().to_string().contains("no command other than cash.Move"));
 }
 
 #[test]
