@@ -516,6 +516,18 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: unacknowledged recovery
+    interval: 1m
+    input_series:
+      - series: quorate_recovery_unacknowledged{job="node",instance="a",quorate="node"}
+        values: 0+0x9 1+0x20
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 30m
+        exp_samples:
+          - labels: '{alertname="QuorateRecoveryUnacknowledged"}'
+            value: 1
+
   - name: network membership with lasting failures
     interval: 1m
     input_series:

@@ -3,6 +3,7 @@
 //! The submodules implement the other commands for a node's operator: the subcommands of
 //! `quorate node`, and `quorate database`, `quorate notary` and `quorate explain`.
 
+mod acknowledge;
 pub(crate) mod apps;
 mod archive;
 mod backup;
@@ -131,7 +132,11 @@ enum Command {
         off: bool,
     },
     /// Check that flows, messaging and the database work. Uses the exit codes of a Nagios plugin
-    Health,
+    Health {
+        /// Do not warn about an unacknowledged recovery. Use this in a probe that restarts the node
+        #[arg(long)]
+        ignore_recovery: bool,
+    },
     /// Check that peers respond, or that notaries sign. Exits with code 1 if one of them fails, and
     /// with code 2 if nothing could be checked
     Ping(ping::Arguments),
@@ -142,6 +147,11 @@ enum Command {
     /// Fetch the transactions that the database has lost from the other members, and lift the
     /// quarantine. Exits with code 3 if something may still be missing
     Recover(recover::Arguments),
+    /// Acknowledge the result of a recovery, or the members that have left. The node may be running
+    Acknowledge {
+        /// What to acknowledge
+        subject: acknowledge::Subject,
+    },
     /// Move the old history that no live state needs from a stopped node's database to a file
     Archive(archive::Arguments),
     /// Collect the configuration, health, metrics and recent logs in one archive, without secrets
@@ -221,7 +231,11 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         }
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
         Command::Archive(arguments) => Box::pin(archive::run(arguments, load, apps)).await,
-        Command::Health => Ok(health::run(location).await),
+        Command::Acknowledge { subject } => {
+            let run = async |node| acknowledge::run(subject, node).await;
+            recover::with_node_options(load()?, apps, run).await
+        }
+        Command::Health { ignore_recovery } => Ok(health::run(location, ignore_recovery).await),
         Command::Ping(arguments) => Ok(ping::run(arguments, location).await),
         Command::Backup(arguments) => backup::back_up(&arguments, &load()?).await,
         Command::Restore(arguments) => backup::restore(&arguments, location, load, apps).await,

@@ -96,3 +96,12 @@ groups:
         annotations:
           summary: "{{ $labels.job }} rejects messages from {{ $labels.peer }} because earlier ones are missing."
           runbook_url: https://book.example/how-to/alerts.html#quoratenodemessagegap
+
+      - alert: QuorateRecoveryUnacknowledged
+        expr: max by (job) (quorate_recovery_unacknowledged) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has lost commits, and its vault may lack states."
+          runbook_url: https://book.example/how-to/alerts.html#quoraterecoveryunacknowledged

@@ -68,9 +68,9 @@ const CRITICAL: u8 = 2;
 const UNKNOWN: u8 = 3;
 
 /// Prints a one-line health report and returns a Nagios plugin exit code: 0 if healthy, 1 if
-/// starting, stopping, draining or left without a successor after handing over the active role, 2
-/// if unhealthy and 3 if unknown.
-pub(super) async fn run(location: &NodeLocation) -> ExitCode {
+/// starting, stopping, draining or left without a successor after handing over the active role, or
+/// after an unacknowledged recovery, 2 if unhealthy and 3 if unknown.
+pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitCode {
     let base = match location.base_dir() {
         Ok(base) => base,
         Err(error) => {
@@ -85,12 +85,21 @@ pub(super) async fn run(location: &NodeLocation) -> ExitCode {
     let (code, level, text) = match response {
         Ok(response) => {
             let role = response.role.clone();
-            let message = response.message.clone();
+            let mut message = response.message.clone();
+            let recovery = response.report.get(control::RECOVERY_WARNING_KEY);
+            let recovery = recovery.and_then(|it| it.as_str()).filter(|_| !ignore_recovery);
+            if let Some(warning) = recovery {
+                message += &format!(
+                    "; the database has lost commits: {warning}; review this, and run `quorate node \
+                     acknowledge recovery`"
+                );
+            }
             let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
             // A node that is draining or has handed over is healthy but accepts no new work.
             let idle = has_flag("draining") || has_flag("handedOver");
+            let warns = idle || recovery.is_some();
             match NodeHealth::from(response) {
-                NodeHealth::Healthy if idle => (WARNING, "WARNING", message),
+                NodeHealth::Healthy if warns => (WARNING, "WARNING", message),
                 NodeHealth::Healthy => (0, "OK", format!("{role}, {message}")),
                 NodeHealth::Transitioning => (WARNING, "WARNING", message),
                 NodeHealth::Blocked(cause) => (CRITICAL, "CRITICAL", format!("{role}, {cause}")),

@@ -8,9 +8,11 @@ use anyhow::Result;
 use clap::Args;
 use quorate_flow::App;
 use quorate_identity::X500Name;
+use quorate_ledger::TxId;
 use quorate_node::NodeOptions;
 use quorate_node_admin::recovery::{
-    Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport, recover_node,
+    Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport, StateTotals,
+    UNDETECTABLE, recover_node,
 };
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
@@ -24,7 +26,7 @@ const INCOMPLETE: u8 = 3;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Count what is missing, and write nothing
+    /// Report what will be recovered and what will be lost, without changing the database
     #[arg(long)]
     dry_run: bool,
     /// Keep flows and sessions. Use this to complete an earlier recovery, never after a rollback
@@ -33,6 +35,9 @@ pub(super) struct Arguments {
     /// Trust this member to say which transactions the node observes. May be repeated
     #[arg(long, value_name = "LEGAL_NAME")]
     observer_of: Vec<X500Name>,
+    /// Add the states of these held transactions to the vault
+    #[arg(long, value_name = "TRANSACTION_ID", num_args = 1..)]
+    accept: Vec<TxId>,
     /// Maximum time to spend on one member. What was recovered until then is kept
     #[arg(
         long,
@@ -76,6 +81,7 @@ pub(super) async fn run(
         dry_run: arguments.dry_run,
         fetch_only: arguments.fetch_only,
         observed: arguments.observer_of,
+        accepted: arguments.accept.into_iter().collect(),
         member_timeout: Duration::from_secs(arguments.member_timeout),
         ..RecoveryOptions::default()
     };
@@ -92,19 +98,12 @@ pub(super) async fn run(
     for members in &report.unasked {
         show!("NOT ASKED: {members}");
     }
-    if options.dry_run {
-        print_notary_failures(&report.notaries);
-        show!(
-            "{} vault state(s) were spent by transactions that are missing from the database.",
-            report.notaries.spent_elsewhere.count
-        );
-        show!("This was a dry run, so nothing was written. The counts do not include backchains.");
-        let all_responded = report.members.iter().all(|it| it.failure.is_none());
-        return Ok(exit_code(
-            all_responded && report.unasked.is_empty() && report.notaries.failures.is_empty(),
-        ));
+    print_notary_failures(&report.notaries);
+    if !options.dry_run {
+        print_counts(&report);
     }
-    print_summary(&report);
+    print_states(&report, options.dry_run);
+    print_conclusion(&report, options.dry_run);
     Ok(exit_code(report.is_complete()))
 }
 
@@ -121,7 +120,7 @@ fn print_member(member: &MemberReport, dry_run: bool) {
     let missing = member.missing;
     let recovered = member.recovered;
     let counts = match dry_run {
-        true => format!("{missing} missing"),
+        true => format!("{missing} missing, {recovered} recoverable including backchains"),
         false => format!("{missing} missing, {recovered} recovered including backchains"),
     };
     match &member.failure {
@@ -132,6 +131,9 @@ fn print_member(member: &MemberReport, dry_run: bool) {
     if member.unrecovered.count > 0 {
         show!("  {} could not be recorded:", member.unrecovered.count);
         print_examples(&member.unrecovered, |(tx, reason)| format!("{tx}: {reason}"));
+    }
+    if member.unlisted_held > 0 {
+        show!("  {} more are held. Decide on those below to see them.", member.unlisted_held);
     }
     if member.archived > 0 {
         show!(
@@ -167,9 +169,8 @@ fn print_notary_failures(notaries: &NotaryReport) {
     }
 }
 
-fn print_summary(report: &RecoveryReport) {
+fn print_counts(report: &RecoveryReport) {
     let notaries = &report.notaries;
-    print_notary_failures(notaries);
     let recovered: u64 = report.members.iter().map(|it| it.recovered).sum();
     show!("Transactions recovered: {recovered}");
     show!(
@@ -179,20 +180,69 @@ fn print_summary(report: &RecoveryReport) {
         notaries.in_flight
     );
     show!("Flows ended with an unknown outcome: {}", report.ended_flows);
+}
+
+fn print_totals(totals: &StateTotals) {
+    for line in totals.lines() {
+        show!("  {line}");
+    }
+}
+
+fn print_states(report: &RecoveryReport, dry_run: bool) {
+    let notaries = &report.notaries;
+    let tense = if dry_run { "WILL BE " } else { "" };
+    if !notaries.recoverable.is_empty() {
+        show!("The transactions that spent these states will be recovered:");
+        print_totals(&notaries.recoverable);
+    }
     if notaries.spent_elsewhere.count > 0 {
         show!(
-            "No member returned the transactions that spent {} state(s), which are marked as \
-             consumed. The node may also have lacked those transactions before the restore. Their \
-             outputs, such as change, are not in the vault:",
-            notaries.spent_elsewhere.count
+            "{tense}LOST: no member returned the transactions that spent these states, so the vault \
+             lacks their outputs, such as change:"
         );
+        print_totals(&notaries.lost);
         print_examples(&notaries.spent_elsewhere, ToString::to_string);
     }
-    match report.is_complete() {
-        true => show!("The recovery is complete, and the node can run again."),
-        false => show!(
-            "The recovery is INCOMPLETE. The node can run again, but its vault may lack states. \
-             To fetch the rest later, stop the node and run `quorate node recover --fetch-only`."
-        ),
+    if !report.held.is_empty() {
+        show!(
+            "{tense}HELD: this node has not signed these transactions, so their states need consent:"
+        );
+        for (tx, description) in &report.held {
+            show!("  {tx}: {description}");
+        }
     }
+}
+
+/// Prints the result, and only those next steps that can change it.
+fn print_conclusion(report: &RecoveryReport, dry_run: bool) {
+    match (report.is_complete(), dry_run) {
+        (true, true) => show!("Everything that is known to be missing will be recovered."),
+        (false, true) => {
+            show!("The recovery will be INCOMPLETE. Prefer a newer copy of the database.")
+        }
+        (true, false) => show!("Nothing is known to be missing, and the node can run again."),
+        (false, false) => show!("The recovery is INCOMPLETE, but the node can run again."),
+    }
+    show!("Note that {UNDETECTABLE}.");
+    if dry_run {
+        show!("This was a dry run, so the database is unchanged.");
+        return;
+    }
+    let again = "stop the node and run `quorate node recover --fetch-only";
+    if report.can_fetch_more() {
+        show!("To fetch the rest, remove the causes above, {again}`.");
+    }
+    if !report.unasked.is_empty() {
+        show!(
+            "If the network map later lists a member that was not asked, {again}`. For members that \
+             have left permanently, run `quorate node acknowledge former-members`."
+        );
+    }
+    if !report.held.is_empty() {
+        show!("To accept a held transaction, {again} --accept ID`.");
+    }
+    show!(
+        "Compare the vault with your own records, and then clear the health warning with `quorate \
+         node acknowledge recovery`."
+    );
 }

@@ -178,7 +178,7 @@ pub async fn recover(
     }
     with_notary(options, async |node, spent| {
         node.peers().track(pending);
-        let unasked = unasked_members(node);
+        let unasked = unasked_members(node, spent.store).await?;
         let names = members(node, spent);
         if dry_run {
             let members = names.into_iter().map(MemberReport::new).collect();
@@ -237,7 +237,7 @@ pub async fn resume(options: NodeOptions, accepted: Acceptance) -> Result<Recove
         under_quarantine(node, QUARANTINE_REASON, async |own| {
             // The writer comes first. It stops a recovery that is running on another worker.
             with_spent_writer(node, spent, &own, async |writer, is_own| {
-                let unasked = unasked_members(node);
+                let unasked = unasked_members(node, spent.store).await?;
                 let members = MemberReport::load(spent.store, members(node, spent)).await?;
                 let report = RecoveryReport::new(spent.store, members, unasked).await?;
                 if !report.objections(&accepted).is_empty() {

@@ -2,26 +2,32 @@
 //!
 //! [`recover_node`] resets the node's flows and sessions, fetches what each member has exchanged
 //! with it (`member`), verifies and records that (`recorder`), and then compares the result with
-//! the notaries' records (`notaries`). No member is trusted. Serving the other side is left to
+//! the notaries' records (`notaries`). No member is trusted, so a state enters the vault only with
+//! `consent`. `ledger` hides whether this is a dry run. Serving the other side is left to
 //! [`quorate_node_network::ledger_queries`].
 
+mod consent;
+mod ledger;
 mod member;
 mod notaries;
 mod recorder;
+mod totals;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
 use quorate_identity::X500Name;
 use quorate_ledger::{StateRef, TxId};
 use quorate_node::restore::{self, RecoveryError};
-use quorate_node::{NodeOptions, OfflineNode};
+use quorate_node::{Findings, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::contracts::transfer;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
-use quorate_storage::Writer;
 
+use self::ledger::Ledger;
 use self::member::MemberRecovery;
+pub use self::totals::StateTotals;
 
 /// The maximum number of members that are contacted at once to find out which of them respond.
 const MAX_CONCURRENT_CONTACTS: usize = 32;
@@ -33,17 +39,23 @@ const MAX_PASSES: usize = 3;
 /// The maximum number of examples that a report lists for each kind of loss.
 pub const MAX_EXAMPLES: usize = 10;
 
+/// Describes the losses that no report can show.
+pub const UNDETECTABLE: &str = "a lost transaction leaves no trace if no member returns it and it \
+     spends none of this node's states, such as an issuance to itself";
+
 /// The operator's choices for [`recover_node`].
 #[derive(Debug, Clone)]
 pub struct RecoveryOptions {
-    /// Only counts what is missing. It writes nothing, and works while the node is running,
-    /// unless the node is behind a firewall.
+    /// Predicts the result. It writes only to a temporary directory, and works while the node is
+    /// running, unless the node is behind a firewall.
     pub dry_run: bool,
     /// Leaves flows and sessions alone, because an earlier recovery has already reset them.
     pub fetch_only: bool,
     /// The members that are trusted to say that this node observes a transaction. Without this, a
     /// member could put other parties' states into the vault.
     pub observed: Vec<X500Name>,
+    /// The held transactions whose states the operator admits to the vault.
+    pub accepted: BTreeSet<TxId>,
     /// The maximum time that is spent on one member. The next recovery continues from there.
     pub member_timeout: Duration,
     /// Shows the caller which members the recovery is waiting for.
@@ -56,6 +68,7 @@ impl Default for RecoveryOptions {
             dry_run: false,
             fetch_only: false,
             observed: Vec::new(),
+            accepted: BTreeSet::new(),
             member_timeout: Duration::from_secs(600),
             pending: PendingQueries::default(),
         }
@@ -74,17 +87,54 @@ pub struct RecoveryReport {
     pub members: Vec<MemberReport>,
     /// Descriptions of the members that were not asked, because they are not in the network map.
     pub unasked: Vec<String>,
+    /// The valid transactions whose states lack consent, each with those states and the reason.
+    pub held: BTreeMap<TxId, String>,
     /// What the notaries reported.
     pub notaries: NotaryReport,
 }
 
 impl RecoveryReport {
-    /// Returns whether every member and notary responded, and nothing is known to be missing.
+    /// Returns whether every member and notary responded, and nothing is known to be missing. That
+    /// does not prove that nothing is: see [`UNDETECTABLE`].
     pub fn is_complete(&self) -> bool {
-        self.members.iter().all(MemberReport::is_complete)
-            && self.unasked.is_empty()
-            && self.notaries.failures.is_empty()
-            && self.notaries.spent_elsewhere.count == 0
+        self.problems().is_empty()
+    }
+
+    /// Returns whether a member or a notary may still supply something to a later run.
+    pub fn can_fetch_more(&self) -> bool {
+        !self.members.iter().all(MemberReport::is_complete) || !self.notaries.failures.is_empty()
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if self.notaries.spent_elsewhere.count > 0 {
+            problems.push(format!("lost transactions have spent {}", self.notaries.lost));
+        }
+        if let Some(first) = self.held.values().next() {
+            problems.push(format!("{} transaction(s) are held, such as {first}", self.held.len()));
+        }
+        if let Some((_, first)) = self.members.iter().find_map(|it| it.unrecovered.first.first()) {
+            problems.push(format!("transactions could not be recorded, such as: {first}"));
+        }
+        let incomplete = self.members.iter().filter(|it| !it.is_complete()).count();
+        if incomplete > 0 {
+            problems.push(format!("transactions of {incomplete} member(s) may be missing"));
+        }
+        if !self.unasked.is_empty() {
+            problems.push("members outside the network map were not asked".to_owned());
+        }
+        if let Some((notary, _)) = self.notaries.failures.first() {
+            problems.push(format!("the notary {notary} did not check the vault"));
+        }
+        problems
+    }
+
+    /// Returns the text that the node's health shows until the operator acknowledges it.
+    fn warning(&self) -> String {
+        match self.is_complete() {
+            true => format!("nothing is known to be missing, but {UNDETECTABLE}"),
+            false => self.problems().join("; "),
+        }
     }
 }
 
@@ -102,6 +152,8 @@ pub struct MemberReport {
     pub unrecovered: Examples<(TxId, String)>,
     /// The number of transactions that this node lacks, and that the member has archived.
     pub archived: u64,
+    /// The number of held transactions beyond the limit of [`RecoveryReport::held`].
+    pub unlisted_held: u64,
     /// The number of transactions that the member says this node observes, although the member is
     /// not in [`RecoveryOptions::observed`]. Only their relevant states are in the vault.
     pub unconfirmed_observations: u64,
@@ -116,7 +168,10 @@ impl MemberReport {
 
     /// Returns whether this node has everything in the part of the member's list that was read.
     fn lacks_nothing(&self) -> bool {
-        self.unrecovered.count == 0 && self.archived == 0 && self.unconfirmed_observations == 0
+        self.unrecovered.count == 0
+            && self.archived == 0
+            && self.unlisted_held == 0
+            && self.unconfirmed_observations == 0
     }
 }
 
@@ -131,8 +186,13 @@ pub struct NotaryReport {
     pub in_flight: u64,
     /// The vault states that were spent by transactions that this node does not have. They are
     /// marked as consumed, and every recovery reports them until those transactions are final in
-    /// the database. This includes states that a notary conflict has marked as consumed.
+    /// the database or the operator has acknowledged the loss. This includes states that a notary
+    /// conflict has marked as consumed.
     pub spent_elsewhere: Examples<StateRef>,
+    /// The types and amounts of the states in `spent_elsewhere`.
+    pub lost: StateTotals,
+    /// In a dry run, the vault states that were spent by transactions that will be recovered.
+    pub recoverable: StateTotals,
     /// The notaries that did not respond, each with the reason.
     pub failures: Vec<(X500Name, String)>,
 }
@@ -185,12 +245,24 @@ pub async fn recover_node(
     node.serve(router);
     node.peers().track(&options.pending);
     let result = match options.dry_run {
-        true => Box::pin(fetch(&node, None, options, on_progress)).await,
+        true => Box::pin(predict(&node, options, on_progress)).await,
         false => Box::pin(recover(&node, options, on_progress)).await,
     };
     node.close().await;
     store.close().await;
     result
+}
+
+async fn predict(
+    node: &OfflineNode,
+    options: &RecoveryOptions,
+    on_progress: OnProgress<'_>,
+) -> Result<RecoveryReport, RecoveryError> {
+    let findings = Findings::load(&node.prepared.store).await?;
+    ledger::dry_run(node, async |ledger| {
+        Box::pin(fetch(ledger, &findings, options, on_progress)).await
+    })
+    .await
 }
 
 async fn recover(
@@ -212,26 +284,33 @@ async fn recover(
             }
             true => 0,
         };
-        let mut report = Box::pin(fetch(node, Some(&writer), options, on_progress)).await?;
+        let mut findings = Findings::load(store).await?;
+        let ledger = Ledger::new(node, &writer);
+        let mut report = Box::pin(fetch(&ledger, &findings, options, on_progress)).await?;
         report.ended_flows = ended_flows;
-        restore::finish(node, &writer).await?;
+        findings.warning = Some(report.warning());
+        findings.reported_position = store.vault_cursor().await?.0;
+        findings.held = report.held.keys().copied().collect();
+        restore::finish_with(node, &writer, findings.into_unit()).await?;
         Ok(report)
     })
     .await
 }
 
-/// Asks all members and then the notaries. Without a `writer`, it only counts.
+/// Asks all members and then the notaries.
 async fn fetch(
-    node: &OfflineNode,
-    writer: Option<&Writer>,
+    ledger: &Ledger<'_>,
+    findings: &Findings,
     options: &RecoveryOptions,
     on_progress: OnProgress<'_>,
 ) -> Result<RecoveryReport, RecoveryError> {
-    let unasked = restore::unasked_members(node);
+    let node = ledger.node;
+    let unasked = restore::unasked_members(node, &node.prepared.store).await?;
     let names = restore::other_members(node);
     let member_count = names.len() as u64;
-    let contacts =
-        names.into_iter().map(|name| MemberRecovery::contact(node, writer, options, name));
+    let contacts = names
+        .into_iter()
+        .map(|name| MemberRecovery::contact(ledger, options, &findings.declined, name));
     let mut contacts = futures::stream::iter(contacts).buffered(MAX_CONCURRENT_CONTACTS);
     let mut members = Vec::new();
     on_progress("Contacting members", 0, member_count);
@@ -251,11 +330,15 @@ async fn fetch(
             break;
         }
     }
-    let members = members.into_iter().map(MemberRecovery::into_report);
+    let mut held = consent::review_stored(ledger, &findings.held, &options.accepted).await?;
+    let (members, returned): (_, Vec<_>) =
+        members.into_iter().map(MemberRecovery::into_report).unzip();
+    held.extend(returned.into_iter().flatten());
     Ok(RecoveryReport {
         ended_flows: 0,
-        members: members.collect(),
+        members,
+        held,
         unasked,
-        notaries: notaries::compare(node, writer, on_progress).await?,
+        notaries: notaries::compare(ledger, findings.acknowledged_position, on_progress).await?,
     })
 }

@@ -18,3 +18,16 @@ pub struct Holding {
     /// The key of the party that issued the asset, if it has an issuer.
     pub issuer: Option<PublicKey>,
 }
+
+impl Holding {
+    /// Formats a quantity of minor units in major units, such as 1050 with 2 decimals as `10.50`.
+    pub fn format_quantity(quantity: i128, decimals: u8) -> String {
+        let decimals = usize::from(decimals);
+        let width = usize::from(quantity < 0) + 1 + decimals;
+        let mut amount = format!("{quantity:0width$}");
+        if decimals > 0 {
+            amount.insert(amount.len() - decimals, '.');
+        }
+        amount
+    }
+}

@@ -1,9 +1,10 @@
 //! Reads distribution records, and the other lists that ledger recovery needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::{ClientTag, Direction, Distribution, StatesToRecord};
 use quorate_identity::X500Name;
+use quorate_ledger::vault::Cursor;
 use quorate_ledger::{StateRef, TxId};
 
 use crate::Store;
@@ -18,6 +19,11 @@ batch!(READ_HOLDINGS, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility,
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+batch!(READ_CONSUMED, 0, [tx: Bytes, number: Int],
+    "SELECT d.tx, d.number, COALESCE(
+         (SELECT v.status FROM vault_states v WHERE v.tx_id = d.tx AND v.idx = d.number),
+         (SELECT 1 FROM vault_consumptions c WHERE c.tx_id = d.tx AND c.idx = d.number), 0)
+     FROM {rows}");
 
 /// A distribution record whose transaction is stored or archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,22 +141,38 @@ impl Store {
     }
 
     /// Returns up to `limit` consumed vault states, ordered by state reference and starting after
-    /// `after`. The flag is `true` if the consuming transaction is final or archived.
+    /// `after`. If the consuming transaction is neither final nor archived, the state comes with the
+    /// position of the vault update that consumed it.
     pub async fn consumed_references(
         &self,
         after: Option<StateRef>,
         limit: u32,
-    ) -> Result<Vec<(StateRef, bool)>, Error> {
+    ) -> Result<Vec<(StateRef, Option<Cursor>)>, Error> {
         // The caller filters, so that no single query has to scan the whole vault.
         let sql = "SELECT v.tx_id, v.idx, COALESCE(
                        (SELECT t.status FROM transactions t WHERE t.tx_id = v.consumed_by),
-                       (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by), 0)
+                       (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by), 0),
+                       COALESCE(v.consumed_seq, 0)
                    FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status > 0
                    ORDER BY v.tx_id, v.idx LIMIT $3";
         let (tx, index) = state_values(after);
-        let decode = |row: &Row| Ok((row.state_ref(0)?, row.int(2)? > 0));
+        let decode =
+            |row: &Row| Ok((row.state_ref(0)?, (row.int(2)? < 1).then_some(Cursor(row.count(3)?))));
         let parameters = values![tx, index, limit.min(MAX_ROWS)];
         self.fetch_all("reading consumed states", sql, parameters, decode).await
+    }
+
+    /// Returns those of `states` that are recorded as consumed, even if they are not in the vault.
+    pub async fn consumed_among(&self, states: &[StateRef]) -> Result<BTreeSet<StateRef>, Error> {
+        let mut reader = self.database().reader().await?;
+        let rows = states.iter().flat_map(|state| values![&state.tx, state.index]).collect();
+        let mut consumed = BTreeSet::new();
+        for row in reader.fetch_batch("reading consumed states", &READ_CONSUMED, &[], rows).await? {
+            if row.int(2)? > 0 {
+                consumed.insert(row.state_ref(0)?);
+            }
+        }
+        Ok(consumed)
     }
 }
 
@@ -178,5 +200,5 @@ fn direction(sent: i64) -> Direction {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&READ_HOLDINGS]
+    vec![&READ_HOLDINGS, &READ_CONSUMED]
 }

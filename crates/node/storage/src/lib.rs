@@ -34,6 +34,7 @@
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
 //! [`WriterService`] for how commits work, and the SQL migrations for the tables.
 
+mod acknowledgements;
 mod adhoc_query;
 mod aggregate;
 mod apply;

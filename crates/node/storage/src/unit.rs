@@ -35,7 +35,8 @@ impl Relevance {
         Self { keys: Arc::new(keys.into_iter().collect()) }
     }
 
-    pub(crate) fn is_relevant(&self, participants: &[PublicKey]) -> bool {
+    /// Returns whether a state with these participants matches.
+    pub fn is_relevant(&self, participants: &[PublicKey]) -> bool {
         participants.iter().any(|key| self.keys.contains(key))
     }
 }

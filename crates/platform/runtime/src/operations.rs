@@ -13,6 +13,7 @@
 //! *Healthy* means that no operator action is needed. *Ready* means that the process should receive
 //! traffic. A standby is healthy but not ready. A supervisor that restarts unhealthy processes
 //! should exclude the checks that a restart cannot fix.
+//! Both health paths list any `warnings`, which never change the status code.
 //!
 //! Components register their checks with [`Health`], and the code that manages the process's role
 //! sets the [`Readiness`] report. The endpoint is available in every role. It opens before the
@@ -21,7 +22,7 @@
 //! The node and the firewall serve [`Operations::router`]. The orderer dispatches requests itself,
 //! because Fabric's access rules and error responses differ, and calls the same handlers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -75,6 +76,7 @@ type HealthCheck = Arc<dyn Fn() -> CheckFuture + Send + Sync>;
 #[derive(Clone, Default)]
 pub struct Health {
     checks: Arc<Mutex<BTreeMap<String, HealthCheck>>>,
+    warnings: Arc<Mutex<BTreeSet<&'static str>>>,
 }
 
 impl Health {
@@ -98,6 +100,18 @@ impl Health {
     /// deliberately.
     pub fn deregister(&self, component: &str) {
         lock(&self.checks).remove(component);
+    }
+
+    /// Raises or clears a warning: something that an operator must review in a working process.
+    pub fn set_warning(&self, code: &'static str, is_raised: bool) {
+        match is_raised {
+            true => lock(&self.warnings).insert(code),
+            false => lock(&self.warnings).remove(code),
+        };
+    }
+
+    fn warnings(&self) -> BTreeSet<&'static str> {
+        lock(&self.warnings).clone()
     }
 
     /// Runs all health checks concurrently, for at most five seconds, and returns each component's
@@ -274,6 +288,8 @@ impl Operations {
             time: String,
             #[serde(skip_serializing_if = "Vec::is_empty")]
             failed_checks: Vec<Value>,
+            #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+            warnings: BTreeSet<&'static str>,
         }
         let outcomes = self.health.run().await.into_iter();
         let failed_checks: Vec<Value> = outcomes
@@ -281,7 +297,12 @@ impl Operations {
             .map(|(name, outcome)| json!({"component": name, "reason": describe_check(&outcome)}))
             .collect();
         let (code, status) = availability(failed_checks.is_empty());
-        let body = Body { status, time: self.clock.rfc3339(), failed_checks };
+        let body = Body {
+            status,
+            time: self.clock.rfc3339(),
+            failed_checks,
+            warnings: self.health.warnings(),
+        };
         go_json::response(code, &body)
     }
 
@@ -334,12 +355,16 @@ async fn healthz_detailed(State(operations): Shared) -> Response {
     let (code, status) = availability(outcomes.values().all(Result::is_ok));
     let checks: BTreeMap<&String, String> =
         outcomes.iter().map(|(name, outcome)| (name, describe_check(outcome))).collect();
-    let body = json!({
+    let mut body = json!({
         "status": status,
         "time": operations.clock.rfc3339(),
         "checks": checks,
         "readiness": operations.readiness.report().to_json(),
     });
+    let warnings = operations.health.warnings();
+    if !warnings.is_empty() {
+        body["warnings"] = json!(warnings);
+    }
     go_json::response(code, &body)
 }
 

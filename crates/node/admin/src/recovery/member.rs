@@ -6,7 +6,7 @@
 //! of it as fits in memory. On the way to the oldest segment, each newer one is dropped, and only
 //! its [`Frontier`] is kept. The newer segments are then fetched a second time and recorded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_flow::standard::{
@@ -23,9 +23,12 @@ use quorate_node_network::ledger_queries::{
 };
 use quorate_node_network::peer_queries::{PeerQuery, QueryError};
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, Holding, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Holding, UnitOfWork};
 
-use super::recorder::{Recorder, Rejection};
+use super::consent;
+use super::ledger::Ledger;
+use super::recorder::{Added, Recorder, Rejection};
+use super::totals::describe_refusal;
 use super::{Examples, MemberReport, OnProgress, RecoveryOptions};
 
 /// How long to wait for the response to one query.
@@ -37,6 +40,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A pass over a member's list ends once this many of its transactions could not be recorded.
 const MAX_UNRECOVERED: u64 = 10_000;
+
+/// The maximum number of held transactions that are listed for one member.
+const MAX_HELD: usize = 1_000;
 
 /// The maximum number of segments of one backchain. Each has more than [`MAX_DEPENDENCIES`]
 /// transactions or [`MAX_DEPENDENCY_BYTES`], so this covers any backchain that a flow may transfer.
@@ -108,8 +114,11 @@ enum Backchain {
 /// The progress of a recovery with one member.
 pub(super) struct MemberRecovery<'a> {
     node: &'a OfflineNode,
-    /// `None` in a dry run.
-    writer: Option<&'a Writer>,
+    ledger: &'a Ledger<'a>,
+    /// The operator's decisions on held transactions.
+    accepted: &'a BTreeSet<TxId>,
+    declined: &'a [TxId],
+    held: BTreeMap<TxId, String>,
     is_observed: bool,
     timeout: Duration,
     time_used: Duration,
@@ -125,16 +134,20 @@ pub(super) struct MemberRecovery<'a> {
 impl<'a> MemberRecovery<'a> {
     /// Reads where an earlier recovery stopped, and finds out whether the member responds.
     pub(super) async fn contact(
-        node: &'a OfflineNode,
-        writer: Option<&'a Writer>,
-        options: &RecoveryOptions,
+        ledger: &'a Ledger<'a>,
+        options: &'a RecoveryOptions,
+        declined: &'a [TxId],
         name: X500Name,
     ) -> Result<Self, RecoveryError> {
+        let node = ledger.node;
         let stored = node.prepared.store.setting(&cursor_setting(&name)).await?;
         let cursor = stored.and_then(|text| serde_json::from_str(&text).ok());
         let mut member = Self {
             node,
-            writer,
+            ledger,
+            accepted: &options.accepted,
+            declined,
+            held: BTreeMap::new(),
             is_observed: options.observed.contains(&name),
             timeout: options.member_timeout,
             time_used: Duration::ZERO,
@@ -148,6 +161,7 @@ impl<'a> MemberRecovery<'a> {
                 recovered: 0,
                 unrecovered: Examples::default(),
                 archived: 0,
+                unlisted_held: 0,
                 unconfirmed_observations: 0,
                 failure: None,
             },
@@ -163,8 +177,9 @@ impl<'a> MemberRecovery<'a> {
         &self.report
     }
 
-    pub(super) fn into_report(self) -> MemberReport {
-        self.report
+    /// Returns the report and the held transactions.
+    pub(super) fn into_report(self) -> (MemberReport, BTreeMap<TxId, String>) {
+        (self.report, self.held)
     }
 
     /// Returns whether the member has not been asked yet, or asking it again could help.
@@ -176,6 +191,7 @@ impl<'a> MemberRecovery<'a> {
     pub(super) async fn run_pass(&mut self, progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         self.report.unrecovered = Examples::default();
         self.report.archived = 0;
+        self.report.unlisted_held = 0;
         self.report.unconfirmed_observations = 0;
         let started = Instant::now();
         let time_left = self.timeout.saturating_sub(self.time_used);
@@ -226,7 +242,7 @@ impl<'a> MemberRecovery<'a> {
             if report.unrecovered.count >= MAX_UNRECOVERED {
                 return Err(PassError::TooManyFailures);
             }
-            if report.lacks_nothing() {
+            if report.lacks_nothing() && self.held.is_empty() {
                 // The cursor is deleted after the last page. A later recovery must start at the
                 // beginning, because the member may itself have recovered transactions by then.
                 self.save_cursor(after.filter(|_| !page.is_empty())).await?;
@@ -238,11 +254,11 @@ impl<'a> MemberRecovery<'a> {
     }
 
     async fn save_cursor(&mut self, cursor: Option<ExchangeKey>) -> Result<(), RecoveryError> {
-        if let Some(writer) = self.writer.filter(|_| cursor != self.cursor) {
+        if cursor != self.cursor {
             let text = cursor.and_then(|cursor| serde_json::to_string(&cursor).ok());
             let unit = UnitOfWork::setting(cursor_setting(&self.report.name), text);
             fail::fail_point!("recovery::before_cursor");
-            writer.commit(unit).await?;
+            self.ledger.writer.commit(unit).await?;
             fail::fail_point!("recovery::after_cursor");
         }
         self.cursor = cursor;
@@ -291,9 +307,6 @@ impl<'a> MemberRecovery<'a> {
             let is_lacking = holding.is_none_or(|held| !held.is_final || held.states < visibility);
             self.report.archived += u64::from(is_lacking);
         }
-        let Some(writer) = self.writer else {
-            return Ok(());
-        };
         let mut rest = needed.as_slice();
         let mut batch_size = MAX_TRANSACTIONS;
         while !rest.is_empty() {
@@ -302,9 +315,9 @@ impl<'a> MemberRecovery<'a> {
             match self.fetch_with_backchain(wanted).await? {
                 Backchain::TooLong(_) if batch.len() > 1 => batch_size = 1,
                 // The next iteration fetches the same transaction, and lacks fewer ancestors.
-                Backchain::TooLong(frontier) => self.recover_frontier(writer, frontier).await?,
+                Backchain::TooLong(frontier) => self.recover_frontier(frontier).await?,
                 Backchain::Fetched { covered, fetched } => {
-                    self.record(writer, &batch[..covered], fetched).await?;
+                    self.record(&batch[..covered], fetched).await?;
                     rest = &rest[covered..];
                 }
             }
@@ -313,11 +326,7 @@ impl<'a> MemberRecovery<'a> {
     }
 
     /// Records the transactions of `frontier` and their backchains, oldest segment first.
-    async fn recover_frontier(
-        &mut self,
-        writer: &Writer,
-        frontier: Frontier,
-    ) -> Result<(), PassError> {
+    async fn recover_frontier(&mut self, frontier: Frontier) -> Result<(), PassError> {
         let mut stack = vec![frontier];
         while let Some(top) = stack.last_mut() {
             let wanted = self.next_missing(top).await?;
@@ -331,7 +340,7 @@ impl<'a> MemberRecovery<'a> {
                 }
                 Backchain::TooLong(older) => stack.push(older),
                 Backchain::Fetched { covered, fetched } => {
-                    let cause = self.record(writer, &[], fetched).await?;
+                    let cause = self.record(&[], fetched).await?;
                     // A transaction that is still missing would be requested forever.
                     let mut requested: Frontier = wanted.into_iter().take(covered).collect();
                     if let Some((id, _)) = self.next_missing(&mut requested).await?.pop() {
@@ -436,14 +445,13 @@ impl<'a> MemberRecovery<'a> {
     /// the first rejection, if there is one.
     async fn record(
         &mut self,
-        writer: &Writer,
         exchanges: &[&Exchange],
         fetched: Fetched,
     ) -> Result<Option<String>, PassError> {
-        let held = self.holdings(exchanges.iter().map(|it| it.tx)).await?;
+        let held = self.holdings(fetched.transactions.keys().copied()).await?;
         let mut listed: BTreeMap<TxId, &Exchange> =
             exchanges.iter().map(|it| (it.tx, *it)).collect();
-        let mut recorder = Recorder::new(self.node, writer, &self.report.name);
+        let mut recorder = Recorder::new(self.ledger, self.accepted, &self.report.name);
         // An invalid ancestor explains the failure of its descendants better than they can.
         let mut first_cause = None;
         for transaction in topological_sort(fetched.transactions) {
@@ -454,13 +462,16 @@ impl<'a> MemberRecovery<'a> {
             let may_be_in_flight = exchange.is_some_and(|it| !it.is_final);
             let attachments = self.attachments(&transaction, ticket.copied()).await?;
             let states = exchange.map_or(StatesToRecord::None, |it| self.visibility(it));
-            let added = recorder.add(&transaction, attachments, may_be_in_flight, states);
+            let added = recorder.add(&transaction, attachments, may_be_in_flight, states, before);
             match added.await? {
-                Ok(is_final) => {
+                // It gets no distribution record, so every recovery decides on it again.
+                Ok(Added::Held(objection)) => self.hold(id, &objection),
+                Ok(Added::Recorded { is_final }) => {
                     let is_new = before.is_none_or(|held| is_final && !held.is_final);
                     self.report.recovered += u64::from(is_new);
                     if let Some(exchange) = exchange {
-                        let record = self.own_record(exchange, recorder.is_own(&transaction));
+                        let record =
+                            self.own_record(exchange, consent::is_own(self.node, &transaction));
                         recorder.add_exchange(record, exchange.client_tag);
                     }
                 }
@@ -474,6 +485,7 @@ impl<'a> MemberRecovery<'a> {
                         _ => {}
                     }
                     if exchange.is_some() {
+                        let reason = describe_refusal(self.node, transaction.wire(), &reason);
                         self.report.unrecovered.add((id, reason));
                     }
                 }
@@ -486,6 +498,17 @@ impl<'a> MemberRecovery<'a> {
             self.report.unrecovered.add((id, reason));
         }
         Ok(first_cause)
+    }
+
+    fn hold(&mut self, id: TxId, objection: &str) {
+        if self.declined.contains(&id) || self.held.contains_key(&id) {
+            return;
+        }
+        if self.held.len() < MAX_HELD {
+            self.held.insert(id, format!("{objection}, returned by {}", self.report.name));
+        } else {
+            self.report.unlisted_held += 1;
+        }
     }
 
     /// Derives this node's distribution record from the member's.
@@ -518,7 +541,8 @@ impl<'a> MemberRecovery<'a> {
         if ids.is_empty() {
             return Ok(attachments);
         }
-        for attachment in self.node.prepared.store.missing_attachments(ids).await? {
+        let stored = self.ledger.attachment_sizes(ids).await?;
+        for attachment in ids.iter().copied().filter(|id| !stored.contains_key(id)) {
             let query = || FetchAttachment { transaction: (transaction.id(), ticket), attachment };
             let content = self.ask(query).await?;
             let received = content.and_then(|content| Attachment::new(content).ok());
@@ -553,9 +577,8 @@ impl<'a> MemberRecovery<'a> {
         &self,
         ids: impl Iterator<Item = TxId>,
     ) -> Result<BTreeMap<TxId, Holding>, PassError> {
-        let store = &self.node.prepared.store;
         let ids = Vec::from_iter(ids);
-        Ok(store.holdings(&self.report.name, &ids).await?)
+        Ok(self.ledger.holdings(&self.report.name, &ids).await?)
     }
 
     async fn ask<Q: PeerQuery>(&self, query: impl Fn() -> Q) -> Result<Q::Response, QueryError> {

@@ -1,50 +1,63 @@
 //! Settles in-flight transactions with their notaries, and finds the vault states that were spent
 //! by transactions that no member has returned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::X500Name;
+use quorate_ledger::vault::Cursor;
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TxId};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::notary_status::{NotaryStatus, ask_notary};
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{UnitOfWork, Writer};
+use quorate_storage::{Store, UnitOfWork};
 
+use super::ledger::Ledger;
+use super::totals::StateTotals;
 use super::{NotaryReport, OnProgress};
 
-/// The number of in-flight transactions that are loaded at once. Each may have several megabytes.
+/// The number of transactions that are loaded at once. Each may have several megabytes.
 const TRANSACTIONS_PER_PAGE: u32 = 16;
 
 /// The number of vault states per database query.
 const STATES_PER_PAGE: u32 = 2_000;
 
-/// Compares the database with the notaries' records. Without a `writer`, it only counts.
+/// Compares the database with the notaries' records. The operator has acknowledged the losses up to
+/// the vault position `acknowledged`.
 pub(super) async fn compare(
-    node: &OfflineNode,
-    writer: Option<&Writer>,
+    ledger: &Ledger<'_>,
+    acknowledged: u64,
     on_progress: OnProgress<'_>,
 ) -> Result<NotaryReport, RecoveryError> {
-    let mut comparison = Comparison { node, writer, report: NotaryReport::default() };
+    let node = ledger.node;
+    let mut comparison = Comparison { node, ledger, report: NotaryReport::default() };
     // In this order, a state is not reported as lost if an in-flight transaction has spent it.
-    comparison.settle_in_flight(on_progress).await?;
+    for store in ledger.stores() {
+        comparison.settle_in_flight(store, on_progress).await?;
+    }
     // This precedes `check_vault`, so that the states which that marks are not counted twice.
-    comparison.check_consumed(on_progress).await?;
-    comparison.check_vault(on_progress).await?;
+    comparison.check_consumed(acknowledged, on_progress).await?;
+    comparison.check_vault(None, on_progress).await?;
+    if let Some(temporary) = ledger.temporary() {
+        comparison.check_vault(Some(temporary), on_progress).await?;
+    }
     Ok(comparison.report)
 }
 
 struct Comparison<'a> {
     node: &'a OfflineNode,
-    writer: Option<&'a Writer>,
+    ledger: &'a Ledger<'a>,
     report: NotaryReport,
 }
 
 impl Comparison<'_> {
-    async fn settle_in_flight(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
-        let store = &self.node.prepared.store;
+    async fn settle_in_flight(
+        &mut self,
+        store: &Store,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), RecoveryError> {
         let any_time = Timestamp::from_micros(i64::MAX);
         let mut after = None;
         let mut done = 0;
@@ -59,7 +72,8 @@ impl Comparison<'_> {
             done += page.len() as u64;
             let ids: Vec<TxId> = page.iter().map(|found| found.tx).collect();
             let mut by_notary: BTreeMap<Option<X500Name>, Vec<SignedTransaction>> = BTreeMap::new();
-            for stored in store.transactions(&ids).await?.into_values() {
+            let stored = self.ledger.transactions(&ids).await?;
+            for stored in stored.into_values().filter(|it| !it.is_final) {
                 let wire = stored.transaction.wire();
                 let notary = wire.notary().filter(|_| wire.needs_notary());
                 let group = by_notary.entry(notary.map(|notary| notary.name.clone()));
@@ -103,7 +117,11 @@ impl Comparison<'_> {
 
     /// Reports the states that an earlier recovery or a notary conflict has marked as consumed, and
     /// whose consuming transactions are still missing.
-    async fn check_consumed(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
+    async fn check_consumed(
+        &mut self,
+        acknowledged: u64,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), RecoveryError> {
         let store = &self.node.prepared.store;
         let mut after = None;
         let mut done = 0;
@@ -115,16 +133,46 @@ impl Comparison<'_> {
             };
             after = Some(*last);
             done += page.len() as u64;
-            for (state, has_consumer) in page {
-                if !has_consumer {
-                    self.report.spent_elsewhere.add(state);
-                }
-            }
+            let is_new = |at: Option<Cursor>| at.is_some_and(|at| at.0 > acknowledged);
+            let page = page.into_iter();
+            let mut lost =
+                Vec::from_iter(page.filter_map(|(state, at)| is_new(at).then_some(state)));
+            let recoverable = self.report_recoverable(&lost).await?;
+            lost.retain(|state| !recoverable.contains(state));
+            self.report_lost(store, &lost).await?;
         }
     }
 
-    async fn check_vault(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
-        let store = &self.node.prepared.store;
+    /// Reports and returns those of the node's `states` whose consumer a dry run has fetched.
+    async fn report_recoverable(
+        &mut self,
+        states: &[StateRef],
+    ) -> Result<BTreeSet<StateRef>, RecoveryError> {
+        let found = self.ledger.consumed_in_dry_run(states).await?;
+        let states = Vec::from_iter(found.iter().copied());
+        sum(self.node, &self.node.prepared.store, &states, &mut self.report.recoverable).await?;
+        Ok(found)
+    }
+
+    async fn report_lost(
+        &mut self,
+        store: &Store,
+        states: &[StateRef],
+    ) -> Result<(), RecoveryError> {
+        for state in states {
+            self.report.spent_elsewhere.add(*state);
+        }
+        sum(self.node, store, states, &mut self.report.lost).await
+    }
+
+    /// Checks the node's vault, or the states that a dry run has added to its `temporary` database.
+    async fn check_vault(
+        &mut self,
+        temporary: Option<&Store>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), RecoveryError> {
+        let own = &self.node.prepared.store;
+        let store = temporary.unwrap_or(own);
         let mut after = None;
         let mut done = 0;
         loop {
@@ -136,7 +184,12 @@ impl Comparison<'_> {
             after = Some(*last);
             done += page.len() as u64;
             let mut by_notary: BTreeMap<X500Name, Vec<StateRef>> = BTreeMap::new();
-            for (state, notary) in page {
+            let states = Vec::from_iter(page.iter().map(|(state, _)| *state));
+            let explained = match temporary {
+                None => self.report_recoverable(&states).await?,
+                Some(_) => own.consumed_among(&states).await?,
+            };
+            for (state, notary) in page.into_iter().filter(|(it, _)| !explained.contains(it)) {
                 by_notary.entry(notary).or_default().push(state);
             }
             let mut consumed = Vec::new();
@@ -145,11 +198,12 @@ impl Comparison<'_> {
                 // Ignore any state in the response that this notary was not asked about.
                 for state in states {
                     if let Some(consumer) = status.spent.get(&state) {
-                        self.report.spent_elsewhere.add(state);
                         consumed.push((state, consumer.placeholder()));
                     }
                 }
             }
+            let lost = Vec::from_iter(consumed.iter().map(|(state, _)| *state));
+            self.report_lost(store, &lost).await?;
             self.commit(UnitOfWork::consumed_elsewhere(consumed)).await?;
         }
     }
@@ -176,13 +230,27 @@ impl Comparison<'_> {
 
     async fn commit(&self, unit: UnitOfWork) -> Result<(), RecoveryError> {
         let is_empty = unit.recordings.is_empty() && unit.consumed_elsewhere.is_empty();
-        if let Some(writer) = self.writer.filter(|_| !is_empty) {
+        if !is_empty {
             fail::fail_point!("recovery::before_notary_status");
-            writer.commit(unit).await?;
+            self.ledger.writer.commit(unit).await?;
             fail::fail_point!("recovery::after_notary_status");
         }
         Ok(())
     }
+}
+
+async fn sum(
+    node: &OfflineNode,
+    store: &Store,
+    states: &[StateRef],
+    totals: &mut StateTotals,
+) -> Result<(), RecoveryError> {
+    for page in states.chunks(TRANSACTIONS_PER_PAGE as usize) {
+        for state in store.states(page).await?.values() {
+            totals.add(node, state);
+        }
+    }
+    Ok(())
 }
 
 fn used_states(transaction: &SignedTransaction) -> Vec<StateRef> {

@@ -1,6 +1,6 @@
 //! Verifies recovered transactions by the rules that flows apply, and records them in batches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_flow::standard::dependencies_of;
@@ -11,11 +11,13 @@ use quorate_flow::{
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
 use quorate_ledger::{Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, TxId};
-use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_storage::{NewAttachment, Store, UnitOfWork, Writer};
+use quorate_storage::{Holding, NewAttachment, UnitOfWork};
+
+use super::consent;
+use super::ledger::Ledger;
 
 /// The number of transactions, and their size in bytes, at which a batch is committed.
 const MAX_BATCH_TRANSACTIONS: usize = 500;
@@ -32,12 +34,20 @@ pub(super) enum Rejection {
     MissingParent(TxId),
 }
 
+/// What has happened to a valid transaction.
+pub(super) enum Added {
+    /// It is recorded. Whether it is final depends only on its signatures.
+    Recorded { is_final: bool },
+    /// Its states lack consent, as the text describes. If it is final, it is stored without them.
+    Held(String),
+}
+
 /// Collects verified transactions from one member. Add them in dependency order.
 pub(super) struct Recorder<'a> {
-    node: &'a OfflineNode,
-    writer: &'a Writer,
+    ledger: &'a Ledger<'a>,
+    /// The transactions to which the operator has consented.
+    approved: &'a BTreeSet<TxId>,
     network: Arc<NetworkSnapshot>,
-    contracts: Contracts,
     member: X500Name,
     /// The transactions that this recorder has accepted as final, which may not be committed yet.
     accepted: BTreeMap<TxId, SignedTransaction>,
@@ -46,12 +56,15 @@ pub(super) struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
-    pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer, member: &X500Name) -> Self {
+    pub(super) fn new(
+        ledger: &'a Ledger<'a>,
+        approved: &'a BTreeSet<TxId>,
+        member: &X500Name,
+    ) -> Self {
         Self {
-            node,
-            writer,
-            network: Arc::clone(&node.prepared.network.borrow()),
-            contracts: node.prepared.contracts(writer, node.peers()),
+            ledger,
+            approved,
+            network: Arc::clone(&ledger.node.prepared.network.borrow()),
             member: member.clone(),
             accepted: BTreeMap::new(),
             batch: UnitOfWork::new(),
@@ -59,26 +72,20 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// Returns whether a transaction requires and has this node's signature. [`Self::add`] verifies
-    /// only required signatures, so any other may be forged.
-    pub(super) fn is_own(&self, transaction: &SignedTransaction) -> bool {
-        let key = self.node.prepared.keys.legal_identity().key().public();
-        transaction.is_signed_by(key) && transaction.required_signers().contains(key)
-    }
-
     /// Verifies a transaction and adds it to the batch, with those of its attachments that are not
-    /// stored. Returns whether it is final, which depends only on its signatures.
+    /// stored. `before` is how the node already holds it.
     pub(super) async fn add(
         &mut self,
         transaction: &SignedTransaction,
         attachments: Vec<Attachment>,
         may_be_in_flight: bool,
         states: StatesToRecord,
-    ) -> Result<Result<bool, Rejection>, RecoveryError> {
+        before: Option<&Holding>,
+    ) -> Result<Result<Added, Rejection>, RecoveryError> {
         // Further signatures could leave no space for those of a stored copy.
         let transaction = transaction.without_unrequired_signatures();
         let missing = transaction.missing_signers();
-        let is_own = self.is_own(&transaction);
+        let is_own = consent::is_own(self.ledger.node, &transaction);
         let is_final = missing.is_empty();
         let policy = if is_final || !may_be_in_flight {
             SignaturePolicy::All
@@ -91,6 +98,17 @@ impl<'a> Recorder<'a> {
         if let Err(rejection) = self.verify(&transaction, &attachments, &policy).await? {
             return Ok(Err(rejection));
         }
+        let was_accepted =
+            before.is_some_and(|it| !it.is_final || it.states > StatesToRecord::None);
+        // An in-flight transaction enters the vault when it becomes final, whatever `states` is.
+        let needs_consent = !was_accepted && (!is_final || states > StatesToRecord::None);
+        let objection = needs_consent
+            .then(|| consent::objection(self.ledger.node, self.approved, &transaction));
+        let (added, states) = match objection.flatten() {
+            Some(objection) if !is_final => return Ok(Ok(Added::Held(objection))),
+            Some(objection) => (Added::Held(objection), StatesToRecord::None),
+            None => (Added::Recorded { is_final }, states),
+        };
         for attachment in attachments {
             // Mark the batch as full to force a commit. The next transaction may name the same
             // attachment, and verification reads it only from the store.
@@ -103,7 +121,7 @@ impl<'a> Recorder<'a> {
         }
         // The node's own transactions were in its vault, even those that it has shared only as
         // backchain, such as issuances to itself.
-        let states = match is_own {
+        let states = match is_own || was_accepted {
             true => states.max(StatesToRecord::OnlyRelevant),
             false => states,
         };
@@ -116,7 +134,7 @@ impl<'a> Recorder<'a> {
         }
         self.batch_bytes += transaction.encoded_len();
         self.batch.recordings.push(Recording { transaction, states, finality });
-        Ok(Ok(is_final))
+        Ok(Ok(added))
     }
 
     /// Adds the distribution record of the transaction that was just added, and the client tag of
@@ -140,7 +158,7 @@ impl<'a> Recorder<'a> {
         if !self.batch.recordings.is_empty() {
             self.batch_bytes = 0;
             fail::fail_point!("recovery::before_recording");
-            self.writer.commit(std::mem::take(&mut self.batch)).await?;
+            self.ledger.writer.commit(std::mem::take(&mut self.batch)).await?;
             fail::fail_point!("recovery::after_recording");
         }
         Ok(())
@@ -164,11 +182,11 @@ impl<'a> Recorder<'a> {
             attachments: received,
         };
         let host = VerifierHost {
-            store: &self.node.prepared.store,
-            contracts: &self.contracts,
+            store: self.ledger,
+            contracts: &self.ledger.contracts,
             member: &self.member,
         };
-        let rules = self.contracts.rules(&self.network);
+        let rules = self.ledger.contracts.rules(&self.network);
         match Box::pin(verifier::verify(request, rules, &host)).await {
             Ok(()) => Ok(Ok(())),
             Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
@@ -200,7 +218,7 @@ impl From<HostError> for Failure {
 
 /// The I/O with which the verifier checks a transaction from `member`.
 struct VerifierHost<'a> {
-    store: &'a Store,
+    store: &'a Ledger<'a>,
     contracts: &'a Contracts,
     member: &'a X500Name,
 }

@@ -47,6 +47,9 @@ pub(crate) const READ_ONLY: &str = "read-only";
 /// The role of an instance whose database is quarantined.
 pub const QUARANTINED: &str = "quarantined";
 
+/// The field of a health check's report that describes an unacknowledged recovery.
+pub const RECOVERY_WARNING_KEY: &str = "recoveryWarning";
+
 /// An operator's permission for this standby instance to become the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promotion {
@@ -126,6 +129,7 @@ struct Inner {
     report: watch::Sender<ReadinessReport>,
     pinger: Mutex<Option<Pinger>>,
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
+    recovery_warning: Mutex<Option<String>>,
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
     apps: OnceLock<Arc<AppLoader>>,
@@ -143,6 +147,7 @@ impl NodeControl {
                 serving: Mutex::new(None),
                 pinger: Mutex::new(None),
                 notary_worker: Mutex::new(None),
+                recovery_warning: Mutex::new(None),
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
                 apps: OnceLock::new(),
@@ -194,6 +199,15 @@ impl NodeControl {
 
     pub(crate) fn set_notary_worker(&self, status: watch::Receiver<WorkerStatus>) {
         *lock(&self.inner.notary_worker) = Some(status);
+    }
+
+    pub(super) fn set_recovery_warning(&self, warning: Option<String>) {
+        *lock(&self.inner.recovery_warning) = warning;
+    }
+
+    /// Returns the summary of an unacknowledged recovery. It has amounts, so it is not public.
+    pub(super) fn recovery_warning(&self) -> Option<String> {
+        lock(&self.inner.recovery_warning).clone()
     }
 
     pub(crate) fn set_monitoring(&self, health: &Health, metrics: &Metrics) {
@@ -266,7 +280,10 @@ impl NodeControl {
             let failure = notary_worker.as_ref().and_then(|it| it.reason.clone());
             failure.map_or(Ok(summary), |reason| Err(RequestError::NotSigning(reason)))
         });
-        let InstanceReport { role, report } = self.report();
+        let InstanceReport { role, mut report } = self.report();
+        if let Some(warning) = self.recovery_warning() {
+            report[RECOVERY_WARNING_KEY] = warning.into();
+        }
         let ok = outcome.is_ok();
         let message = outcome.unwrap_or_else(|error| error.to_string());
         HealthCheck { ok, message, role, report, notary_worker }

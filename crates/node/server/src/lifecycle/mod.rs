@@ -7,10 +7,12 @@
 //! restores their flows. `compatibility` compares instances, and `apps` switches to new packages
 //! between lease terms. `overview` computes the node's health and warnings. `cluster_worker` runs a
 //! notary cluster's worker. `offline` opens a node in a command's process, and `restore` has the
-//! steps that all recoveries share.
+//! steps that all recoveries share. `findings` and `departures` keep what the operator must
+//! `acknowledge`.
 //!
 //! Start reading at [`Node::run`].
 
+pub mod acknowledge;
 mod active;
 mod apps;
 mod backfill;
@@ -19,6 +21,8 @@ mod compatibility;
 pub mod control;
 mod crls;
 mod database;
+mod departures;
+mod findings;
 mod instance;
 mod instance_api;
 mod instances;
@@ -47,6 +51,8 @@ mod startup;
 mod takeover;
 
 pub use database::wait_for_databases;
+pub use departures::Departures;
+pub use findings::Findings;
 pub use instance::{LogConnector, Node, NodeOptions, write_node_info};
 pub use network_cache::clear_network_cache;
 pub use offline::OfflineNode;

@@ -49,16 +49,13 @@ impl OfflineNode {
     /// port is in use, because the bridges connect to it.
     pub async fn open(options: NodeOptions) -> Result<Self, NodeError> {
         let messaging = options.tasks.child("offline");
-        let node = Box::pin(Node::open(options, false)).await?;
+        let node = open_for_command(options).await?;
         let mut prepared = node.prepared;
         let holder = node.holder;
-        prepared.open_marks(true).await?;
         // A restored database may predate a package whose contracts the recovery needs. The store
         // keeps its schemas, because the installation fills the new tables.
         let applications = Box::pin(prepared.app_loader.preview(&prepared.store)).await?;
         prepared.applications = Arc::new(applications);
-        let mut node_infos = StoredNodeInfos::default();
-        node_infos.load(&prepared.store, &prepared.map_handle).await?;
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
         notary_availability::serve(&mut router, || false);
@@ -85,6 +82,15 @@ impl OfflineNode {
     pub async fn close(&self) {
         self.messaging.stop(CLOSE_TIMEOUT).await;
     }
+}
+
+/// Opens a node's databases, high-water marks and network map, without any port.
+pub(super) async fn open_for_command(options: NodeOptions) -> Result<Node, NodeError> {
+    let mut node = Box::pin(Node::open(options, false)).await?;
+    let prepared = &mut node.prepared;
+    prepared.open_marks(true).await?;
+    StoredNodeInfos::default().load(&prepared.store, &prepared.map_handle).await?;
+    Ok(node)
 }
 
 fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {

@@ -120,6 +120,22 @@ impl Overview {
         };
         let failure = self.control.standby_failure().or_else(|| self.control.quarantine());
         self.assessor.assess(&mut overview, failure, stored.is_draining, now);
+        // The amounts are omitted, because this method needs no permission to read the vault.
+        if self.control.recovery_warning().is_some() {
+            let message = "The database has lost commits, and the vault may lack states.";
+            if overview.health == api::NodeHealth::Healthy {
+                overview.health = api::NodeHealth::Degraded;
+                overview.summary = message.to_owned();
+            }
+            overview.warnings.push(api::NodeWarning {
+                code: super::findings::WARNING_CODE.to_owned(),
+                critical: false,
+                message: message.to_owned(),
+                remedy: "Review the losses with `quorate node health`, and then run `quorate node \
+                         acknowledge recovery`."
+                    .to_owned(),
+            });
+        }
         for package in self.control.apps().unwrap_or_default().rejected {
             overview.warnings.push(api::NodeWarning {
                 code: "package-rejected".to_owned(),

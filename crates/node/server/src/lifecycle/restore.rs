@@ -18,12 +18,12 @@ use quorate_flow::{
 use quorate_identity::X500Name;
 use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use quorate_node_flow_runner::dispatch::is_notarisation;
-use quorate_node_network::map::revoked_certificates;
-use quorate_node_network::map_service::MapService;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
 use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
 
+use super::departures::Departures;
+use super::findings::Findings;
 use super::instance::NodeOptions;
 use super::offline::OfflineNode;
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -42,6 +42,10 @@ const ENDED_MESSAGE: &str = "the node's database was restored to an earlier poin
 /// The error sent to peers whose session requests are dropped after a database restore.
 const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it \
      has already responded to this session";
+
+/// The health warning after `quorate database restored`.
+const NOT_FETCHED: &str = "the vault lacks all transactions since the backup, until `quorate node \
+     recover --fetch-only` has run";
 
 /// An error that prevents a node's database from being recovered.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +74,9 @@ pub enum RecoveryError {
          node recover` without --fetch-only"
     )]
     NotReset,
+    /// A dry run cannot create its temporary database.
+    #[error("cannot create a temporary directory; set TMPDIR to a writable directory")]
+    TemporaryDirectory(#[source] std::io::Error),
     /// The node's keys, network map or database cannot be opened.
     #[error(transparent)]
     Open(#[from] NodeError),
@@ -94,7 +101,13 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
     let reason = "`quorate database restored` has not finished";
     let marked = under_quarantine(&node, reason, async |writer| {
         let ended = reset_once(&node, &writer).await?;
-        finish(&node, &writer).await?;
+        let mut findings = Findings::load(&node.prepared.store).await?;
+        findings.warning = Some(match findings.warning {
+            None => NOT_FETCHED.to_owned(),
+            Some(earlier) if earlier.starts_with(NOT_FETCHED) => earlier,
+            Some(earlier) => format!("{NOT_FETCHED}; {earlier}"),
+        });
+        finish_with(&node, &writer, findings.into_unit()).await?;
         Ok(ended)
     });
     let result = marked.await;
@@ -159,9 +172,7 @@ pub async fn with_lease<T, E: From<RecoveryError>>(
             let quarantined = store.quarantine(reason).await;
             quarantined.map_err(RecoveryError::from)?;
         }
-        let keys = &node.prepared.keys;
-        let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
-        let relevance = Relevance::from_keys(identities.map(|it| it.key().public().clone()));
+        let relevance = relevance(node);
         let (writer, service) = match quarantine_reason {
             Some(_) => store.recovery_writer(fence.clone(), relevance),
             None => store.writer(fence.clone(), relevance),
@@ -177,6 +188,13 @@ pub async fn with_lease<T, E: From<RecoveryError>>(
     let value = result?;
     released.map_err(RecoveryError::from)?;
     Ok(value)
+}
+
+/// Returns the filter for the states that belong in the node's vault.
+pub fn relevance(node: &OfflineNode) -> Relevance {
+    let keys = &node.prepared.keys;
+    let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
+    Relevance::from_keys(identities.map(|it| it.key().public().clone()))
 }
 
 /// Checks the databases against their high-water marks. A rollback quarantines the database and
@@ -232,29 +250,28 @@ pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
 
 /// Returns the members that are revoked, blocked or dropped, and therefore cannot be asked.
 pub fn former_members(node: &OfflineNode) -> BTreeSet<X500Name> {
-    let service = node.prepared.map_service.iter();
-    let mut names = BTreeSet::from_iter(service.flat_map(MapService::all_members));
-    let network = node.prepared.network.borrow();
-    names.extend(network.revoked().iter().cloned());
-    let members = network.member_names();
-    names.retain(|name| !members.contains(name));
-    names
+    Departures::current(&node.prepared).names
 }
 
-/// Describes the members that may hold transactions, but are not in the network map. Call this just
-/// before the members are listed, because the map keeps changing.
-pub fn unasked_members(node: &OfflineNode) -> Vec<String> {
-    let unknown = match &node.prepared.map_service {
-        Some(service) => service.status().failure.map(|failure| {
-            format!("any new members, because the network map cannot be updated: {failure}")
-        }),
-        // A CRL has no names, and the node info of a revoked member may have been deleted.
-        None => (revoked_certificates(node.prepared.keys.trust()) > 0)
-            .then(|| "any members whose certificates are revoked".to_owned()),
-    };
-    let former = former_members(node).into_iter();
-    let former = former.map(|name| format!("{name}, which has left the network map"));
-    former.chain(unknown).collect()
+/// Describes the members that may hold transactions that `store` has lost, but are not in the
+/// network map. Call this just before the members are listed, because the map keeps changing.
+pub async fn unasked_members(
+    node: &OfflineNode,
+    store: &Store,
+) -> Result<Vec<String>, RecoveryError> {
+    let acknowledged = Departures::acknowledged(store).await?;
+    let current = Departures::current(&node.prepared);
+    let former = current.names.difference(&acknowledged.names);
+    let mut unasked =
+        Vec::from_iter(former.map(|name| format!("{name}, which has left the network map")));
+    if current.revoked_certificates > acknowledged.revoked_certificates {
+        unasked.push("any members whose certificates are revoked".to_owned());
+    }
+    if let Some(failure) = node.prepared.map_service.as_ref().and_then(|it| it.status().failure) {
+        unasked
+            .push(format!("any new members, because the network map cannot be updated: {failure}"));
+    }
+    Ok(unasked)
 }
 
 fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {

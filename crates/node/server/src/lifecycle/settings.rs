@@ -76,6 +76,7 @@ impl SharedSettings {
         let mut network = prepared.network.clone();
         let mut crl_version = settings.trust.crl_version();
         settings.reload().await?;
+        super::departures::watch_returns(prepared, tasks);
         let this = Arc::clone(&settings);
         let shutdown = tasks.shutdown().clone();
         let follow = async move {

@@ -13,8 +13,8 @@ use quorate_flow::standard::{
     send_identities, send_transaction,
 };
 use quorate_flow::{
-    App, Context, Finality, Flow, FlowError, FlowRegistry, HostError, Responder, Session,
-    SideEffect, StatesToRecord,
+    App, Consent, Context, Finality, Flow, FlowError, FlowRegistry, HostError, Recovered,
+    Responder, Session, SideEffect, StatesToRecord,
 };
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Group};
@@ -70,6 +70,11 @@ impl App for TestApp {
             .responder::<AskResponder>()
             .responder::<IntroduceResponder>()
             .responder::<ReceiveNote>();
+    }
+
+    /// [`ReceiveNote`] accepts every note.
+    fn check_recovered(&self, _: Recovered<'_>) -> Result<Consent, FlowError> {
+        Ok(Consent::default())
     }
 
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {

@@ -8,9 +8,10 @@ use quorate_cash::{CashContract, IssuanceReference, Token, cash};
 use quorate_flow::{Direction, StatesToRecord};
 use quorate_identity::{KeyPair, Party, SignatureScheme};
 use quorate_ledger::{
-    AttachmentId, Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId,
+    AttachmentId, Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState,
+    TxId, try_sign_transaction,
 };
-use quorate_node::OfflineNode;
+use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, FindArchived,
@@ -22,6 +23,8 @@ use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::ledger_recovery::{recover, rows};
+use crate::map_service::keys_in;
+use crate::notary_recovery::command;
 use crate::world::*;
 
 /// Builds cash transactions that only its own key signs.
@@ -227,6 +230,72 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
     recover(&world, "PartyA", options).await;
     assert_eq!(count("vault_states").await, 2);
     hostile.close().await;
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_cannot_plant_states_without_consent() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let notary = world.start("Notary").await;
+    let identity = |organisation| keys_in(&world.directory(organisation)).legal_identity().clone();
+    let victim = identity("PartyA").party();
+    let notary_identity = identity("Notary");
+    let forger = Forger::new(notary_identity.party());
+    let me = &forger.party;
+    let gift = forger.sign(forger.issuance(me, &victim));
+    // Both payments are in cash that pairs a member's name with the forger's key.
+    let [(first, payment), (second, in_flight)] = ["PartyB", "Notary"].map(|bank| {
+        let issuer = Party::new(name(bank), me.owning_key.clone());
+        let issued = forger.sign(forger.issuance(&issuer, me));
+        let builder = forger.output(&issuer, &victim).add_input(StateRef::new(issued.id(), 0));
+        (issued, forger.sign(builder.add_command(cash::move_command([me.owning_key.clone()]))))
+    });
+    let notarised = try_sign_transaction(notary_identity.key(), &payment.id()).unwrap();
+    let payment = payment.with_signatures([notarised]).unwrap();
+    let ids = [gift.id(), payment.id(), in_flight.id()];
+    let listed = vec![
+        exchange(0, ids[0]),
+        exchange(1, ids[1]),
+        Exchange { is_final: false, caller_states: StatesToRecord::None, ..exchange(2, ids[2]) },
+    ];
+    let offered = [gift, first, payment, second, in_flight];
+    let mut router = QueryRouter::new();
+    router.register(|_, _: CountExchanges| ready(Ok(3)));
+    router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
+    router.register(move |_, query: ListExchanges| {
+        ready(Ok(if query.after.is_none() { listed.clone() } else { Vec::new() }))
+    });
+    router.register(move |_, query: FetchTransactions| {
+        let delivered = offered.iter().filter(|it| query.wanted.iter().any(|id| id.0 == it.id()));
+        ready(Ok(Delivery {
+            covered: query.wanted.len() as u32,
+            transactions: delivered.map(|it| (it.clone(), Vec::new())).collect(),
+        }))
+    });
+    let hostile = OfflineNode::open(world.node_options("PartyB")).await.unwrap();
+    hostile.serve(router);
+    let count =
+        async |table: &str| rows(&world, "PartyA", &format!("SELECT 1 FROM {table}")).await.len();
+
+    // Observing a member is no consent to states of one's own.
+    let options = RecoveryOptions { observed: vec![name("PartyB")], ..RecoveryOptions::default() };
+    let report = recover(&world, "PartyA", options.clone()).await;
+    assert_eq!(count("vault_states").await, 0);
+    assert_eq!(count("transactions WHERE status = 0").await, 0);
+    assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
+    for (id, reason) in ids.iter().zip(["other than cash.Move", "list O=PartyB", "O=Notary"]) {
+        assert_contains(&report.held[id], "1.00 GBP issued by the unknown key");
+        assert_contains(&report.held[id], reason);
+    }
+
+    command(&world, "PartyA", acknowledge::recovery).await.unwrap();
+    assert!(recover(&world, "PartyA", options.clone()).await.is_complete());
+    assert_eq!(count("vault_states").await, 0);
+
+    // The operator can still accept one transaction, even without the member.
+    hostile.close().await;
+    recover(&world, "PartyA", RecoveryOptions { accepted: [ids[1]].into(), ..options }).await;
+    assert_eq!(count("vault_states").await, 1);
     notary.stop().await;
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_ledger::StateRef;
 use quorate_ledger::vault::{PageRequest, VaultQuery};
-use quorate_node::RecoveryError;
+use quorate_node::control::RECOVERY_WARNING_KEY;
+use quorate_node::{RecoveryError, acknowledge};
 use quorate_node_admin::recovery::{RecoveryOptions, RecoveryReport, recover_node};
 use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
@@ -14,6 +15,8 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
+use crate::metrics::metric_value;
+use crate::notary_recovery::command;
 use crate::world::*;
 
 /// Copies the directory of a stopped node.
@@ -140,7 +143,9 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
     let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", dry_run).await;
     let missing: u64 = report.members.iter().map(|member| member.missing).sum();
-    assert_eq!((missing, report.notaries.spent_elsewhere.count), (3, 1));
+    assert_eq!((missing, report.notaries.spent_elsewhere.count), (3, 0));
+    assert!(report.is_complete(), "{report:?}");
+    assert_contains(&report.notaries.recoverable, "100.00 GBP");
     assert_eq!(dump().await, before);
 
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
@@ -161,6 +166,65 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
     pay(&client_a, "95", "PartyB").await.unwrap();
     wait_until_idle([&client_a, &client_b]).await;
     assert_eq!(balance(&client_b).await, 10_000);
+    stop_all([a, b, notary]).await;
+}
+
+/// Waits until the node shows a recovery warning with `text`, or none, and checks that it is healthy.
+async fn wait_for_recovery_warning(node: &ActiveNode, text: Option<&str>) {
+    until("the health check is up to date", async || {
+        let health = node.socket.check_health().await.unwrap();
+        let warning = health.report[RECOVERY_WARNING_KEY].as_str();
+        let matches =
+            text.map_or(warning.is_none(), |text| warning.is_some_and(|it| it.contains(text)));
+        (health.ok && matches).then_some(()).ok_or(format!("{health:?}"))
+    })
+    .await;
+    let (status, body) = http(node.operations, "GET", "/healthz", None, "").await;
+    assert_eq!((status, body.contains("recovery-unacknowledged")), (200, text.is_some()));
+    assert!(!body.contains("GBP"), "{body}");
+    assert_eq!(http(node.operations, "GET", "/readyz", None, "").await.0, 200);
+    let gauge = metric_value(node, "quorate_recovery_unacknowledged").await;
+    assert_eq!(gauge, Some(text.is_some().into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loss_is_predicted_with_its_amount_and_shown_until_it_is_acknowledged() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    issue(&a.client().await, "1000").await;
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    // The first payment returns as backchain. The last spends a state that the backup lacks.
+    for (amount, recipient) in [("1000", "PartyA"), ("100", "PartyB"), ("0.01", "PartyA")] {
+        pay(&client, amount, recipient).await.unwrap();
+    }
+    wait_until_idle([&client, &b.client().await]).await;
+    a.stop().await;
+    put_back(&world, "PartyA", &backup);
+
+    let lost =
+        format!("1 state(s) of type cash.Cash.State: 900.00 GBP issued by {}", name("PartyA"));
+    let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
+    let predicted = recover(&world, "PartyA", dry_run.clone()).await;
+    assert_contains(&predicted.notaries.recoverable, "1000.00 GBP");
+    let actual = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    for report in [predicted, actual, recover(&world, "PartyA", dry_run.clone()).await] {
+        assert_eq!(report.notaries.lost.to_string(), lost);
+        assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
+    }
+
+    let a = world.start("PartyA").await;
+    wait_for_recovery_warning(&a, Some(&lost)).await;
+    command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
+    wait_for_recovery_warning(&a, None).await;
+    a.stop().await;
+
+    // The next recovery omits that loss, but cannot rule out a lost issuance.
+    assert!(recover(&world, "PartyA", RecoveryOptions::default()).await.is_complete());
+    let a = world.start("PartyA").await;
+    wait_for_recovery_warning(&a, Some("issuance")).await;
     stop_all([a, b, notary]).await;
 }
 

@@ -11,7 +11,7 @@ use quorate_ledger::network::{
     SignedNodeInfo, SignedParametersUpdate,
 };
 use quorate_ledger::{Timestamp, canonical};
-use quorate_node::{OfflineNode, RecoveryError, clear_network_cache};
+use quorate_node::{OfflineNode, RecoveryError, acknowledge, clear_network_cache};
 use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_node_config::Mode;
 use quorate_node_keys::{load_or_create, renew_certificates};
@@ -22,6 +22,7 @@ use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::instances::*;
+use crate::ledger_recovery::rows;
 use crate::map_server::{Fault, MapServer, now};
 use crate::metrics::metric_value;
 use crate::notary_recovery::{command, recover, resume, resume_without_some_members};
@@ -331,6 +332,38 @@ async fn recovery_is_incomplete_with_a_stale_map_or_a_former_member() {
     let report = command(&world, "PartyA", run).await.unwrap();
     assert!(report.unasked.len() == 1 && !report.is_complete());
     notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn former_member_is_acknowledged_once_unless_it_returns() {
+    let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
+    let a = world.start("PartyA").await;
+    let unasked = async || {
+        let options = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
+        let run = async |node| recover_node(node, &options, &|_, _, _| {}).await;
+        command(&world, "PartyA", run).await.unwrap().unasked.len()
+    };
+    server.change(|it| it.map.former_members.insert(name("Dropped")));
+    assert_eq!(unasked().await, 1);
+    command(&world, "PartyA", acknowledge::former_members).await.unwrap();
+    assert_eq!(unasked().await, 0);
+    server.change(|it| it.map.former_members.insert(name("Later")));
+    assert_eq!(unasked().await, 1);
+
+    list(&server, "Dropped");
+    let sql =
+        "SELECT 1 FROM settings WHERE name = 'acknowledgedDepartures' AND value LIKE '%Dropped%'";
+    until("the return is noticed", async || rows(&world, "PartyA", sql).await.is_empty()).await;
+    server.change(|it| it.map.node_infos.remove(&name("Dropped")));
+    assert_eq!(unasked().await, 2);
+    a.stop().await;
+
+    // A database that has lost commits may lack exchanges with these members.
+    let store = connect_store(&world.directory("PartyA")).await;
+    store.quarantine("rolled back").await.unwrap();
+    store.close().await;
+    let refused = command(&world, "PartyA", acknowledge::former_members).await.unwrap_err();
+    assert_contains(&error_chain(&refused), "quarantined");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -130,7 +130,7 @@ async fn only_old_unneeded_history_is_planned(#[values(Sqlite, Postgres)] engine
     // A recovery does not take a state with an archived consumer for a loss.
     prune(&node, plan).await;
     let consumed = store.consumed_references(None, 100).await.unwrap();
-    let without_consumer = consumed.iter().filter(|(_, has_consumer)| !has_consumer);
+    let without_consumer = consumed.iter().filter(|(_, lost_at)| lost_at.is_some());
     assert!(without_consumer.map(|(state, _)| *state).eq([lost]));
 }
 

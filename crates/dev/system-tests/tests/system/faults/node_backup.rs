@@ -56,8 +56,14 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     ensure_contains(&node.run(&restore)?, &["quorate node recover"])?;
     network.node("PartyA").start().await?;
     let node = network.node("PartyB");
-    node.run(&["recover"])?;
+    ensure_contains(&node.run(&["recover", "--dry-run"])?, &["will be recovered"])?;
+    ensure_contains(&node.run(&["recover"])?, &["Nothing is known to be missing"])?;
     node.start().await?;
+    let health = || node.command(&["health"]).output().ok().and_then(|it| it.status.code());
+    until("the probe passes", async || node.run(&["health", "--ignore-recovery"]).is_ok()).await;
+    until("the health check warns", async || health() == Some(1)).await;
+    ensure_contains(&node.run(&["acknowledge", "recovery"])?, &["issuance"])?;
+    until("the warning is cleared", async || health() == Some(0)).await;
     let client = node.client().await?;
     let paying = client.start_flow("cash.Payment", payment).await?;
     paying.result(TIMEOUT).await?;

@@ -208,14 +208,8 @@ fn distinct<T: Ord + Copy>(items: impl Iterator<Item = T>) -> Vec<T> {
 
 /// Describes `quantity` minor units of the asset of `holding`.
 fn to_api_holding(quantity: i128, holding: Holding) -> api::Holding {
-    let decimals = usize::from(holding.decimals);
-    let width = usize::from(quantity < 0) + 1 + decimals;
-    let mut amount = format!("{quantity:0width$}");
-    if decimals > 0 {
-        amount.insert(amount.len() - decimals, '.');
-    }
     api::Holding {
-        amount,
+        amount: Holding::format_quantity(quantity, holding.decimals),
         unit: holding.unit.chars().take(MAX_UNIT_CHARS).collect(),
         owner: holding.owner,
         issuer: holding.issuer,

@@ -1,0 +1,96 @@
+//! Decides whether a recovered transaction may give this node states.
+//!
+//! A member's claim that the node had accepted a transaction proves nothing. Consent comes from the
+//! node's own signature, from its applications or from the operator.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use quorate_flow::{App, Finality, Recording, Recovered, StatesToRecord};
+use quorate_ledger::{SignedTransaction, TxId, WireTransaction};
+use quorate_node::OfflineNode;
+use quorate_node::restore::RecoveryError;
+use quorate_storage::UnitOfWork;
+
+use super::ledger::Ledger;
+use super::totals::{describe_refusal, own_outputs};
+
+/// Returns whether a transaction requires and has this node's signature. A recovery verifies only
+/// required signatures, so any other may be forged.
+pub(super) fn is_own(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
+    let key = node.prepared.keys.legal_identity().key().public();
+    transaction.is_signed_by(key) && transaction.required_signers().contains(key)
+}
+
+/// Describes the states of a verified transaction and why they lack consent, if they do. `accepted`
+/// holds the operator's consent.
+pub(super) fn objection(
+    node: &OfflineNode,
+    accepted: &BTreeSet<TxId>,
+    transaction: &SignedTransaction,
+) -> Option<String> {
+    if is_own(node, transaction) || accepted.contains(&transaction.id()) {
+        return None;
+    }
+    let wire = transaction.wire();
+    let contracts =
+        BTreeSet::from_iter(own_outputs(node, wire).into_iter().map(|it| &it.contract.name));
+    let reason = contracts.into_iter().find_map(|contract| {
+        match node.prepared.applications.provider_of(contract) {
+            Some(app) => app_objection(node, app.as_ref(), wire),
+            None => Some(format!("no installed application provides the contract {contract}")),
+        }
+    })?;
+    Some(describe_refusal(node, wire, &reason))
+}
+
+fn app_objection(
+    node: &OfflineNode,
+    app: &dyn App,
+    transaction: &WireTransaction,
+) -> Option<String> {
+    let name = app.name();
+    let me = &node.prepared.keys.legal_identity().party();
+    let empty = serde_json::json!({});
+    let settings = node.prepared.configuration.app_settings.get(name).unwrap_or(&empty);
+    let check = || app.check_recovered(Recovered { transaction, me, settings });
+    let consent = match catch_unwind(AssertUnwindSafe(check)) {
+        Ok(Ok(consent)) => consent,
+        Ok(Err(error)) => return Some(format!("application '{name}' does not accept it: {error}")),
+        Err(_) => return Some(format!("the check of application '{name}' panicked")),
+    };
+    let network = node.prepared.network.borrow();
+    let unknown = consent.known_parties.iter().find(|it| network.party(&it.name) != Some(*it))?;
+    Some(format!("the network map does not list {} with the key that it names", unknown.name))
+}
+
+/// Decides again on the stored transactions that an earlier recovery has `held` or that the operator
+/// has `accepted`, because their member may no longer return them. Returns those that stay held.
+pub(super) async fn review_stored(
+    ledger: &Ledger<'_>,
+    held: &[TxId],
+    accepted: &BTreeSet<TxId>,
+) -> Result<BTreeMap<TxId, String>, RecoveryError> {
+    let ids = Vec::from_iter(held.iter().chain(accepted).copied());
+    let own_name = &ledger.node.prepared.configuration.my_legal_name;
+    let mut holdings = ledger.holdings(own_name, &ids).await?;
+    holdings.retain(|_, it| it.is_final && it.states == StatesToRecord::None);
+    let mut still_held = BTreeMap::new();
+    for id in holdings.into_keys() {
+        let Some(stored) = ledger.transactions(&[id]).await?.remove(&id) else {
+            continue;
+        };
+        if let Some(objection) = objection(ledger.node, accepted, &stored.transaction) {
+            still_held.insert(id, objection);
+            continue;
+        }
+        let mut unit = UnitOfWork::new();
+        unit.recordings.push(Recording {
+            transaction: stored.transaction,
+            states: StatesToRecord::OnlyRelevant,
+            finality: Finality::Final,
+        });
+        ledger.writer.commit(unit).await?;
+    }
+    Ok(still_held)
+}

@@ -1,0 +1,146 @@
+//! The database that a recovery reads and writes.
+//!
+//! A dry run does the same work as a recovery, so that it predicts the same losses. It writes to a
+//! temporary SQLite database, and reads that together with the node's.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_identity::X500Name;
+use quorate_ledger::{AttachmentId, StateRef, TxId};
+use quorate_node::restore::{self, RecoveryError};
+use quorate_node::{LEASE_RESOURCE, OfflineNode};
+use quorate_node_flow_runner::contracts::Contracts;
+use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
+use quorate_storage::{
+    DatabaseUrl, Error, Holding, Options, Store, StoredAttachment, StoredTransaction, Writer,
+    migrate,
+};
+
+pub(super) struct Ledger<'a> {
+    pub(super) node: &'a OfflineNode,
+    /// In a dry run, this writes to the temporary database.
+    pub(super) writer: &'a Writer,
+    pub(super) contracts: Contracts,
+    temporary: Option<&'a Store>,
+}
+
+/// Runs `work` without writing to the node's database.
+pub(super) async fn dry_run<T>(
+    node: &OfflineNode,
+    work: impl AsyncFnOnce(&Ledger<'_>) -> Result<T, RecoveryError>,
+) -> Result<T, RecoveryError> {
+    // The transactions are confidential.
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let directory =
+        tempfile::Builder::new().prefix("quorate-recover-").permissions(private).tempdir();
+    let directory = directory.map_err(RecoveryError::TemporaryDirectory)?;
+    let url = DatabaseUrl::Sqlite { path: directory.path().join("dry-run.db") };
+    let store = Store::connect(Options::new(url), Vec::new()).await?;
+    migrate::execute(&store).await?;
+    let mut candidate = Candidate::new(&store, LEASE_RESOURCE, node.holder.clone(), Policy::Always);
+    let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await? else {
+        unreachable!("no other process knows this database");
+    };
+    let (writer, service) = store.writer(fence, restore::relevance(node));
+    let temporary = Some(&store);
+    // The writer service exits when the writer is dropped.
+    let working = async move {
+        let writer = writer;
+        work(&Ledger { temporary, ..Ledger::new(node, &writer) }).await
+    };
+    let result = tokio::join!(Box::pin(working), Box::pin(service.run())).0;
+    store.close().await;
+    result
+}
+
+impl<'a> Ledger<'a> {
+    pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer) -> Self {
+        let contracts = node.prepared.contracts(writer, node.peers());
+        Self { node, writer, contracts, temporary: None }
+    }
+
+    /// Returns the temporary database, if this is a dry run.
+    pub(super) fn temporary(&self) -> Option<&'a Store> {
+        self.temporary
+    }
+
+    /// Returns the node's database, followed by the temporary one in a dry run.
+    pub(super) fn stores(&self) -> Vec<&'a Store> {
+        std::iter::once(&self.node.prepared.store).chain(self.temporary).collect()
+    }
+
+    /// Returns those of `states` that a dry run has consumed.
+    pub(super) async fn consumed_in_dry_run(
+        &self,
+        states: &[StateRef],
+    ) -> Result<BTreeSet<StateRef>, Error> {
+        match self.temporary {
+            Some(store) => store.consumed_among(states).await,
+            None => Ok(BTreeSet::new()),
+        }
+    }
+
+    pub(super) async fn holdings(
+        &self,
+        peer: &X500Name,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, Holding>, Error> {
+        let mut all = BTreeMap::new();
+        for store in self.stores() {
+            for (id, holding) in store.holdings(peer, ids).await? {
+                let merged = all.entry(id).or_insert(holding);
+                merged.is_final |= holding.is_final;
+                merged.states = merged.states.max(holding.states);
+                merged.exchanged = merged.exchanged.or(holding.exchanged);
+            }
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
+        let mut all = BTreeMap::<_, StoredTransaction>::new();
+        for store in self.stores() {
+            let mut found = store.transactions(ids).await?;
+            found.retain(|id, _| all.get(id).is_none_or(|known| !known.is_final));
+            all.extend(found);
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn final_transaction_sizes(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, u64>, Error> {
+        let mut all = BTreeMap::new();
+        for store in self.stores() {
+            all.extend(store.final_transaction_sizes(ids).await?);
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn attachment_sizes(
+        &self,
+        ids: &[AttachmentId],
+    ) -> Result<BTreeMap<AttachmentId, u64>, Error> {
+        let mut all = BTreeMap::new();
+        for store in self.stores() {
+            all.extend(store.attachment_sizes(ids).await?);
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn attachment(
+        &self,
+        id: &AttachmentId,
+    ) -> Result<Option<StoredAttachment>, Error> {
+        for store in self.stores() {
+            if let Some(found) = store.attachment(id).await? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,110 @@
+//! What recoveries have reported, until the operator acknowledges it.
+//!
+//! The commit that lifts the quarantine stores a warning. Every instance polls it and shows it in
+//! its health reports. It fails no check, because the node works and a restart would not help.
+
+use std::time::Duration;
+
+use quorate_ledger::TxId;
+use quorate_runtime::Tasks;
+use quorate_runtime::operations::Health;
+use quorate_storage::{Error, Store, UnitOfWork};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::control::NodeControl;
+use super::prepared::PreparedNode;
+
+/// The code of the warning in `/healthz` and in the node's overview.
+pub(super) const WARNING_CODE: &str = "recovery-unacknowledged";
+
+/// The warning has its own setting, so that polling does not read the lists.
+const WARNING_SETTING: &str = "recoveryWarning";
+const FINDINGS_SETTING: &str = "recoveryFindings";
+
+/// The maximum number of held transactions that are remembered, and of declined ones.
+const MAX_TRANSACTIONS: usize = 10_000;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The stored results of earlier recoveries.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Findings {
+    /// The summary of the last recovery, unless the operator has acknowledged it.
+    #[serde(skip)]
+    pub warning: Option<String>,
+    /// The last recovery has reported the states that were lost up to this vault position.
+    pub reported_position: u64,
+    /// The operator has acknowledged the states that were lost up to this vault position.
+    pub acknowledged_position: u64,
+    /// The transactions that the last recovery has held for the operator.
+    pub held: Vec<TxId>,
+    /// The held transactions that the operator has acknowledged without accepting, newest first.
+    pub declined: Vec<TxId>,
+}
+
+impl Findings {
+    /// Reads the findings. Unreadable lists count as empty, so that everything is reported again.
+    pub async fn load(store: &Store) -> Result<Self, Error> {
+        let stored = store.setting(FINDINGS_SETTING).await?;
+        let stored = stored.and_then(|text| serde_json::from_str(&text).ok());
+        Ok(Self { warning: store.setting(WARNING_SETTING).await?, ..stored.unwrap_or_default() })
+    }
+
+    /// Returns the unit that stores the findings.
+    pub fn into_unit(self) -> UnitOfWork {
+        let mut unit = UnitOfWork::new();
+        unit.settings.extend(self.into_settings().map(|(name, value)| (name.to_owned(), value)));
+        unit
+    }
+
+    /// Acknowledges the stored findings, and returns the warning that this has cleared.
+    pub(super) async fn acknowledge(store: &Store) -> Result<Option<String>, Error> {
+        let mut findings = Self::load(store).await?;
+        let warning = findings.warning.take();
+        findings.acknowledged_position = findings.reported_position;
+        findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
+        store.acknowledge(&findings.into_settings()).await?;
+        Ok(warning)
+    }
+
+    fn into_settings(mut self) -> [(&'static str, Option<String>); 2] {
+        self.held.truncate(MAX_TRANSACTIONS);
+        self.declined.truncate(MAX_TRANSACTIONS);
+        let text = serde_json::to_string(&self).expect("numbers and ids serialise to JSON");
+        [(FINDINGS_SETTING, Some(text)), (WARNING_SETTING, self.warning)]
+    }
+}
+
+/// Spawns the task that publishes the stored warning, in every role.
+pub(super) fn monitor(
+    prepared: &PreparedNode,
+    control: &NodeControl,
+    health: &Health,
+    tasks: &Tasks,
+) {
+    let gauge = prepared.metrics.gauge(
+        "quorate_recovery_unacknowledged",
+        "1 if the operator has yet to acknowledge the result of a ledger recovery.",
+    );
+    let store = prepared.store.clone();
+    let control = control.clone();
+    let health = health.clone();
+    let poll = async move {
+        loop {
+            // The last value stays during a database outage, which other checks report.
+            if let Ok(Ok(warning)) = timeout(POLL_TIMEOUT, store.setting(WARNING_SETTING)).await {
+                gauge.set(warning.is_some().into());
+                health.set_warning(WARNING_CODE, warning.is_some());
+                control.set_recovery_warning(warning);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let shutdown = tasks.shutdown().clone();
+    tasks.spawn("recovery warning", async move {
+        let _: Option<()> = shutdown.run(poll).await;
+    });
+}

@@ -1,0 +1,34 @@
+//! Stores an operator's acknowledgements, whether or not the node is running.
+
+use std::time::Duration;
+
+use crate::Store;
+use crate::error::{Error, ErrorContext};
+use crate::lease::begin;
+use crate::sql::values;
+
+/// How long an acknowledgement waits for a lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Store {
+    /// Sets or deletes settings atomically. This needs no lease, and notifies no instance.
+    ///
+    /// # Errors
+    /// Returns [`Error::Quarantined`] if the database awaits or undergoes a recovery.
+    pub async fn acknowledge(&self, settings: &[(&str, Option<String>)]) -> Result<(), Error> {
+        self.verify().await?;
+        let operation = "storing an acknowledgement";
+        let mut connection = begin(self, LOCK_TIMEOUT).await?;
+        for (name, value) in settings {
+            let sql = "DELETE FROM settings WHERE name = $1";
+            connection.execute(operation, sql, values![*name]).await?;
+            if let Some(value) = value {
+                let sql = "INSERT INTO settings (name, value) VALUES ($1, $2)";
+                connection.execute(operation, sql, values![*name, value.as_str()]).await?;
+            }
+        }
+        connection.commit().await.context(operation)?;
+        connection.close().await;
+        Ok(())
+    }
+}
