@@ -265,14 +265,12 @@ pub struct SwapResult {
     pub price: Amount,
 }
 
-/// The first message of each session of the [`Swap`] flow.
+/// The first message of the [`Swap`] flow.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum SwapMessage {
     /// Asks the lender to sell the IOU at the given price.
     Buy { iou: UniqueId, price: Amount },
-    /// Notifies the borrower that it is about to receive the transaction that transfers the IOU.
-    Inform { iou: UniqueId },
 }
 
 impl Flow for Swap {
@@ -306,9 +304,8 @@ impl Flow for Swap {
         let signed = sign_with_payment(&ctx, builder, &iou, price, &seller, &input).await?;
         let mut sessions = vec![to_seller];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
-        let to_borrower = ctx.session(&borrower.name).await?;
-        to_borrower.send(&SwapMessage::Inform { iou: iou.id }).await?;
-        sessions.push(to_borrower);
+        sessions
+            .push(ctx.session_for(&borrower.name, ReceiveTransfer::INITIATED_BY).await?.informed());
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
         Ok(SwapResult { tx, iou: iou.id, price })
     }
@@ -339,17 +336,15 @@ async fn receive_iou(
     Ok((state, iou))
 }
 
-/// The responder that both the seller and the borrower run for [`Swap`].
+/// The responder that the seller runs for [`Swap`].
 pub struct SwapResponder;
 
 impl Responder for SwapResponder {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        match session.receive().await? {
-            SwapMessage::Buy { iou, price } => sell(&ctx, &session, iou, price).await,
-            SwapMessage::Inform { iou } => receive_transfer(&ctx, &session, iou).await,
-        }
+        let SwapMessage::Buy { iou, price } = session.receive().await?;
+        sell(&ctx, &session, iou, price).await
     }
 }
 
@@ -425,31 +420,30 @@ async fn check_sale(
 
 /// Receives and records, on the borrower's node, the transaction that transfers the IOU to a new
 /// lender.
-async fn receive_transfer(ctx: &Context, session: &Session, id: UniqueId) -> Result<(), FlowError> {
-    let check = |transaction: SignedTransaction| {
-        let ctx = ctx.clone();
-        async move { check_transfer(&ctx, transaction.wire(), id).await }
-    };
-    receive_finality_if(ctx, session, StatesToRecord::OnlyRelevant, check).await?;
-    Ok(())
+pub struct ReceiveTransfer;
+
+impl Responder for ReceiveTransfer {
+    const INITIATED_BY: &'static str = "cash.TransferNotice";
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let check = |transaction: SignedTransaction| {
+            let ctx = ctx.clone();
+            async move { check_transfer(&ctx, transaction.wire()).await }
+        };
+        receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
+        Ok(())
+    }
 }
 
-/// Checks that the only IOU that a transaction produces has the linear ID `id` and has this node as
-/// borrower.
-async fn check_transfer(
-    ctx: &Context,
-    wire: &WireTransaction,
-    id: UniqueId,
-) -> Result<(), FlowError> {
+/// Checks that a transaction produces one IOU, which has this node as borrower.
+async fn check_transfer(ctx: &Context, wire: &WireTransaction) -> Result<(), FlowError> {
     check_output_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
     check_received_cash(ctx, wire).await?;
     let me = ctx.me();
     let ious = wire.outputs_of::<Iou>().map_err(failed)?;
     match ious.as_slice() {
-        [iou] if iou.id == id && iou.borrower == me => Ok(()),
-        _ => Err(failed(format!(
-            "the transaction must produce only IOU {id}, with this node as borrower"
-        ))),
+        [iou] if iou.borrower == me => Ok(()),
+        _ => Err(failed("the transaction must produce only one IOU, with this node as borrower")),
     }
 }
 

@@ -77,6 +77,7 @@ impl App for CashApp {
             .responder::<flows::ReceivePayment>()
             .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()
+            .responder::<iou_flows::ReceiveTransfer>()
             .responder::<iou_flows::SwapResponder>();
     }
 

@@ -192,9 +192,9 @@ fn settled_iou_starts_no_flow() {
     assert_eq!(error.to_string(), "only 100 pence are outstanding");
     net.run("Bob", Settle { id, amount: 100 }).unwrap();
     assert_eq!(net.node("Alice").states::<Iou>(), []);
+    let flows = net.node("Bob").finished_flows().len();
     net.advance(2 * WEEK);
-    let last = net.node("Bob").finished_flows().last().unwrap();
-    assert_eq!(last.name, Settle::NAME);
+    assert_eq!(net.node("Bob").finished_flows().len(), flows);
 }
 
 #[test]

@@ -115,7 +115,8 @@ impl Flow for Keep {
             .add_input(&input)
             .add_command(Command::new(KEEP, [promise.receiver.owning_key]));
         let signed = sign(&ctx, builder).await?;
-        let sessions = [ctx.session(&promise.maker.name).await?];
+        // The maker does not sign, so it must not be able to block the transaction.
+        let sessions = [ctx.session(&promise.maker.name).await?.informed()];
         Ok(finalise(&ctx, &signed, &sessions).await?.id())
     }
 }

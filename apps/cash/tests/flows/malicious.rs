@@ -223,10 +223,8 @@ struct MaliciousSwap {
 }
 
 /// Opens a session to inform a party of an IOU's new lender, as [`Swap`] does.
-async fn inform(ctx: &Context, party: &Party, iou: UniqueId) -> Result<Session, FlowError> {
-    let session = ctx.session_for(&party.name, Swap::NAME).await?;
-    session.send(&json!({ "inform": { "iou": iou } })).await?;
-    Ok(session)
+async fn inform(ctx: &Context, party: &Party) -> Result<Session, FlowError> {
+    ctx.session_for(&party.name, "cash.TransferNotice").await
 }
 
 impl Flow for MaliciousSwap {
@@ -293,7 +291,7 @@ impl Flow for MaliciousSwap {
             notarise(&ctx, &signed).await?;
             return session.send_bytes(Vec::new()).await;
         }
-        let informed = inform(&ctx, &iou.borrower, self.iou).await?;
+        let informed = inform(&ctx, &iou.borrower).await?;
         finalise(&ctx, &signed, &[session, informed]).await?;
         Ok(())
     }
@@ -441,7 +439,7 @@ impl Flow for ForgedCashGift {
         let signed = sign(&ctx, builder).await?;
         let mut sessions = Vec::new();
         for party in [&victim, &ctx.party(&party("Carol").name).await?] {
-            sessions.push(inform(&ctx, party, iou.id).await?);
+            sessions.push(inform(&ctx, party).await?);
         }
         finalise(&ctx, &signed, &sessions).await?;
         Ok(())
@@ -517,16 +515,15 @@ impl Flow for MisdirectedIou {
     }
 }
 
-/// A fully signed transaction that needs no notary is binding, because any holder can present it to
-/// the signers.
+/// Only the notary makes a joint issuance binding, so its signers are not left in doubt.
 #[test]
-fn fully_signed_transaction_is_final_despite_rejection() {
+fn rejected_joint_issuance_is_void_for_all_parties() {
     let mut net = network_with_mallory();
     let arguments = json!({ "lender": name("Bob"), "bystander": name("Carol") });
     let rejection = rejection(net.run("Mallory", parse::<MisdirectedIou>(arguments)));
     assert_contains(&rejection, "also produces a state");
-    for (organisation, known) in [("Mallory", 1), ("Bob", 1), ("Carol", 0)] {
-        assert_eq!(ious(net.node(organisation)).len(), known, "{organisation}");
+    for organisation in ["Mallory", "Bob", "Carol"] {
+        assert_eq!(ious(net.node(organisation)).len(), 0, "{organisation}");
         assert_eq!(in_flight(&net, organisation), 0, "{organisation}");
     }
 }

@@ -61,9 +61,9 @@ fn payment_skips_a_coin_whose_backchain_is_too_large() {
         pay(&mut net, "Bob", "30", "Carol");
         assert_eq!(balance(&net, "Carol"), "30.00 GBP");
         assert_eq!(balance(&net, "Bob"), "100.00 GBP");
-        // Carol has the first attempt with Bob's signature, but can no longer have it notarised.
-        assert!(net.spent().contains(&planted));
-        assert_eq!(net.spent().len(), 2);
+        // Carol has the first attempt with Bob's signature, but only Bob may submit it.
+        assert!(!net.spent().contains(&planted));
+        assert_eq!(net.spent().len(), 1);
         assert_eq!(in_flight(&net, "Bob"), 0);
     }
 }
@@ -80,8 +80,8 @@ fn payment_skips_a_coin_that_the_recipient_rejects() {
         pay(&mut net, "Bob", "30", "Carol");
         assert_eq!(balance(&net, "Carol"), "30.00 GBP");
         assert_eq!(balance(&net, "Bob"), left);
-        // Carol has the first attempt with Bob's signature, but can no longer have it notarised.
-        assert!(net.spent().contains(&planted));
+        // Carol has the first attempt with Bob's signature, but only Bob may submit it.
+        assert!(!net.spent().contains(&planted));
 
         // Without enough other cash, the payer gets the recipient's reason and moves nothing.
         let spent = net.spent().len();

@@ -24,7 +24,7 @@ use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, InFlightTransaction, Store, UnitOfWork, Writer};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::host::FlowHost;
 use super::node_flows::NodeFlows;
@@ -60,6 +60,9 @@ const CANCELLATION_DELAY: Duration = Duration::from_secs(10);
 
 /// Each cancellation takes one of the slots for system flows, which health checks need too.
 const MAX_CONCURRENT_CANCELLATIONS: usize = 16;
+
+/// How long a round waits for a cancellation, whose flow may be paused or hospitalised.
+const CANCELLATION_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// How long after the end of its time window a transaction is cancelled. It allows for clock skew.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
@@ -254,10 +257,12 @@ impl InFlightResolver {
     /// Cancels a transaction, and returns whether it is now void or final.
     async fn cancel(&self, tx: TxId) -> bool {
         let flow = RecoverFinality { transaction: Some(tx) };
-        let error = match run_flow(&self.flows, &self.clock, &flow).await {
-            Ok(results) => results.into_iter().find_map(|result| result.error),
-            Err(error) => Some(error_chain(&error)),
-        };
+        let error =
+            match timeout(CANCELLATION_TIMEOUT, run_flow(&self.flows, &self.clock, &flow)).await {
+                Ok(Ok(results)) => results.into_iter().find_map(|result| result.error),
+                Ok(Err(error)) => Some(error_chain(&error)),
+                Err(_) => Some("its flow has not finished; see `flow list`".to_owned()),
+            };
         match &error {
             None => tracing::info!(transaction = %tx, "settled an abandoned transaction"),
             Some(error) => tracing::warn!(transaction = %tx, error, "cannot cancel a transaction"),

@@ -559,11 +559,11 @@ impl Session {
         let recipient = self.ctx.party(&self.peer).await?.owning_key;
         let mut state = self.ctx.state.lock();
         match state.sessions().header().sessions.get(&self.id) {
-            Some(session) if session.initiator => {
+            Some(session) if session.initiator && !session.opened => {
                 Ok(Delivery { tx, recipient, flow: session.flow.clone() })
             }
             _ => Err(FlowError::internal(format!(
-                "cannot inform {} through a session that it has opened; open a new one",
+                "cannot inform {} through a session that is in use; open a new one",
                 self.peer
             ))),
         }

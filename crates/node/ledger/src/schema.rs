@@ -553,6 +553,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "counters",
     "database_state",
     "deliveries",
+    "deliveries_due",
     "distributions",
     "distributions_peer",
     "flow_changes",
@@ -596,10 +597,10 @@ pub const NODE_RELATIONS: &[&str] = &[
     "vault_pool",
     "vault_produced",
     "vault_states",
-    "void_transactions",
     "vault_subpool",
     "vault_unconsumed",
     "vault_unconsumed_order",
+    "void_transactions",
     "write_turn",
 ];
 

@@ -185,7 +185,11 @@ impl App for WasmApp {
 
     fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
         let Recovered { transaction, me, settings } = recovered;
-        let input = Input::CheckRecovered(transaction.clone(), me.clone(), Json(settings.clone()));
+        let input = Input::CheckRecovered(
+            Box::new(transaction.clone()),
+            me.clone(),
+            Json(settings.clone()),
+        );
         match self.flows.query::<Result<Consent, Json<FlowError>>>(&input) {
             Ok(Ok(consent)) => Ok(consent),
             Ok(Err(Json(error))) => Err(FlowError::failed(sanitise(error.to_string()))),

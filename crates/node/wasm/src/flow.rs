@@ -301,6 +301,11 @@ impl GuestFlow<'_> {
             Call::Attachment(id) => reply(ctx.attachment(id).await),
             Call::StoreAttachment(data) => reply(ctx.store_attachment(data).await),
             Call::SendTransaction(to, tx) => {
+                // The standard flow may record an incomplete transaction as in flight.
+                let missing = Vec::from_iter(tx.missing_signers());
+                if !missing.is_empty() {
+                    ctx.verify(&tx, SignaturePolicy::AllBut(missing)).await?;
+                }
                 reply(standard::send_transaction(ctx, &self.session(to)?, &tx).await)
             }
             Call::ReceiveTransaction(from, policy) => {

@@ -327,7 +327,7 @@ impl Cases {
             ..self.state(Token::New)
         };
         let probe = signed(issuance(probe).add_reference(retired));
-        self.add("probe of a retired state", Role::New, &probe, VALID);
+        self.add("probe of a retired state", Role::New, &probe, RETIRED);
     }
 
     fn notary_changes(&mut self) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ledger::vault::{Criteria, VaultQuery};
+use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
 use quorate_ledger::{LinearState, SignedTransaction, StateAndRef, UniqueId};
 
 use super::Context;
@@ -65,12 +65,45 @@ impl Context {
         let inputs: BTreeSet<_> = wire.inputs().iter().collect();
         let is_other = |it: &StateAndRef| it.reference.tx != tx && !inputs.contains(&it.reference);
         for ids in ids.chunks(IDS_PER_QUERY) {
-            if self.linear_states(S::TYPE, ids).await?.iter().any(is_other) {
+            if self.linear_states(S::TYPE, ids).await?.iter().any(is_other)
+                && !self.is_late_delivery::<S>(transaction, ids).await?
+            {
                 let reason = format!("an output reuses the linear id of another {}", S::TYPE);
                 return Err(invalid(reason));
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a final transaction continues or has produced vault states with all `ids`.
+    /// An informed party can receive it after its successors, or twice.
+    async fn is_late_delivery<S: LinearState>(
+        &self,
+        transaction: &SignedTransaction,
+        ids: &[UniqueId],
+    ) -> Result<bool, FlowError> {
+        if !transaction.missing_signers().is_empty() {
+            return Ok(false);
+        }
+        let wire = transaction.wire();
+        let outputs = wire.outputs_with_refs().into_iter().map(|output| output.reference);
+        let states = Vec::from_iter(outputs.chain(wire.inputs().iter().copied()));
+        let mut unknown = BTreeSet::from_iter(ids.iter().copied());
+        for states in states.chunks(IDS_PER_QUERY) {
+            let criteria = Criteria::of_type(S::TYPE).and(Criteria::Refs(states.to_vec()));
+            let mut query = VaultQuery::new(criteria.and(Criteria::Status(StateStatus::All)));
+            loop {
+                let page = self.query(query.clone()).await?;
+                for state in page.states.iter().filter_map(|it| it.state.read::<S>().ok()) {
+                    unknown.remove(&state.linear_id());
+                }
+                if page.next.is_none() {
+                    break;
+                }
+                query.page.after = page.next;
+            }
+        }
+        Ok(unknown.is_empty())
     }
 
     /// Returns unconsumed states with these IDs: one more than there are IDs, at most.

@@ -76,7 +76,7 @@ impl App for StandardApp {
     }
 
     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
-        vec![Arc::new(recovery::ProbeContract)]
+        vec![Arc::new(notary_check::ProbeContract)]
     }
 
     fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {

@@ -45,6 +45,9 @@ pub async fn notarise(
 ) -> Result<Vec<TransactionSignature>, FlowError> {
     let validating = is_validating(ctx, notary_of(transaction)?).await?;
     let message = notarisation_message(ctx, transaction, validating).await?;
+    if ctx.undecided(transaction.id()).is_none() {
+        ctx.keep_signed(transaction);
+    }
     ctx.reach_stage(transaction, Stage::InDoubt);
     let result = request_until_decided(ctx, transaction, &message, None).await;
     if matches!(&result, Err(FlowError::Notary { error, .. }) if error.is_final()) {
@@ -124,7 +127,7 @@ async fn request_until_decided(
         };
         match verify_response(&session, &bytes, transaction, notary, &digest)? {
             Ok(signatures) => return Ok(signatures),
-            Err(NotaryError::Overloaded { retry_after_millis }) => {
+            Err(NotaryError::Overloaded { retry_after_millis }) if timeout.is_none() => {
                 session.close().await?;
                 let requested = Duration::from_millis(retry_after_millis);
                 let backoff = Backoff::new(notary.name.clone(), requested, refusals);

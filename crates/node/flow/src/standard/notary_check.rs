@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_identity::X500Name;
-use quorate_ledger::{TimeWindow, TransactionBuilder};
+use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
+use quorate_ledger::{
+    Command, Contract, ContractRef, ContractViolation, LedgerTransaction, SignedTransaction,
+    TimeWindow, TransactionBuilder, TransactionState, sign_transaction,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +14,8 @@ use crate::api::Flow;
 use crate::context::Context;
 use crate::error::FlowError;
 use crate::standard::notarise::{
-    is_validating, notarisation_message, send_request, verify_response,
+    add_signatures, is_validating, notarisation_message, send_request, verify_response,
 };
-use crate::standard::recovery::build_probe;
 
 /// The maximum accepted clock skew between this node and the notary.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
@@ -75,4 +77,64 @@ impl Flow for CheckNotary {
             Err(error) => Err(FlowError::Notary { tx: transaction.id(), error }),
         }
     }
+}
+
+/// The contract of the dummy states in probe transactions, which a node uses to test a notary. The
+/// states have no value and are not stored in any vault.
+pub(super) struct ProbeContract;
+
+const PROBE_CONTRACT: &str = "quorate.Probe";
+
+impl Contract for ProbeContract {
+    fn name(&self) -> &str {
+        PROBE_CONTRACT
+    }
+
+    fn code(&self) -> SecureHash {
+        SecureHash::sha256(b"contract quorate.Probe version 1")
+    }
+
+    fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
+        ContractViolation::require(
+            tx.inputs().is_empty() && tx.outputs().len() == 1,
+            "a probe transaction must have no inputs and exactly one output",
+        )?;
+        // Every node has this contract, so it must not let a member create states for others.
+        let state = &tx.outputs()[0];
+        ContractViolation::require(state.data.is_empty(), "a probe state must have no data")?;
+        let signs = |key| tx.commands().iter().any(|command| command.signers.contains(key));
+        ContractViolation::require(
+            state.participants.iter().all(signs),
+            "the participants of a probe state must sign",
+        )
+    }
+}
+
+/// Builds and signs a dummy transaction with which a node tests a notary. `builder`
+/// supplies the time window that makes notarisation necessary.
+async fn build_probe(
+    ctx: &Context,
+    builder: TransactionBuilder,
+    notary: &Party,
+) -> Result<SignedTransaction, FlowError> {
+    // A one-time key keeps the state out of every vault. Also, a command cannot name the notary's
+    // key as a signer, and this node may be the notary.
+    let signer = KeyPair::ed25519_from_seed(&ctx.entropy().await?);
+    let state = TransactionState {
+        contract: ContractRef { name: PROBE_CONTRACT.to_owned(), code: ProbeContract.code() },
+        state_type: PROBE_CONTRACT.to_owned(),
+        data: Vec::new(),
+        participants: vec![signer.public().clone()],
+        notary: notary.clone(),
+    };
+    let wire = builder
+        .add_output(state)
+        .add_command(Command::new(PROBE_CONTRACT, [signer.public().clone()]))
+        .build(ctx.entropy().await?)
+        .map_err(|error| {
+            FlowError::failed(format!("cannot build the probe transaction for the notary: {error}"))
+        })?;
+    let unsigned = SignedTransaction::unsigned(wire);
+    let signature = sign_transaction(&signer, &unsigned.id());
+    add_signatures(&unsigned, vec![signature])
 }

@@ -8,13 +8,12 @@ use quorate_identity::{Party, PublicKey};
 use super::contracts::{ContractRun, InstalledContracts};
 use super::interface::{Host, Request, Rules, Source, StoredStatus};
 use super::rejection::{InvalidTransaction, Rejection};
-use crate::contract_policy::{PLATFORM_APP, app_of};
+use crate::contract_policy::app_of;
 use crate::ledger_transaction::{Attachment, LedgerTransaction};
 use crate::limits::MAX_LOAD_BYTES;
 use crate::network::NetworkParameters;
 use crate::reference::{AttachmentId, TxId};
 use crate::signed_transaction::{SignaturePolicy, SignedTransaction};
-use crate::state::ContractRef;
 use crate::transaction::WireTransaction;
 
 /// Whether a transaction can be older than the current rules.
@@ -232,12 +231,8 @@ fn check_policy(
     rules: Rules<'_>,
     host: &impl Host,
 ) -> Result<(), Rejection> {
-    let is_platform = |contract: &ContractRef| app_of(&contract.name) == PLATFORM_APP;
-    // Finality recovery must still be able to ask a notary about retired states.
-    let is_probe =
-        tx.inputs().is_empty() && tx.outputs().iter().all(|it| is_platform(&it.contract));
     for retirement in rules.retired.iter().chain(&rules.parameters.contracts.retired) {
-        let checked = retirement.check(tx, is_new && !is_probe);
+        let checked = retirement.check(tx, is_new);
         checked.map_err(|error| Rejection::new(tx.id(), error))?;
     }
     // Vault queries and schemas select states by their type alone. Contracts cannot be relied on to

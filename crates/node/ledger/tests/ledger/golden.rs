@@ -71,9 +71,10 @@ fn stored_p256_signature_verifies() {
         by: public,
         proof: None,
     };
-    signature.verify(&payment().id()).unwrap();
+    signature.verify(&P256_TRANSACTION.parse().unwrap()).unwrap();
 }
 
+const P256_TRANSACTION: &str = "2E65A7BEC70A471D218413C41A2DC86E5CD0C42C7C18DA1262FD3D7FBA700C17";
 const P256_KEY: &str = "p256:03a9a4653b93eb4c47610877d47ba73bfb414210175a713a84c779e3159cb0d1b9";
 const P256_SIGNATURE: &str = "a615d7b2ad6e10885ad100fac754bc56cf56bd68b8ccf8277afa26229ededae0137ab1c28d6351abedc854dcf262468fadf29e84f21d41943a8476d3861ca48f";
 

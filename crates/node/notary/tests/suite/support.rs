@@ -247,7 +247,8 @@ impl UniquenessProvider for Gate {
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = CommitResult> + Send + '_>> {
         Box::pin(async move {
             let states = batch.entries.iter();
-            let states = states.map(|entry| entry.inputs.len() + entry.references.len());
+            // The limits do not count the cancellation marker that each entry has.
+            let states = states.map(|entry| entry.inputs.len() + entry.references.len() - 1);
             let size = (batch.entries.len(), states.sum());
             self.seen.send_modify(|seen| seen.push(size));
             self.permits.acquire().await.unwrap().forget();

@@ -301,8 +301,8 @@ impl Flow for Propose {
             .time_window(quorate_ledger::TimeWindow::until_time(expiry));
         let signed = sign(&ctx, builder).await?;
         // No responder exists, but the offer has put the transaction in flight.
-        let sessions = [ctx.session(&ctx.me().name).await?];
-        let _rejected = collect_signatures(&ctx, &signed, &sessions).await;
+        let session = ctx.session(&ctx.me().name).await?;
+        let _rejected = send_transaction(&ctx, &session, &signed).await;
         ctx.progress(&signed.id().to_string());
         ctx.sleep(Duration::from_secs(600)).await
     }
@@ -436,6 +436,9 @@ pub(crate) struct Offer {
     peer: X500Name,
     history: Vec<SignedTransaction>,
     transaction: SignedTransaction,
+    /// Keeps the session open, so that the peer does not cancel the transaction.
+    #[serde(default)]
+    linger: bool,
 }
 
 impl Flow for Offer {
@@ -445,7 +448,11 @@ impl Flow for Offer {
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         ctx.record(self.history, StatesToRecord::None, Finality::Final).await?;
         let session = ctx.session_for(&self.peer, Share::NAME).await?;
-        send_transaction(&ctx, &session, &self.transaction).await
+        send_transaction(&ctx, &session, &self.transaction).await?;
+        if self.linger {
+            session.receive_bytes().await?;
+        }
+        Ok(())
     }
 }
 

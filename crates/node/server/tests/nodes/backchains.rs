@@ -225,8 +225,8 @@ async fn configured_limit_of_the_payee_makes_the_payer_choose_another_coin() {
     let paid = client.transaction(paid).await.unwrap().signed;
     assert_eq!(paid.wire().inputs(), [StateRef::new(fresh, 0)]);
     assert_eq!(rows(&world, "PartyB", "transactions").await, 2);
-    // The payer has set the coin aside, for which the validating notary needed its backchain.
-    assert!(rows(&world, "Notary", "transactions").await > 200);
+    // Setting the coin aside needs no transaction.
+    assert_eq!(rows(&world, "Notary", "transactions").await, 2);
     stop_all([a, b, notary]).await;
 }
 

@@ -175,8 +175,11 @@ async fn forged_transactions_are_rejected_and_not_stored() {
         sign_transaction(&unrelated_key, &gift.id())
     });
     let with_max_signatures = gift.with_signatures(extra_signatures).unwrap();
-    let offer = json!({ "peer": victim.name, "history": [], "transaction": with_max_signatures });
-    run_ok(&client_a, "test.Offer", offer).await;
+    let offer = json!({
+        "peer": victim.name, "history": [], "transaction": with_max_signatures, "linger": true,
+    });
+    start_flow(&client_a, "test.Offer", offer).await;
+    until("the gift is in flight", async || client_b.transaction(gift.id()).await.is_ok()).await;
     let gift = json!({ "peer": victim.name, "transaction": gift });
     run_ok(&client_a, "test.Finish", gift).await;
     until("the gift has arrived", async || balance(&client_b).await == 100).await;

@@ -97,9 +97,10 @@ async fn member_gets_only_what_it_exchanged() {
     let forger = Forger::new(client_a.notary_identities().await.unwrap().remove(0));
     let bait = forger.issuance(&forger.party, &forger.party);
     let bait = forger.sign(bait.add_reference(StateRef::new(secret, 0)));
-    let offer = json!({ "peer": name("PartyA"), "history": [], "transaction": bait });
-    run_ok(&client_spy, "test.Offer", offer).await;
-    until("PartyA has finished", async || client_a.flows().await.unwrap().is_empty()).await;
+    let offer =
+        json!({ "peer": name("PartyA"), "history": [], "transaction": bait, "linger": true });
+    start_flow(&client_spy, "test.Offer", offer).await;
+    until("PartyA has accepted", async || client_a.transaction(bait.id()).await.is_ok()).await;
 
     let open = async |organisation| {
         let node = OfflineNode::open(world.node_options(organisation));

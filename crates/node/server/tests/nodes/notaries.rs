@@ -131,10 +131,13 @@ async fn states_change_their_notary() {
     // A state in which the old notary is a participant can also change notary, and the old notary
     // receives the transaction.
     let debt = json!({
-        "amount": "5", "currency": "GBP", "lender": name("Notary"), "notary": name("Notary"),
+        "amount": "5", "currency": "GBP", "lender": name("Notary"), "notary": name("OtherNotary"),
     });
     let issued = run_ok(&client_a, "cash.IssueIOU", debt).await;
     let issued: TxId = serde_json::from_value(issued["tx"].clone()).unwrap();
+    let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Notary") });
+    let issued = run_ok(&client_a, "quorate.ChangeNotary", change).await;
+    let issued: TxId = serde_json::from_value(issued).unwrap();
     // The old notary must not sign as a party, because that signature would also count as a
     // notarisation.
     let coax = json!({ "state": StateRef::new(issued, 0), "notary": name("OtherNotary") });

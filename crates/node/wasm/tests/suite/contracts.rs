@@ -180,7 +180,7 @@ fn messages_of_abi_version_1_are_fixed() {
     ];
     assert_eq!(
         SecureHash::sha256(&requests.concat()).to_string(),
-        "6FE15D245972A2BF83D25859E420F10BDC5EB64D3C3E45F75D5A071D05AF5639"
+        "33452276A29D334E6632F164BB2AB0DC6130CABC7251E4217A7F8DBC892AF0CC"
     );
 
     let response = [&b"\x01\0\0\0\x03\0\0\0a.B\x01\0\0\0"[..], &[0; 32]].concat();

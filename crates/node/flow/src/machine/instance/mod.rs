@@ -751,6 +751,10 @@ impl FlowInstance {
         step.consumed = self.consume_all_messages();
         let transactions = self.commits.header().map(FlowHeader::commitments);
         step.outcome = Some(match transactions.filter(|found| !found.is_empty()) {
+            None if self.commits.header().is_none() => FlowOutcome::unknown(
+                "an operator killed a flow whose checkpoint is unreadable",
+                &[],
+            ),
             None => FlowOutcome::Killed,
             Some(transactions) => FlowOutcome::Unknown(UnknownOutcome {
                 reason: "an operator killed the flow".to_owned(),

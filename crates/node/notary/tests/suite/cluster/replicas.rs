@@ -25,7 +25,7 @@ async fn workers_share_decisions(#[values(Sqlite, Postgres)] engine: Engine) {
     cluster.start(1).await;
     let mut first = spend(&["a"]);
     // A row that a database rejected would stop every worker.
-    first.inputs.push(StateRef::new(state("a").tx, u32::MAX));
+    first.inputs.push(StateRef::new(state("a").tx, u32::MAX - 1));
     let first = first.build();
     cluster.assert_signs(0, &first).await;
     cluster.assert_signs(1, &first).await;

@@ -115,7 +115,7 @@ fn encodings_are_stable() {
         Input::ReadState(state()),
         Input::ReadHolding(state()),
         Input::MapState(1, state()),
-        Input::CheckRecovered((**tx.wire()).clone(), party("Alice"), Json(json!({}))),
+        Input::CheckRecovered(Box::new((**tx.wire()).clone()), party("Alice"), Json(json!({}))),
     ];
     let selected = Selected { states: tx.wire().outputs_with_refs(), ..Selected::default() };
     let row = vec![1.into(), "a".into(), vec![1].into(), ColumnValue::Null];
@@ -130,5 +130,8 @@ fn encodings_are_stable() {
     let actual =
         String::from_iter(inputs.iter().map(line).chain(outputs).chain(calls().iter().map(line)));
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/flow-abi-v1.txt");
+    if std::env::var_os("TEST_WRITE_GOLDEN").is_some() {
+        std::fs::write(path, &actual).unwrap();
+    }
     assert!(std::fs::read_to_string(path).unwrap() == actual, "the ABI is now:\n{actual}");
 }
