@@ -13,6 +13,9 @@ use crate::sql::{Row, batch, int, values};
 
 const OPERATION: &str = "reading spent states";
 
+/// The index of every [cancellation marker](StateRef::cancellation_marker).
+const MARKER_INDEX: u32 = u32::MAX;
+
 batch!(READ_CONSUMERS, 0, [tx: Bytes, number: Int],
     "SELECT n.tx_id, n.idx, n.consumed_by
      FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
@@ -89,6 +92,18 @@ impl Store {
         let mut reader = self.database().reader().await?;
         let found = reader.fetch_batch(OPERATION, &READ_NOTARISED, &[], rows);
         found.await?.iter().map(|row| row.tx_id(0)).collect()
+    }
+
+    /// Returns whether the notary has committed anything other than cancellations.
+    pub async fn has_notarised(&self) -> Result<bool, Error> {
+        // A cancellation has one row in each table. A transaction without inputs has no state.
+        let sql = "SELECT CAST(CASE
+                WHEN EXISTS (SELECT 1 FROM notary_states WHERE idx <> $1) THEN 1
+                WHEN EXISTS (SELECT 1 FROM notary_transactions
+                    LIMIT 1 OFFSET (SELECT COUNT(*) FROM notary_states)) THEN 1
+                ELSE 0 END AS BIGINT)";
+        let found = self.fetch_all(OPERATION, sql, values![MARKER_INDEX], |row| row.count(0));
+        Ok(found.await?.pop() == Some(1))
     }
 
     /// Returns up to `limit` of the double spends that notary recoveries have found.

@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_runtime::tasks::{error_chain, lock};
-use quorate_storage::{HistoryHead, ReplicaCommit, ReplicaUpdate, SpentIndex, UnitOfWork};
+use quorate_storage::{
+    HistoryHead, HistoryPage, ReplicaCommit, ReplicaUpdate, SpentIndex, UnitOfWork,
+};
 use tokio::time::{sleep, timeout};
 
 use super::log::{LogBlock, LogError, LogPosition};
@@ -41,6 +43,7 @@ pub(super) async fn run(shared: &Shared) {
                 failure: Some(failure),
                 block: view.block,
                 history: view.history,
+                has_notarised: view.has_notarised,
                 ..View::default()
             };
         });
@@ -66,6 +69,12 @@ async fn follow(shared: &Shared) -> Result<Infallible, NotServing> {
 
 fn halted(reason: impl ToString) -> NotServing {
     NotServing::Halted(reason.to_string())
+}
+
+/// Returns whether a block's page has more than cancellations, each of which spends one marker.
+fn has_notarisation(page: &HistoryPage) -> bool {
+    let markers = page.spends.states.iter().filter(|(state, _)| state.is_cancellation_marker());
+    page.spends.transactions.len() > markers.count()
 }
 
 /// Consecutive blocks that are committed together.
@@ -133,6 +142,7 @@ struct Follower<'a> {
     shared: &'a Shared,
     version: u64,
     checkpoint: Checkpoint,
+    has_notarised: bool,
     configuration: Option<Arc<[u8]>>,
 }
 
@@ -177,10 +187,13 @@ impl<'a> Follower<'a> {
         if let Some(Err(error)) = checkpoint.last_key().map(|id| shared.options.keys.key(id)) {
             return Err(halted(format!("cannot read the last applied record: {error}")));
         }
+        let has_notarised = shared.context.store.has_notarised().await;
         Ok(Self {
             shared,
             version: stored.version,
             checkpoint,
+            has_notarised: has_notarised
+                .map_err(|error| NotServing::Database(error_chain(&error)))?,
             configuration: stored.configuration,
         })
     }
@@ -227,12 +240,13 @@ impl<'a> Follower<'a> {
                     outcomes.extend(block_outcomes);
                     pages.extend(page);
                 }
+                let has_notarised = pages.iter().any(has_notarisation);
                 let update = ReplicaUpdate {
                     pages,
                     checkpoint: Some(checkpoint.encode()),
                     configuration: new_configuration.clone(),
                 };
-                *lock(&result) = Some((checkpoint, outcomes));
+                *lock(&result) = Some((checkpoint, outcomes, has_notarised));
                 update
             }
         };
@@ -244,9 +258,11 @@ impl<'a> Follower<'a> {
             update: Arc::new(update),
         });
         self.store(unit).await?;
-        let (checkpoint, outcomes) = lock(&result).take().expect("the commit has called `update`");
+        let (checkpoint, outcomes, has_notarised) =
+            lock(&result).take().expect("the commit has called `update`");
         self.version += 1;
         self.checkpoint = checkpoint;
+        self.has_notarised |= has_notarised;
         self.configuration = Some(configuration);
         self.shared.update(|view| {
             self.publish_position(view);
@@ -287,6 +303,7 @@ impl<'a> Follower<'a> {
         view.failure = None;
         view.block = self.checkpoint.block();
         view.history = Some(self.checkpoint.history());
+        view.has_notarised = self.has_notarised;
         view.dispute = self.checkpoint.dispute(&self.shared.name);
     }
 }

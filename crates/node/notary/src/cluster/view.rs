@@ -59,6 +59,8 @@ pub struct WorkerStatus {
     pub log_height: u64,
     /// The length and running digest of the worker's history of spends.
     pub history: HistoryHead,
+    /// Whether the history has anything other than cancellations. Until then it counts as empty.
+    pub has_notarised: bool,
     /// Why the worker declines transactions with time windows, if it does.
     pub clock_problem: Option<String>,
 }
@@ -137,6 +139,7 @@ pub(super) struct View {
     /// The last applied block and the history after it. The history is `None` until it is loaded.
     pub(super) block: Option<u64>,
     pub(super) history: Option<HistoryHead>,
+    pub(super) has_notarised: bool,
     /// The log's height when it first became known. The worker writes nothing before it has applied
     /// these blocks. With a wrong key, it therefore halts before its record could halt the others.
     pub(super) start_height: u64,
@@ -235,6 +238,7 @@ impl View {
             block: self.block,
             log_height: height,
             history,
+            has_notarised: self.has_notarised,
             clock_problem: self.has_clock_problem.then(|| {
                 format!(
                     "no other running worker has a clock within {CLOCK_TOLERANCE:?} of this \
@@ -355,7 +359,7 @@ impl Shared {
             view.read_problem = self.context.log.read_problem();
             let required = *lock(&self.required);
             let mut status = view.status(height, required);
-            if status.not_serving.is_none() && status.history.pages == 0 {
+            if status.not_serving.is_none() && !status.has_notarised {
                 status.not_serving = lock(&self.empty_history).clone();
             }
             self.publish(status);

@@ -4,6 +4,9 @@
 //! existing key. A worker with an empty history therefore asks the members for a transaction with
 //! the notary's signature. It waits only briefly, so that one member cannot block a new notary, and
 //! keeps asking the silent members until its history is no longer empty.
+//!
+//! Any member can invent a cancellation. Cancellations therefore count neither as evidence nor as
+//! history.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -61,7 +64,7 @@ impl KeySurvey {
         let mut retries = 0;
         loop {
             // A history becomes empty again if the database is wiped.
-            let _ = status.wait_for(|it| it.block.is_some() && it.history.pages == 0).await;
+            let _ = status.wait_for(|it| it.block.is_some() && !it.has_notarised).await;
             let mut round = pin!(self.ask_members(&mut responded));
             let holder = match timeout(FIRST_ROUND_WAIT, &mut round).await {
                 Ok(holder) => holder,

@@ -101,3 +101,23 @@ async fn cancellation_binds_every_worker() {
     let response = cluster.client.send(0, cancellation(&committed, "PartyA")).await;
     assert_signs(response.unwrap(), &committed);
 }
+
+#[tokio::test]
+async fn history_with_only_cancellations_counts_as_empty() {
+    let mut cluster = Cluster::serving(2).await;
+    let response = cluster.client.send(0, cancellation(&spend(&["a"]).build(), "PartyA")).await;
+    assert_eq!(rejection(response.unwrap()), quorate_ledger::NotaryError::Cancelled);
+    cluster.worker(0).refuse_empty_history(Some(NotServing::AskingMembers));
+    assert_eq!(cluster.status(0).not_serving, Some(NotServing::AskingMembers));
+    cluster.restart(0).await;
+    cluster.converge().await;
+    assert!(!cluster.status(0).has_notarised);
+
+    // This transaction spends nothing, but a member can return it as evidence.
+    let mut without_inputs = spend(&[]);
+    without_inputs.references.push(crate::support::state("a"));
+    cluster.assert_signs(0, &without_inputs.build()).await;
+    assert!(cluster.status(0).has_notarised);
+    cluster.restart(0).await;
+    cluster.wait_for(0, |it| it.has_notarised).await;
+}
