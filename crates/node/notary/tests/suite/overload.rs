@@ -149,6 +149,25 @@ async fn member_over_its_rate_is_declined_and_spends_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cancellation_costs_one_state_and_has_no_effect_if_declined() {
+    let db = database(Sqlite).await;
+    let options = Options { member_states_per_second: 1, ..Options::default() };
+    let service = TestNotary::open(&db, options).await;
+    let message = cancellation(&spend(&["other"]).build(), "PartyA").encode();
+    assert_eq!(rejection(service.exchange("PartyA", Some(message)).await), NotaryError::Cancelled);
+    assert_member_metric(&service, "states_total", "PartyA", 1);
+
+    let inputs = (0..500).map(|number| state(&number.to_string())).collect();
+    let large = TxSpec { inputs, ..spend(&[]) }.build();
+    assert_signs(service.notarise(&large).await, &large);
+    let wire = spend(&["coin"]).build();
+    let declined = service.exchange("PartyA", Some(cancellation(&wire, "PartyA").encode())).await;
+    assert!(retry_delay(&declined).is_some(), "{declined:?}");
+    assert_signs(service.exchange("PartyB", Some(request(&wire, "PartyB").encode())).await, &wire);
+    service.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn stopped_notary_leaves_requests_in_inbox() {
     let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
