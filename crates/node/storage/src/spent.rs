@@ -121,6 +121,16 @@ impl Store {
         self.fetch_all(OPERATION, sql, values![limit.min(MAX_ROWS)], decode).await
     }
 
+    /// Returns up to `limit` of the committed transactions that a member has returned as cancelled
+    /// in a notary recovery.
+    pub async fn contradicted_cancellations(&self, limit: u32) -> Result<Vec<TxId>, Error> {
+        let sql = "SELECT r.tx_id FROM notary_rivals r
+                   JOIN notary_transactions t ON t.tx_id = r.tx_id
+                   WHERE r.idx = $1 ORDER BY r.tx_id LIMIT $2";
+        let parameters = values![MARKER_INDEX, limit.min(MAX_ROWS)];
+        self.fetch_all(OPERATION, sql, parameters, |row| row.tx_id(0)).await
+    }
+
     /// Returns how many of the notary's decisions notary recoveries have overridden.
     pub async fn overridden_decisions(&self) -> Result<u64, Error> {
         let sql = "SELECT COUNT(DISTINCT r.rival) FROM notary_rivals r

@@ -1,7 +1,7 @@
 //! Pages through the signed transactions of each member, and records them.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -22,6 +22,10 @@ pub(super) const MAX_CONCURRENT_MEMBERS: usize = 16;
 /// How long one run pages through one member. A hostile member could send slow or empty pages
 /// without end.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The number of new cancellations at which one run stops paging through a member. They have no
+/// proof, so a hostile member could otherwise fill the database.
+const MAX_NEW_CANCELLATIONS: u64 = 10_000;
 
 /// How long to wait for one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -86,12 +90,14 @@ impl<'a> Collector<'a> {
     ) -> Result<MemberReport> {
         let mut done = 0.0;
         let started = Instant::now();
+        let cancellation_limit = member.missing_cancellations + MAX_NEW_CANCELLATIONS;
         while started.elapsed() < MEMBER_TIMEOUT {
             let Some(from) = member.next else { break };
             let mut unit = UnitOfWork::new();
             match self.fetch_with_retries(&member.name, from).await {
                 Ok((spends, page)) => {
                     self.compare(&spends, &mut member).await?;
+                    self.compare_cancellations(&page.cancelled, &mut member).await?;
                     member.next = page.next;
                     member.failure = None;
                     unit.notary_repair = Some(NotaryRepair::Import(SignedSpends {
@@ -114,7 +120,10 @@ impl<'a> Collector<'a> {
             let reached = member.next.unwrap_or(Cursor::MAX) as f64 / Cursor::MAX as f64;
             self.advance(share * (reached - done));
             done = reached;
-            if member.failure.is_some() || (stop_at_first && member.transactions > 0) {
+            let is_at_limit =
+                self.writer.is_some() && member.missing_cancellations >= cancellation_limit;
+            if member.failure.is_some() || is_at_limit || (stop_at_first && member.transactions > 0)
+            {
                 break;
             }
         }
@@ -146,6 +155,24 @@ impl<'a> Collector<'a> {
             member.transactions += 1;
             member.missing += u64::from(!known.contains(tx));
             member.contradicting += u64::from(inputs.iter().any(is_taken));
+        }
+        Ok(())
+    }
+
+    /// Counts in `member` how its `cancelled` transactions differ from the database.
+    async fn compare_cancellations(
+        &self,
+        cancelled: &[TxId],
+        member: &mut MemberReport,
+    ) -> Result<()> {
+        let markers: Vec<StateRef> =
+            cancelled.iter().copied().map(StateRef::cancellation_marker).collect();
+        let known = self.spent.store.consumers(&markers).await?;
+        let committed = self.spent.store.notarised(cancelled).await?;
+        for marker in BTreeSet::from_iter(markers) {
+            member.cancellations += 1;
+            member.missing_cancellations += u64::from(!known.contains_key(&marker));
+            member.contradicted_cancellations += u64::from(committed.contains(&marker.tx));
         }
         Ok(())
     }

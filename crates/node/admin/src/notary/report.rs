@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quorate_identity::X500Name;
+use quorate_ledger::TxId;
 use quorate_node_network::notary_evidence::Cursor;
 use quorate_storage::{DoubleSpend, Error, Store};
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,8 @@ pub(super) const STARTED_SETTING: &str = "notaryRecovery";
 /// The prefix of the settings that hold the progress with each member.
 const MEMBER_PREFIX: &str = "notaryRecovery/";
 
-/// The maximum number of double spends in a report.
-const MAX_DOUBLE_SPENDS: u32 = 1_000;
+/// The maximum number of double spends in a report, and of contradicted cancellations.
+const MAX_LISTED: u32 = 1_000;
 
 pub(super) fn member_setting(name: &X500Name) -> String {
     format!("{MEMBER_PREFIX}{name}")
@@ -34,6 +35,12 @@ pub struct MemberReport {
     pub missing: u64,
     /// How many of them spend a state for which the database named another consumer.
     pub contradicting: u64,
+    /// The number of transactions that the member returned as cancelled, without proof.
+    pub cancellations: u64,
+    /// How many of these cancellations the database lacked when they arrived.
+    pub missing_cancellations: u64,
+    /// How many of them name a transaction that the database had committed when they arrived.
+    pub contradicted_cancellations: u64,
     /// Why the last query failed, if it did.
     pub failure: Option<String>,
     /// The start of the next page, or `None` after the last.
@@ -42,7 +49,17 @@ pub struct MemberReport {
 
 impl MemberReport {
     pub(super) fn new(name: X500Name) -> Self {
-        Self { name, transactions: 0, missing: 0, contradicting: 0, failure: None, next: Some(0) }
+        Self {
+            name,
+            transactions: 0,
+            missing: 0,
+            contradicting: 0,
+            cancellations: 0,
+            missing_cancellations: 0,
+            contradicted_cancellations: 0,
+            failure: None,
+            next: Some(0),
+        }
     }
 
     /// Returns whether the member has returned its last page.
@@ -52,6 +69,8 @@ impl MemberReport {
 
     pub(super) fn restart(&mut self) {
         self.transactions = 0;
+        self.cancellations = 0;
+        self.contradicted_cancellations = 0;
         self.next = Some(0);
     }
 
@@ -82,10 +101,17 @@ impl fmt::Display for MemberReport {
             "{}: {} transactions, of which the database lacked {} and contradicted {}",
             self.name, self.transactions, self.missing, self.contradicting
         )?;
+        if self.cancellations > 0 {
+            write!(
+                f,
+                "; {} cancellations, of which it lacked {} and contradicted {}",
+                self.cancellations, self.missing_cancellations, self.contradicted_cancellations
+            )?;
+        }
         match &self.failure {
             _ if self.is_complete() => Ok(()),
             Some(failure) => write!(f, "; DID NOT RESPOND: {failure}"),
-            None => write!(f, "; INCOMPLETE: the recovery was interrupted or timed out"),
+            None => write!(f, "; INCOMPLETE: the recovery was interrupted or reached a limit"),
         }
     }
 }
@@ -102,6 +128,9 @@ pub struct RecoveryReport {
     /// The first 1,000 states of which the notary has signed two spends, as found by this or an
     /// earlier recovery.
     pub double_spends: Vec<DoubleSpend>,
+    /// The first 1,000 committed transactions that a member has returned as cancelled, in this or
+    /// an earlier recovery. They are no objection, because any member can make that claim.
+    pub contradicted_cancellations: Vec<TxId>,
 }
 
 impl RecoveryReport {
@@ -115,7 +144,8 @@ impl RecoveryReport {
             members,
             unasked,
             overridden: store.overridden_decisions().await?,
-            double_spends: store.double_spends(MAX_DOUBLE_SPENDS).await?,
+            double_spends: store.double_spends(MAX_LISTED).await?,
+            contradicted_cancellations: store.contradicted_cancellations(MAX_LISTED).await?,
         })
     }
 
@@ -161,6 +191,9 @@ impl fmt::Display for RecoveryReport {
             let state = spend.state;
             let [first, second] = spend.transactions;
             writeln!(f, "DOUBLE SPEND: {state} by {first} and by {second}")?;
+        }
+        for tx in &self.contradicted_cancellations {
+            writeln!(f, "CANCELLED BUT COMMITTED: {tx}")?;
         }
         let overridden = self.overridden;
         write!(f, "Decisions overridden by signed transactions: {overridden}")

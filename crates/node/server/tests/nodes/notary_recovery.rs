@@ -4,7 +4,7 @@ use std::path::Path;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::{Envelope, SessionMessage};
-use quorate_identity::{KeyPair, Party};
+use quorate_identity::{KeyPair, Party, SecureHash};
 use quorate_ledger::{
     ComponentGroup, FilteredTransaction, HashedTxId, NotarisationResponse, NotaryError,
     SignedTransaction, StateRef, TransactionBuilder, TransactionSignature, TxId, WireTransaction,
@@ -384,6 +384,33 @@ async fn silent_member_does_not_hide_a_late_signature() {
     let lost = LostPayment::new().await;
     assert!(lost.recover_with(Vec::new(), None).await);
     assert!(lost.recover_with(vec![lost.proof()], None).await);
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancellations_are_limited_and_reported() {
+    let lost = LostPayment::new().await;
+    let paid = lost.payment.id();
+    let proof = lost.proof();
+    let invent = |number: u128| TxId::new(SecureHash::sha256(&number.to_be_bytes()));
+    let mut router = QueryRouter::new();
+    // The cancellation arrives before the signature. Invented ids follow without end.
+    router.register(move |_, query: EvidenceQuery| {
+        let page = query.1;
+        let (items, cancelled): (Vec<Evidence>, Vec<TxId>) = match page {
+            0 => (Vec::new(), vec![paid]),
+            1 => (vec![proof.clone()], Vec::new()),
+            _ => (Vec::new(), (page * 1_000..(page + 1) * 1_000).map(invent).collect()),
+        };
+        std::future::ready(Ok((items, cancelled, Some(page + 1))))
+    });
+    lost.member.serve(router);
+    let report = recover(&lost.world, "Notary", false).await;
+    let member = report.members.iter().find(|it| it.name == name("PartyB")).unwrap();
+    assert_contains(&member.to_string(), "10001 cancellations, of which it lacked 10001");
+    assert!(!member.is_complete());
+    assert_eq!(report.contradicted_cancellations, [paid]);
+    assert!(report.double_spends.is_empty() && report.overridden == 0, "{report}");
     assert!(lost.is_spent(lost.coin).await);
 }
 

@@ -4,6 +4,10 @@
 //! transaction overrides an unproven one that spends the same state, which a rolled-back database
 //! decided later. Of two proven transactions, the first keeps the state. The other transaction is
 //! recorded as a *rival* in both cases, so every double spend is found in any order of arrival.
+//!
+//! A cancellation that a member returns spends its marker, and is recorded among the rivals too. The
+//! marker alone would not show that a member treats the transaction as void, because a late
+//! cancellation also spends it. A committed transaction stays committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -108,7 +112,9 @@ async fn import(batch: &mut Batch<'_>, page: &SignedSpends) -> Result<(), BatchE
     }
     for tx in BTreeSet::from_iter(&page.cancelled) {
         let spender = NotarisationRequest::for_cancellation(*tx).tx();
-        written.insert(StateRef::cancellation_marker(*tx), spender);
+        let marker = StateRef::cancellation_marker(*tx);
+        written.insert(marker, spender);
+        rivals.extend(values![&marker.tx, marker.index, &spender]);
         let no_signature: &[u8] = &[];
         transactions.extend(values![&spender, &page.member, no_signature, false]);
     }
