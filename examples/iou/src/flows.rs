@@ -5,7 +5,9 @@ use std::marker::PhantomData;
 use quorate_flow::standard::{
     collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction_if,
 };
-use quorate_flow::{Context, Flow, FlowError, Responder, Session, StatesToRecord};
+use quorate_flow::{
+    Consent, Context, Flow, FlowError, Recovered, Responder, Session, StatesToRecord,
+};
 use quorate_identity::X500Name;
 use quorate_ledger::{
     Command, ContractState, SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow,
@@ -177,6 +179,17 @@ async fn check_outputs(ctx: &Context, tx: SignedTransaction) -> Result<(), FlowE
         }
     }
     ctx.check_linear_ids::<Iou>(&tx).await
+}
+
+/// Repeats the key check of [`check_outputs`] in a ledger recovery, which runs no responder.
+pub(crate) fn check_recovered(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+    let ious = recovered.transaction.outputs_of::<Iou>().map_err(failed)?;
+    // Two other members could copy the ID of one of this node's IOUs, and transfer the copy to it.
+    // Only the vault would show that. A borrower has chosen the ID itself.
+    if ious.iter().any(|iou| iou.borrower != *recovered.me) {
+        return Err(failed("check that the ID and the parties of the transferred IOU are genuine"));
+    }
+    Ok(Consent { known_parties: ious.into_iter().map(|iou| iou.lender).collect() })
 }
 
 fn consume(ctx: &Context, input: &StateAndRef, command: &str) -> TransactionBuilder {

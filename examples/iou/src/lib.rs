@@ -6,7 +6,7 @@ mod flows;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, FlowRegistry};
+use quorate_flow::{App, Consent, FlowError, FlowRegistry, Recovered};
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
 
@@ -49,6 +49,10 @@ impl App for IouApp {
             .responder::<RecordUpdate<Settle>>()
             .flow::<MarkOverdue>()
             .responder::<RecordUpdate<MarkOverdue>>();
+    }
+
+    fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+        flows::check_recovered(recovered)
     }
 
     fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {

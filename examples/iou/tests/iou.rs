@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_app_test::{MockNetwork, TestLedger, party};
 use quorate_example_iou::*;
 use quorate_flow::standard::collect_signatures;
-use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
+use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, Recovered};
 use quorate_ledger::{
     Command, Contract, ContractState, SignedTransaction, TimeWindow, Timestamp, TransactionBuilder,
     TransactionState, UniqueId,
@@ -183,6 +183,22 @@ fn failed_overdue_flow_is_retried() {
     net.edit_network_parameters(|it| it.max_transaction_size = 100_000);
     net.advance(Duration::from_secs(1));
     assert!(net.node("Alice").states::<Iou>()[0].overdue);
+}
+
+#[test]
+fn only_the_borrower_consents_to_a_recovered_transfer() {
+    let output = TransactionState::new(&iou(1), IouContract.code(), party("Notary"));
+    let transfer = TransactionBuilder::new(party("Notary"))
+        .add_output(output)
+        .add_command(Command::new(TRANSFER, [party("Carol").owning_key]))
+        .build([1; 32])
+        .unwrap();
+    let settings = &serde_json::json!({});
+    let check = |me: &str| {
+        IouApp.check_recovered(Recovered { transaction: &transfer, me: &party(me), settings })
+    };
+    assert_eq!(check("Alice").unwrap().known_parties, [party("Bob")]);
+    assert!(check("Bob").is_err());
 }
 
 #[test]
