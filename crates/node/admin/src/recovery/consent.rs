@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use quorate_flow::standard::Settings;
 use quorate_flow::{App, Finality, Recording, Recovered, StatesToRecord};
+use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::{SignedTransaction, TxId, WireTransaction};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
@@ -33,6 +35,9 @@ pub(super) fn objection(
         return None;
     }
     let wire = transaction.wire();
+    if let Some(reason) = notary_objection(node, wire) {
+        return Some(describe_refusal(node, wire, &reason));
+    }
     let contracts =
         BTreeSet::from_iter(own_outputs(node, wire).into_iter().map(|it| &it.contract.name));
     let reason = contracts.into_iter().find_map(|contract| {
@@ -42,6 +47,17 @@ pub(super) fn objection(
         }
     })?;
     Some(describe_refusal(node, wire, &reason))
+}
+
+fn notary_objection(node: &OfflineNode, transaction: &WireTransaction) -> Option<String> {
+    let settings = node.prepared.configuration.app_settings.get(PLATFORM_APP)?;
+    let accepted = match serde_json::from_value::<Settings>(settings.clone()) {
+        Ok(settings) => settings.accepted_notaries?,
+        Err(error) => return Some(format!("apps.{PLATFORM_APP} is invalid: {error}")),
+    };
+    let mut notaries = own_outputs(node, transaction).into_iter().map(|it| &it.notary.name);
+    let unlisted = notaries.find(|name| !accepted.contains(*name))?;
+    Some(format!("apps.{PLATFORM_APP}.acceptedNotaries does not list the notary '{unlisted}'"))
 }
 
 fn app_objection(

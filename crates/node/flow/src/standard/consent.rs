@@ -18,10 +18,10 @@ use crate::error::FlowError;
 /// The section `apps.quorate` of `node.conf`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Settings {
+pub struct Settings {
     /// The notaries under which peers may put this node's states. Without the list, a new state may
     /// have any notary, and no peer can change it.
-    accepted_notaries: Option<BTreeSet<X500Name>>,
+    pub accepted_notaries: Option<BTreeSet<X500Name>>,
 }
 
 /// Checks a verified transaction that a peer asks this node to sign or accept. Call it before

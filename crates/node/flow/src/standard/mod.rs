@@ -45,6 +45,7 @@ pub use backchain::{
     AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, receive_transaction,
     send_transaction, topological_sort,
 };
+pub use consent::Settings;
 pub use contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest};
 pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{
@@ -80,7 +81,7 @@ impl App for StandardApp {
     }
 
     fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
-        <consent::Settings as serde::Deserialize>::deserialize(settings).map(drop)
+        <Settings as serde::Deserialize>::deserialize(settings).map(drop)
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {

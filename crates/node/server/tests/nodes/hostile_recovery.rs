@@ -12,7 +12,7 @@ use quorate_ledger::{
     TxId, try_sign_transaction,
 };
 use quorate_node::{OfflineNode, acknowledge};
-use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, FindArchived,
     ListExchanges, Ticket,
@@ -22,7 +22,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
-use crate::ledger_recovery::{recover, rows};
+use crate::ledger_recovery::{delete_database, recover, rows};
 use crate::map_service::keys_in;
 use crate::notary_recovery::command;
 use crate::world::*;
@@ -298,6 +298,25 @@ async fn member_cannot_plant_states_without_consent() {
     recover(&world, "PartyA", RecoveryOptions { accepted: [ids[1]].into(), ..options }).await;
     assert_eq!(count("vault_states").await, 1);
     notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_holds_states_under_an_unlisted_notary() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    run_ok(&a.client().await, "cash.IssueAndPay", payment("5", "PartyB")).await;
+    b.stop().await;
+    delete_database(&world, "PartyB");
+
+    for (listed, held, states) in [("Other", 1, 0), ("Notary", 0, 1)] {
+        let mut node = world.node_options("PartyB");
+        let settings = json!({ "acceptedNotaries": [name(listed)] });
+        node.configuration.app_settings.insert("quorate".to_owned(), settings);
+        let report = recover_node(node, &RecoveryOptions::default(), &|_, _, _| {}).await.unwrap();
+        assert_eq!(report.held.len(), held, "{report:?}");
+        assert_eq!(rows(&world, "PartyB", "SELECT 1 FROM vault_states").await.len(), states);
+    }
+    stop_all([a, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
