@@ -77,6 +77,7 @@ fn by_currency(criteria: Criteria) -> AggregateQuery {
         criteria,
         group_by: vec![Field::column(SCHEMA, CURRENCY), Field::SoftLock],
         aggregates: vec![Aggregate::Sum(Field::column(SCHEMA, AMOUNT)), Aggregate::Count],
+        after: None,
     }
 }
 

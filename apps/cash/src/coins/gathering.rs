@@ -213,6 +213,7 @@ async fn balances_by_notary(
         criteria: filter.criteria(&ctx.me(), amount, notaries),
         group_by: vec![Field::Notary],
         aggregates: vec![Aggregate::Sum(Field::column(cash::SCHEMA, cash::AMOUNT))],
+        after: None,
     };
     let mut balances = BTreeMap::new();
     for group in ctx.aggregate(query).await? {

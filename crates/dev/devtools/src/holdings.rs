@@ -29,8 +29,12 @@ fn cash_in(currency: Currency) -> Criteria {
 
 /// Computes one integer aggregate of the unconsumed cash of `currency` in a node's vault.
 pub(crate) async fn aggregate(client: &Client, currency: Currency, of: Aggregate) -> Result<i64> {
-    let query =
-        AggregateQuery { criteria: cash_in(currency), group_by: Vec::new(), aggregates: vec![of] };
+    let query = AggregateQuery {
+        criteria: cash_in(currency),
+        group_by: Vec::new(),
+        aggregates: vec![of],
+        after: None,
+    };
     let groups = client.vault_aggregate(query).await?;
     // The sum of no states is null.
     let value = groups.first().and_then(|group| group.values.first()?.as_integer());

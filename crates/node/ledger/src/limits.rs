@@ -109,6 +109,9 @@ pub const MAX_AGGREGATES: usize = 8;
 pub const MAX_GROUP_FIELDS: usize = 4;
 /// Maximum number of groups in the result of an aggregate query.
 pub const MAX_GROUPS: usize = 1_000;
+/// The number of groups on a full page of an aggregate query. It fits into one RPC message even if
+/// every value has the maximum length.
+pub const GROUPS_PER_PAGE: usize = 100;
 /// Maximum length of a value in the result of an aggregate query: characters of text, or bytes.
 pub const MAX_AGGREGATE_VALUE_LENGTH: usize = 1_024;
 

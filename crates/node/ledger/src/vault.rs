@@ -549,15 +549,16 @@ pub enum QueryError {
         /// The field of the aggregate.
         field: Field,
     },
+    /// The position of an aggregate query's page is not a key of its groups.
+    #[error("`after` must be empty, or the key of the last group on the previous page")]
+    GroupPosition,
     /// The result of an aggregate query has too many groups.
-    #[error(
-        "the result has more than {MAX_GROUPS} groups; narrow the criteria or group by fewer fields"
-    )]
+    #[error("the result has more than {MAX_GROUPS} groups; read them in pages with `after`")]
     TooManyGroups,
     /// The result of an aggregate query contains a value that is too long.
     #[error(
         "a value of {field} is longer than {MAX_AGGREGATE_VALUE_LENGTH}, the limit in the result \
-         of an aggregate query; exclude its state with the criteria"
+         of an aggregate query; read pages with `after`, which truncates such values"
     )]
     AggregateValueTooLong {
         /// The field that has the value.

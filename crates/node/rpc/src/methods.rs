@@ -416,7 +416,7 @@ methods! {
         grpc: { VaultAggregate(VaultAggregateRequest { query as query_json }) -> GroupList },
         policy: custom,
         usage: "aggregates?: [count, {sum|min|max|avg: <field>}, …], groupBy?: [<field>, …], \
-                criteria?: {…}",
+                criteria?: {…}, after?: [<value>, …]",
     }
 
     /// Returns the fungible assets that the node owns, by state type, unit and issuer.

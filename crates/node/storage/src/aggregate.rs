@@ -1,6 +1,6 @@
 //! Computes aggregates of vault states in SQL.
 
-use quorate_ledger::limits::{MAX_AGGREGATE_VALUE_LENGTH, MAX_GROUPS};
+use quorate_ledger::limits::{GROUPS_PER_PAGE, MAX_AGGREGATE_VALUE_LENGTH, MAX_GROUPS};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field, Group, QueryError};
 
@@ -9,6 +9,7 @@ use crate::columns::wide_sum_columns;
 use crate::error::{Error, ErrorContext};
 use crate::filter::Filter;
 use crate::options::Engine;
+use crate::order::Order;
 use crate::schemas::Schemas;
 use crate::sql::{Connection, Row};
 
@@ -56,17 +57,8 @@ impl SelectList<'_> {
         Ok((text, ColumnKind::Text))
     }
 
-    /// Selects a value. One that is too long is cut off in the database, which bounds the memory of
-    /// the result.
     fn value<'a>(&mut self, sql: &str, kind: ColumnKind, field: &'a Field) -> Output<'a> {
-        let cut = MAX_AGGREGATE_VALUE_LENGTH + 1;
-        self.columns.push(match kind {
-            ColumnKind::BigInt => sql.to_owned(),
-            // SQLite's `substr` turns an empty byte string into null.
-            _ => format!(
-                "CASE WHEN length({sql}) > {cut} THEN substr({sql}, 1, {cut}) ELSE {sql} END"
-            ),
-        });
+        self.columns.push(truncated(sql, kind));
         Output::Value(self.columns.len() - 1, kind, field)
     }
 
@@ -101,9 +93,41 @@ impl SelectList<'_> {
     }
 }
 
+/// Truncates a value in the database, which bounds the memory of the result. A truncated value still
+/// exceeds the limit by one, so it never equals a value within the limit.
+fn truncated(sql: &str, kind: ColumnKind) -> String {
+    let cut = MAX_AGGREGATE_VALUE_LENGTH + 1;
+    match kind {
+        ColumnKind::BigInt => sql.to_owned(),
+        // SQLite's `substr` turns an empty byte string into null.
+        _ => format!("CASE WHEN length({sql}) > {cut} THEN substr({sql}, 1, {cut}) ELSE {sql} END"),
+    }
+}
+
+/// Returns the SQL that follows the criteria. `order` has the fields that the query groups by.
+fn grouping(
+    query: &AggregateQuery,
+    order: &Order,
+    filter: &mut Filter,
+) -> Result<String, QueryError> {
+    if query.group_by.is_empty() {
+        return Ok(String::new());
+    }
+    let keys = order.columns();
+    if query.after.is_none() {
+        return Ok(format!("GROUP BY {keys} LIMIT {}", MAX_GROUPS + 1));
+    }
+    let page = format!("GROUP BY {keys} ORDER BY {} LIMIT {GROUPS_PER_PAGE}", order.terms());
+    let Some(position) = query.position()? else {
+        return Ok(page);
+    };
+    let follows = order.after(filter, position).map_err(|_| QueryError::GroupPosition)?;
+    Ok(format!("AND {follows} {page}"))
+}
+
 impl Output<'_> {
-    fn read(&self, row: &Row) -> Result<AggregateValue, Error> {
-        let fits = |length: usize| length <= MAX_AGGREGATE_VALUE_LENGTH;
+    fn read(&self, row: &Row, is_paged: bool) -> Result<AggregateValue, Error> {
+        let fits = |length: usize| is_paged || length <= MAX_AGGREGATE_VALUE_LENGTH;
         Ok(match *self {
             Self::Count(column) => AggregateValue::Integer(row.count(column)?.into()),
             Self::Sum(first) => {
@@ -137,7 +161,7 @@ impl Store {
     /// Returns the groups of the vault states that match `query`, sorted by key.
     ///
     /// # Errors
-    /// Returns [`Error::Query`] if the query is invalid or its result exceeds a limit.
+    /// Returns [`Error::Query`] if the query is invalid, or if an unpaged result exceeds a limit.
     pub async fn vault_aggregate(&self, query: &AggregateQuery) -> Result<Vec<Group>, Error> {
         query.validate()?;
         let schemas = self.schemas();
@@ -146,21 +170,20 @@ impl Store {
             filter: Filter::for_query(schemas, &query.criteria)?,
             columns: Vec::new(),
         };
+        let is_paged = query.after.is_some();
         let mut group_by = Vec::new();
         let mut keys = Vec::new();
         let mut aggregates = Vec::new();
         for field in &query.group_by {
             let (sql, kind) = list.field(field)?;
             keys.push(list.value(&sql, kind, field));
-            group_by.push(sql);
+            // The next page starts after a returned key, so those keys must be distinct.
+            group_by.push((if is_paged { truncated(&sql, kind) } else { sql }, kind));
         }
         for aggregate in &query.aggregates {
             aggregates.push(list.aggregate(aggregate)?);
         }
-        let rest = match group_by.is_empty() {
-            true => String::new(),
-            false => format!("GROUP BY {} LIMIT {}", group_by.join(", "), MAX_GROUPS + 1),
-        };
+        let rest = grouping(query, &Order::of_groups(group_by), &mut list.filter)?;
         let (sql, values) = list.filter.select(schemas, &list.columns.join(", "), &rest);
         let rows = self.database().snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;
@@ -176,7 +199,7 @@ impl Store {
         let mut groups = Vec::new();
         for row in &rows {
             let read = |outputs: &[Output<'_>]| -> Result<Vec<_>, Error> {
-                outputs.iter().map(|output| output.read(row)).collect()
+                outputs.iter().map(|output| output.read(row, is_paged)).collect()
             };
             let key = read(&keys)?;
             let values = read(&aggregates)?;

@@ -19,7 +19,7 @@ struct Key {
     descending: bool,
 }
 
-/// A total order of vault states.
+/// A total order of vault states or of groups.
 pub(crate) struct Order(Vec<Key>);
 
 impl Order {
@@ -58,6 +58,12 @@ impl Order {
         add("v.produced_seq", BigInt, false, descending);
         add("v.idx", BigInt, false, descending);
         Ok(Self(keys))
+    }
+
+    /// Creates the ascending order of groups, from the SQL expressions and types of their keys.
+    pub(crate) fn of_groups(keys: Vec<(String, ColumnKind)>) -> Self {
+        let key = |(column, kind)| Key { column, kind, nullable: true, descending: false };
+        Self(keys.into_iter().map(key).collect())
     }
 
     /// Returns the terms of the `ORDER BY` clause.

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use quorate_ledger::limits::MAX_GROUPS;
+use quorate_ledger::limits::{GROUPS_PER_PAGE, MAX_GROUPS};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{
     Aggregate, AggregateQuery, AggregateValue, Field, Group, Page, QueryError, Sort, SortKey,
@@ -66,6 +66,10 @@ impl Vault {
                 let key = query.group_by.iter().filter_map(|it| value(entry, it));
                 groups.entry(key.collect()).or_default().push(entry);
             }
+        }
+        if let Some(after) = &query.after {
+            groups.retain(|key, _| after.is_empty() || key > after);
+            groups = groups.into_iter().take(GROUPS_PER_PAGE).collect();
         }
         if groups.len() > MAX_GROUPS {
             return Err(QueryError::TooManyGroups);

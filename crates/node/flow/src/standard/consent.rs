@@ -158,6 +158,7 @@ async fn are_in_vault(ctx: &Context, states: &[StateRef]) -> Result<bool, FlowEr
             criteria: Criteria::Refs(states.to_vec()),
             group_by: Vec::new(),
             aggregates: vec![Aggregate::Count],
+            after: None,
         };
         let groups = ctx.aggregate(query).await?;
         let count = groups.first().and_then(|group| group.values.first()?.as_integer());

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Criteria, QueryError, check_column_name};
 use crate::canonical;
 use crate::limits::{MAX_AGGREGATES, MAX_GROUP_FIELDS};
+use crate::schema::ColumnValue;
 
 /// The number of decimal places of an average.
 const AVERAGE_DIGITS: usize = 6;
@@ -155,6 +156,10 @@ pub struct AggregateQuery {
     pub group_by: Vec<Field>,
     /// Up to 8 functions to compute for each group.
     pub aggregates: Vec<Aggregate>,
+    /// Requests a page: the 100 groups that follow this key, or the first 100 if it is empty. A
+    /// shorter page is the last. Pages truncate long values, so no state can make them fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<Vec<AggregateValue>>,
 }
 
 /// The default query counts the unconsumed states.
@@ -164,6 +169,7 @@ impl Default for AggregateQuery {
             criteria: Criteria::unconsumed(),
             group_by: Vec::new(),
             aggregates: vec![Aggregate::Count],
+            after: None,
         }
     }
 }
@@ -193,7 +199,23 @@ impl AggregateQuery {
                 check_column_name(schema, column)?;
             }
         }
+        self.position()?;
         self.criteria.validate()
+    }
+
+    /// Returns the key in `after`, or `None` if the result starts with the first group.
+    ///
+    /// # Errors
+    /// Returns an error unless the key has one valid column value for each field of `group_by`.
+    pub fn position(&self) -> Result<Option<Vec<ColumnValue>>, QueryError> {
+        let Some(key) = self.after.as_ref().filter(|key| !key.is_empty()) else {
+            return Ok(None);
+        };
+        let values: Option<Vec<_>> = key.iter().map(AggregateValue::to_column_value).collect();
+        match values {
+            Some(values) if values.len() == self.group_by.len() => Ok(Some(values)),
+            _ => Err(QueryError::GroupPosition),
+        }
     }
 }
 
@@ -237,6 +259,17 @@ impl AggregateValue {
         let is_negative = sum < 0 && (whole, fraction) != (0, 0);
         let sign = if is_negative { "-" } else { "" };
         Self::Decimal(format!("{sign}{whole}.{fraction:0AVERAGE_DIGITS$}"))
+    }
+
+    fn to_column_value(&self) -> Option<ColumnValue> {
+        let value = match self {
+            Self::Integer(number) => ColumnValue::BigInt(i64::try_from(*number).ok()?),
+            Self::Text(text) => ColumnValue::Text(text.clone()),
+            Self::Bytes(bytes) => ColumnValue::Bytes(bytes.clone()),
+            Self::Null => ColumnValue::Null,
+            Self::Decimal(_) => return None,
+        };
+        value.check().is_ok().then_some(value)
     }
 
     /// Returns the value if it is an integer.
@@ -305,6 +338,7 @@ mod tests {
             (json!({"groupBy": ["amount"]}), "SCHEMA.COLUMN"),
             (json!({"groupBy": ["a.b; --"]}), "not a valid"),
             (json!({"groupBy": vec!["notary"; 5]}), "more than 4"),
+            (json!({"after": ["null"]}), "`after` must be"),
             (json!({"aggregates": []}), "1 to 8"),
             (json!({"aggregates": vec!["count"; 9]}), "1 to 8"),
         ] {

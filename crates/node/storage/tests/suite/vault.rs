@@ -649,6 +649,7 @@ fn aggregate_queries(states: Vec<VaultState>) -> impl Strategy<Value = Aggregate
         criteria,
         group_by,
         aggregates,
+        after: None,
     })
 }
 

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use quorate_flow::{Finality, StatesToRecord};
 use quorate_ledger::StateRef;
+use quorate_ledger::limits::GROUPS_PER_PAGE;
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{
     Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Field, Page, PageRequest, QueryError,
@@ -166,6 +167,33 @@ async fn invalid_aggregates_are_rejected(#[values(Sqlite, Postgres)] engine: Eng
         let error = aggregate(&node, query).await;
         assert!(error.as_str().unwrap().contains(expected), "{error}");
     }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn no_state_blocks_a_paged_aggregate(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    node.issue("USD", &Vec::from_iter(1..=999)).await;
+    // A page ends with the first of these keys. The last two are equal after truncation.
+    for length in [1_024, 1_100, 1_200] {
+        node.issue(&"é".repeat(length), &[1]).await;
+    }
+    let mut query = AggregateQuery {
+        group_by: vec![Field::column("coin", "currency"), Field::column("coin", "quantity")],
+        after: Some(Vec::new()),
+        ..AggregateQuery::default()
+    };
+    let mut groups = Vec::new();
+    for _ in 0..=1_000 / GROUPS_PER_PAGE {
+        let page = node.store.vault_aggregate(&query).await.unwrap();
+        query.after = Some(page.last().unwrap().key.clone());
+        groups.extend(page);
+    }
+    assert!(node.store.vault_aggregate(&query).await.unwrap().is_empty());
+    assert_eq!(groups.len(), 1_001);
+    assert!(groups.is_sorted_by(|a, b| a.key < b.key));
+    assert_eq!(groups[1_000].key[0], AggregateValue::Text("é".repeat(1_025)));
+    assert_eq!(groups[1_000].values, [AggregateValue::Integer(2)]);
 }
 
 /// Prints the duration of aggregates and pages in a vault of 100,000 coins. Run it with `--release`.
