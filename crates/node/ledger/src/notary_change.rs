@@ -20,8 +20,8 @@ use crate::{
 /// Builds the transaction that moves `states` to the notary `to`.
 ///
 /// # Errors
-/// Returns an error if `states` is empty, if the states have different notaries, or if their notary
-/// is already `to`.
+/// Returns an error if `states` is empty, if the states have different notaries, if their notary
+/// is already `to`, or if their notary is a participant but not the `submitter`.
 pub fn build(
     states: &[StateAndRef],
     to: &Party,

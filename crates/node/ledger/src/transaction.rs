@@ -207,6 +207,9 @@ pub enum NotaryChangeError {
     /// An output of the notary change lacks the new notary. Holds its index and the new notary.
     #[error("output {0} of a notary change does not name the new notary {1}")]
     OutputNotary(usize, Party),
+    /// The old notary is a participant, but is not the submitter.
+    #[error("the notary {0} is a participant of a state, so only it can start the notary change")]
+    NotaryNotSubmitter(Party),
 }
 
 impl WireTransaction {
@@ -506,6 +509,13 @@ impl TransactionParts {
         }
         if !self.references.is_empty() || !self.attachments.is_empty() {
             return Err(NotaryChangeError::OtherComponents);
+        }
+        // A notarisation shows the notary's consent only if no other party can request it.
+        if let Some(old) = &self.notary
+            && command.signers.contains(&old.owning_key)
+            && self.submitter.as_ref() != Some(&old.owning_key)
+        {
+            return Err(NotaryChangeError::NotaryNotSubmitter(old.clone()));
         }
         match self.outputs.iter().position(|output| output.notary != to) {
             Some(index) => Err(NotaryChangeError::OutputNotary(index, to)),

@@ -17,11 +17,12 @@ use quorate_storage::UnitOfWork;
 use super::ledger::Ledger;
 use super::totals::{describe_refusal, own_outputs};
 
-/// Returns whether a transaction requires and has this node's signature. A recovery verifies only
-/// required signatures, so any other may be forged.
+/// Returns whether a command requires this node's signature, and the transaction has it. A recovery
+/// verifies only required signatures, so any other may be forged. A notarisation is not consent.
 pub(super) fn is_own(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
     let key = node.prepared.keys.legal_identity().key().public();
-    transaction.is_signed_by(key) && transaction.required_signers().contains(key)
+    let mut commands = transaction.wire().commands().iter();
+    transaction.is_signed_by(key) && commands.any(|command| command.signers.contains(key))
 }
 
 /// Describes the states of a verified transaction and why they lack consent, if they do. `accepted`

@@ -70,29 +70,6 @@ pub(super) async fn check_offer(
     Ok(())
 }
 
-/// Checks that a validating notary's signature will not stand in for its consent as a participant.
-///
-/// # Errors
-/// Returns [`FlowError::Verification`] if the notary must refuse the transaction.
-pub(super) async fn check_notarisation(
-    ctx: &Context,
-    transaction: &SignedTransaction,
-) -> Result<(), FlowError> {
-    let wire = transaction.wire();
-    let tx = wire.id();
-    let is_party = wire.notary().is_some_and(|notary| signs_as_party(wire, &notary.owning_key));
-    // A repeated request finds the transaction final.
-    if !is_party
-        || is_in_flight(ctx, tx).await?
-        || ctx.missing_transactions(vec![tx]).await?.is_empty()
-    {
-        return Ok(());
-    }
-    let reason = "the notary is a participant and has not agreed to the transaction; use the flow \
-                  quorate.ChangeNotary";
-    Err(FlowError::Verification { tx, reason: reason.to_owned() })
-}
-
 /// Returns whether a command needs `key`. The required signers also include the notary.
 pub(super) fn signs_as_party(wire: &WireTransaction, key: &PublicKey) -> bool {
     wire.commands().iter().any(|command| command.signers.contains(key))

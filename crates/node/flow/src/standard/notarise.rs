@@ -315,7 +315,6 @@ impl Responder for ValidatingNotarise {
         }
         let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
         let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
-        let verification = verification.and(super::consent::check_notarisation(&ctx, tx).await);
         accept(&session).await?;
         let invalid = match verification {
             Ok(()) => {

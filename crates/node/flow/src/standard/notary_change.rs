@@ -42,10 +42,14 @@ impl Flow for ChangeNotary {
         let wire = notary_change::build(&states, &new_notary.identity, ctx.me().owning_key, salt)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let me = ctx.me();
-        let unsigned = SignedTransaction::unsigned(wire);
-        let signatures = ctx.sign(unsigned.id(), vec![me.owning_key.clone()]).await?;
-        let mut transaction = add_signatures(&unsigned, signatures)?;
-        // The current notary is a command signer only if it is also a participant.
+        let is_notary = wire.notary().is_some_and(|old| old.owning_key == me.owning_key);
+        let mut transaction = SignedTransaction::unsigned(wire);
+        // The notary's signature would make the change final without spending its inputs. Another
+        // participant could refuse the change, sign it in secret, and have each state twice.
+        if !is_notary {
+            let signatures = ctx.sign(transaction.id(), vec![me.owning_key.clone()]).await?;
+            transaction = add_signatures(&transaction, signatures)?;
+        }
         let commands = transaction.wire().commands().iter();
         let others: BTreeSet<PublicKey> = commands
             .flat_map(|command| command.signers.iter().cloned())

@@ -21,8 +21,7 @@ const NO_SUBMITTER: &str = "a transaction with several signers needs a notary; n
 /// Collects signatures from the peers of `sessions`, which must run [`sign_transaction`], and
 /// returns the transaction with those signatures added.
 ///
-/// The caller must sign the transaction first. A peer that is also the transaction's notary, which
-/// is possible only in a notary change, agrees without signing and signs later during notarisation.
+/// The caller must sign the transaction first, unless it is the notary of a notary change.
 ///
 /// # Errors
 /// Fails if a peer refuses to sign, or if the transaction needs no notary. The transaction is then
@@ -113,7 +112,10 @@ where
     let me = ctx.me();
     let initiator = ctx.party(session.counterparty()).await?;
     let missing = transaction.missing_signers();
-    if missing.contains(&initiator.owning_key) {
+    // A notary that moves its own states signs only during notarisation.
+    let is_own_change =
+        transaction.wire().is_notary_change() && transaction.wire().notary() == Some(&initiator);
+    if missing.contains(&initiator.owning_key) && !is_own_change {
         let reason = "the sender has not signed the transaction";
         return Err(session.malformed("a transaction to sign", reason));
     }

@@ -1,14 +1,15 @@
 //! Mallory tries to put states into other vaults, and to move shared states to weaker notaries.
 
 use quorate_flow::Flow;
-use quorate_ledger::StateRef;
 use quorate_ledger::vault::{Criteria, VaultQuery};
+use quorate_ledger::{StateRef, TxId};
 use quorate_rpc::Client;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::{Value, json};
 
 use crate::blobs::{self, Create, Move};
+use crate::ledger_recovery::rows;
 use crate::world::*;
 
 const CHANGE: &str = "quorate.ChangeNotary";
@@ -119,17 +120,28 @@ async fn debtor_cannot_choose_the_notary_of_a_debt() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn notarisation_is_not_the_consent_of_the_notary() {
-    let old = validating("Old").accepting(&["Old", "New"]);
-    let world = TestNetwork::new(vec![node_spec("Mallory"), old, validating("New")]).await;
+    let member = node_spec("Mallory").accepting(&["Old", "New"]);
+    let world = TestNetwork::new(vec![member, validating("Old"), validating("New")]).await;
     let (m, notary) = tokio::join!(blobs::start(&world, "Mallory"), blobs::start(&world, "Old"));
     let mallory = m.client().await;
     let states = Create::under("Old").with("Old").run(&mallory).await;
     let unasked = Move { states: states.clone(), notary: name("New"), signer: None };
-    assert_contains(&run_err(&mallory, Move::NAME, json!(unasked)).await, "has not agreed");
-    run_ok(&mallory, CHANGE, change(&states, "New")).await;
+    assert_contains(&run_err(&mallory, Move::NAME, json!(unasked)).await, "only it can start");
+    let old = notary.client().await;
+    run_ok(&old, CHANGE, change(&states, "New")).await;
     run_ok(&mallory, "quorate.CheckNotary", json!({ "notary": name("Old") })).await;
-    only_state_under(&notary.client().await, "New").await;
-    stop_all([m, notary]).await;
+    only_state_under(&old, "New").await;
+
+    // With the notary's signature on the proposal, Mallory could duplicate the state.
+    let states = Create::under("Old").with("Old").run(&mallory).await;
+    m.stop().await;
+    let _waiting = start_flow(&old, CHANGE, change(&states, "New")).await;
+    let sql = "SELECT hex(tx_id) AS id FROM transactions WHERE status = 0";
+    until("the change is proposed", async || !rows(&world, "Old", sql).await.is_empty()).await;
+    let row: Value = serde_json::from_str(&rows(&world, "Old", sql).await[0]).unwrap();
+    let proposal: TxId = serde_json::from_value(row["id"].clone()).unwrap();
+    assert!(old.transaction(proposal).await.unwrap().signed.signatures().is_empty());
+    notary.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

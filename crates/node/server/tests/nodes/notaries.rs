@@ -9,6 +9,7 @@ use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
 use serde_json::json;
 
+use crate::ledger_recovery::wait_until_idle;
 use crate::world::*;
 
 /// Checks that the network's notary prevents a double spend.
@@ -93,7 +94,7 @@ async fn concurrent_payments_gather_cash_in_a_configured_currency() {
 #[tokio::test(flavor = "multi_thread")]
 async fn states_change_their_notary() {
     let plans = vec![
-        node_spec("PartyA"),
+        node_spec("PartyA").accepting(&["Notary", "OtherNotary"]),
         node_spec("PartyB"),
         node_spec("PartyC"),
         node_spec("Notary").notary().accepting(&["Notary", "OtherNotary"]),
@@ -128,26 +129,26 @@ async fn states_change_their_notary() {
     let coax = json!({ "state": state, "notary": name("OtherNotary") });
     assert_contains(&run_err(&client_a, "test.Coax", coax).await, "not a participant");
 
-    // A state in which the old notary is a participant can also change notary, and the old notary
-    // receives the transaction.
+    // Only the notary itself can move away a state in which it is a participant.
     let debt = json!({
         "amount": "5", "currency": "GBP", "lender": name("Notary"), "notary": name("OtherNotary"),
     });
     let issued = run_ok(&client_a, "cash.IssueIOU", debt).await;
     let issued: TxId = serde_json::from_value(issued["tx"].clone()).unwrap();
     let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Notary") });
-    let issued = run_ok(&client_a, "quorate.ChangeNotary", change).await;
-    let issued: TxId = serde_json::from_value(issued).unwrap();
-    // The old notary must not sign as a party, because that signature would also count as a
-    // notarisation.
-    let coax = json!({ "state": StateRef::new(issued, 0), "notary": name("OtherNotary") });
-    assert_eq!(run_ok(&client_a, "test.Coax", coax).await, json!(false));
-    let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("OtherNotary") });
-    let changed = run_ok(&client_a, "quorate.ChangeNotary", change).await;
-    let changed: TxId = serde_json::from_value(changed).unwrap();
+    let moved = run_ok(&client_a, "quorate.ChangeNotary", change).await;
+    let moved: TxId = serde_json::from_value(moved).unwrap();
     let client_old = old.client().await;
-    until("the lender has the transaction", async || client_old.transaction(changed).await.is_ok())
-        .await;
+    wait_until_idle([&client_a, &client_old]).await;
+    let back = json!({ "states": [StateRef::new(moved, 0)], "notary": name("OtherNotary") });
+    let error = run_err(&client_a, "quorate.ChangeNotary", back.clone()).await;
+    assert_contains(&error, "only it can start");
+    let changed = run_ok(&client_old, "quorate.ChangeNotary", back).await;
+    let changed: TxId = serde_json::from_value(changed).unwrap();
+    until("the borrower has the transaction", async || {
+        client_a.transaction(changed).await.is_ok_and(|it| it.is_final)
+    })
+    .await;
 
     // A notary can run a health check against itself.
     let check = json!({ "notary": name("Notary") });
