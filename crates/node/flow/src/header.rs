@@ -88,9 +88,14 @@ impl FlowHeader {
     }
 
     /// Returns true if reporting the flow's error as a failure could contradict the ledger. A merge
-    /// of coins before a rejected payment does not.
-    pub(crate) fn contradicts_failure(&self) -> bool {
-        self.transactions.values().any(|stage| matches!(stage, Stage::InDoubt | Stage::Final))
+    /// of coins before a rejected payment does not. An issuance to this node does only if the flow
+    /// `is_scheduled`, because the node repeats such a flow after every failure.
+    pub(crate) fn contradicts_failure(&self, is_scheduled: bool) -> bool {
+        self.transactions.values().any(|stage| match stage {
+            Stage::InDoubt | Stage::Final => true,
+            Stage::IssuedAlone => is_scheduled,
+            Stage::Proposed | Stage::FinalAlone => false,
+        })
     }
 
     /// Returns the peers of all sessions, open or closed.

@@ -19,6 +19,8 @@ pub(crate) enum Stage {
     Final,
     /// The transaction is final, and concerns no other party.
     FinalAlone,
+    /// Like `FinalAlone`, but without inputs, so a repeated flow would issue its states again.
+    IssuedAlone,
 }
 
 /// The transactions of a flow that take effect, or may do so, even if the flow is killed.
@@ -36,7 +38,10 @@ impl Commitments {
             let matching = stages.iter().filter(|(_, stage)| wanted.contains(stage));
             matching.map(|(id, _)| *id).collect()
         };
-        Self { in_doubt: at(&[Stage::InDoubt]), finalised: at(&[Stage::Final, Stage::FinalAlone]) }
+        Self {
+            in_doubt: at(&[Stage::InDoubt]),
+            finalised: at(&[Stage::Final, Stage::FinalAlone, Stage::IssuedAlone]),
+        }
     }
 
     /// Returns true if no transaction is in doubt or final.

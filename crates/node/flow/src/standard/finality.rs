@@ -185,6 +185,7 @@ fn final_stage(ctx: &Context, transaction: &SignedTransaction, sessions: &[Sessi
     let participants = wire.outputs().iter().flat_map(|output| &output.participants);
     let signers = wire.commands().iter().flat_map(|command| &command.signers);
     match sessions.is_empty() && participants.chain(signers).all(|key| *key == me) {
+        true if wire.inputs().is_empty() => Stage::IssuedAlone,
         true => Stage::FinalAlone,
         false => Stage::Final,
     }

@@ -63,6 +63,7 @@ impl Contract for Alarms {
 #[derive(PartialEq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 enum Action {
     Fail,
+    IssueAndFail,
     TransactAndWait,
 }
 
@@ -124,6 +125,9 @@ impl Flow for Ring {
             return Err(FlowError::failed("refused"));
         }
         ctx.sub_flow(Set { action: None }).await?;
+        if alarm.action == Some(Action::IssueAndFail) {
+            return Err(FlowError::failed("refused"));
+        }
         ctx.sleep(Duration::from_secs(600)).await
     }
 }
@@ -187,4 +191,18 @@ async fn retry_after_an_unknown_outcome_waits_for_the_operator() {
     node.client().await.retry_flow(second).await.unwrap();
     until("the flow has run again", async || attempts(&world) == 2).await;
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_after_an_issuance_waits_for_the_operator() {
+    let world = TestNetwork::new(vec![node_spec(NODE), node_spec("Notary").notary()]).await;
+    let (node, notary) = tokio::join!(start(&world), world.start("Notary"));
+    let client = node.client().await;
+    run_ok(&client, Set::NAME, json!({ "action": Action::IssueAndFail })).await;
+    until("the retry is paused", async || {
+        client.flows().await.unwrap().iter().any(|it| it.state == FlowState::Paused)
+    })
+    .await;
+    assert_eq!(attempts(&world), 1);
+    stop_all([node, notary]).await;
 }

@@ -362,9 +362,12 @@ impl FlowInstance {
     }
 
     fn finish(&mut self, result: Result<String, FlowError>, env: &mut Environment) {
+        let is_scheduled = matches!(self.start.origin, Origin::Scheduled { .. });
         let mut commitments = Commitments::default();
         if let Some(mut state) = self.body.state() {
-            if state.guest().is_aborted || state.sessions().header().contradicts_failure() {
+            if state.guest().is_aborted
+                || state.sessions().header().contradicts_failure(is_scheduled)
+            {
                 commitments = state.sessions().header().commitments();
             }
             state.sessions().close_all(|peer| match &result {
