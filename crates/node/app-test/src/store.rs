@@ -63,6 +63,8 @@ pub(crate) struct Store {
     triggered: BTreeSet<StateRef>,
     /// The latest retry of each state whose scheduled flow has failed.
     retries: BTreeMap<StateRef, ScheduledRetry>,
+    /// The moved or upgraded states whose first flow starts paused.
+    paused: BTreeSet<StateRef>,
 }
 
 impl Store {
@@ -191,7 +193,19 @@ impl Store {
                 self.vault.consume(state, *by, now);
             }
         }
+        if wire.is_notary_change() || wire.is_contract_upgrade() {
+            for (index, input) in (0..).zip(wire.inputs()) {
+                if self.triggered.contains(input) || self.next_attempt(input).starts_paused {
+                    self.paused.insert(StateRef::new(id, index));
+                }
+            }
+        }
         self.transactions.insert(id, transaction);
+    }
+
+    fn next_attempt(&self, state: &StateRef) -> ScheduledAttempt {
+        let first = ScheduledAttempt { failures: 0, starts_paused: self.paused.contains(state) };
+        self.retries.get(state).map_or(first, |retry| retry.attempt)
     }
 
     /// Returns the schedules whose flows have no checkpoint yet, among the states of `me`.
@@ -206,7 +220,7 @@ impl Store {
             .filter(|(state, _)| !self.triggered.contains(state))
             .map(|(state, first)| match self.retries.get(&state) {
                 Some(retry) => (state, &retry.schedule, retry.attempt),
-                None => (state, first, ScheduledAttempt::default()),
+                None => (state, first, self.next_attempt(&state)),
             })
     }
 }

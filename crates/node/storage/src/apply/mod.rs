@@ -275,6 +275,7 @@ pub(crate) async fn apply(
     flushed.map_err(|error| flows::classify_error(error, units))?;
     inbox_deletion.check(batch)?;
     steps.check(batch)?;
+    schedules::pause_replacements(batch, units).await?;
     recordings::abandon(batch, units).await?;
     deliveries::apply(batch, units).await?;
     flows::delete_results(batch, units, &mut committed).await?;

@@ -22,6 +22,12 @@ batch!(RESCHEDULE, 0, [tx: Bytes, number: Int, due: Int, flow: Text, failures: I
     "UPDATE vault_states
      SET due_at = d.due, due_flow = d.flow, due_failures = d.failures, due_paused = d.paused
      FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
+batch!(READ_ATTEMPTS, 0, [tx: Bytes, number: Int],
+    "SELECT v.tx_id, v.idx FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number
+     WHERE v.due_paused = 1 OR (v.due_at IS NOT NULL AND v.due_flow IS NULL)");
+batch!(PAUSE_FIRST_ATTEMPTS, 0, [tx: Bytes, number: Int],
+    "UPDATE vault_states SET due_paused = 1
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND due_failures IS NULL");
 
 /// Rejects a unit that starts a flow for a state that is no longer scheduled.
 pub(super) async fn apply(
@@ -62,8 +68,42 @@ pub(super) async fn apply(
     Ok(())
 }
 
+/// Makes the flow of a moved or upgraded state start paused, if that of the replaced state has
+/// started without failing, or would have started paused. The deferred writes must have run.
+///
+/// A peer could otherwise make the flow pay twice. Dropping the schedule instead would let the peer
+/// cancel the activity, by replacing the state while its flow runs.
+pub(super) async fn pause_replacements(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
+    let operation = "pausing the flows of replaced states";
+    // One transaction at a time, because the next may replace its outputs.
+    for recording in units.iter().flat_map(|unit| &unit.recordings) {
+        let wire = recording.transaction.wire();
+        let is_replacement = wire.is_notary_change() || wire.is_contract_upgrade();
+        if !is_replacement || recording.outputs.iter().all(|it| it.schedule.is_none()) {
+            continue;
+        }
+        let inputs =
+            Vec::from_iter(recording.inputs.iter().flat_map(|it| values![&it.tx, it.index]));
+        let mut attempted = BTreeSet::new();
+        for row in batch.read(operation, &READ_ATTEMPTS, &[], inputs).await? {
+            attempted.insert(row.state_ref(0)?);
+        }
+        let mut outputs = Vec::new();
+        for (index, input) in (0_u32..).zip(&recording.inputs) {
+            if attempted.contains(input) {
+                outputs.extend(values![&recording.tx, index]);
+            }
+        }
+        batch.write(operation, &PAUSE_FIRST_ATTEMPTS, &[], outputs).await?;
+    }
+    Ok(())
+}
+
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&CLEAR_SCHEDULES, &RESCHEDULE]
+    vec![&CLEAR_SCHEDULES, &RESCHEDULE, &READ_ATTEMPTS, &PAUSE_FIRST_ATTEMPTS]
 }

@@ -3,7 +3,7 @@
 use quorate_flow::{Finality, FlowOutcome, FlowStart, ScheduledAttempt, StatesToRecord};
 use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
-use quorate_ledger::{StateRef, Timestamp};
+use quorate_ledger::{SignedTransaction, StateRef, Timestamp, notary_change};
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::{CommitError, RejectionError, UnitOfWork, lease, migrate};
 use rstest::rstest;
@@ -114,4 +114,23 @@ async fn failed_flow_backs_off_until_its_state_is_consumed(
     unit.consumed_elsewhere.push((state, transaction(&[state], []).id()));
     node.commit(unit).await;
     assert!(scheduled(&node).await.is_empty());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_state_does_not_repeat_its_flow_unattended(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let db = database(engine).await;
+    let node = install(&db, node(&db).await, "coin_due", FLOW).await;
+    let mut latest = node.issue("USD", &[1, 2]).await;
+    node.commit(firing(0, output(&latest, 1))).await;
+    for target in [them(), notary()] {
+        let states = latest.wire().outputs_with_refs();
+        let change = notary_change::build(&states, &target, us().owning_key, [1; 32]);
+        latest = SignedTransaction::unsigned(change.unwrap());
+        node.record(&latest).await;
+        let due = node.store.scheduled_states(FLOW, 10).await.unwrap();
+        assert_eq!(Vec::from_iter(due.iter().map(|it| it.attempt.starts_paused)), [false, true]);
+    }
 }
