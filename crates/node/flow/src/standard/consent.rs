@@ -3,12 +3,12 @@
 //! These checks apply in addition to those of an application. Decision 0047 explains them. Start
 //! with [`check_offer`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::limits::MAX_CRITERION_VALUES;
-use quorate_ledger::vault::{Aggregate, AggregateQuery, Criteria};
+use quorate_ledger::vault::{Aggregate, AggregateQuery, Criteria, StateStatus};
 use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, WireTransaction};
 use serde::Deserialize;
 
@@ -50,7 +50,7 @@ pub(super) async fn check_offer(
             Some(accepted) => accepted.contains(&notary.name),
             None => !wire.is_notary_change(),
         };
-        if !is_accepted {
+        if !is_accepted && !continues_own_states(ctx, transaction, &keys).await? {
             return Err(FlowError::failed(format!(
                 "'{}' does not accept the notary '{}' for its states; its operator can add the \
                  notary to apps.{PLATFORM_APP}.acceptedNotaries",
@@ -68,6 +68,35 @@ pub(super) async fn check_offer(
         check_accepted_before(ctx, inputs).await?;
     }
     Ok(())
+}
+
+/// Returns whether a transaction is final, and gives this node no more states of any contract than
+/// it consumes from the vault. Refusing it would only leave the vault out of date.
+async fn continues_own_states(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    keys: &BTreeSet<PublicKey>,
+) -> Result<bool, FlowError> {
+    let wire = transaction.wire();
+    if wire.is_notary_change() || transaction.verify_required_signatures().is_err() {
+        return Ok(false);
+    }
+    let mut by_contract: BTreeMap<String, Vec<StateRef>> = BTreeMap::new();
+    for output in wire.outputs_with_refs() {
+        if output.state.participants.iter().any(|it| keys.contains(it)) {
+            by_contract.entry(output.state.contract.name).or_default().push(output.reference);
+        }
+    }
+    let own = Criteria::Participants(keys.iter().cloned().collect());
+    for (contract, outputs) in by_contract {
+        let similar = Criteria::And(vec![own.clone(), Criteria::Contracts(vec![contract])]);
+        if count_in_vault(ctx, wire.inputs(), similar).await? < outputs.len() {
+            // An earlier delivery of this transaction may have consumed the inputs.
+            let any = Criteria::Status(StateStatus::All);
+            return Ok(count_in_vault(ctx, &outputs, any).await? > 0);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns whether a command needs `key`. The required signers also include the notary.
@@ -128,20 +157,28 @@ async fn is_in_flight(ctx: &Context, tx: TxId) -> Result<bool, FlowError> {
     Ok(!ctx.in_flight_transactions(Some(tx), now).await?.is_empty())
 }
 
-/// Counts the states instead of loading them, which would copy them into the flow's journal.
 async fn are_in_vault(ctx: &Context, states: &[StateRef]) -> Result<bool, FlowError> {
+    let unconsumed = Criteria::Status(StateStatus::Unconsumed);
+    Ok(count_in_vault(ctx, states, unconsumed).await? == states.len())
+}
+
+/// Counts the states instead of loading them, which would copy them into the flow's journal.
+async fn count_in_vault(
+    ctx: &Context,
+    states: &[StateRef],
+    filter: Criteria,
+) -> Result<usize, FlowError> {
+    let mut total = 0;
     for states in states.chunks(MAX_CRITERION_VALUES) {
         let query = AggregateQuery {
-            criteria: Criteria::Refs(states.to_vec()),
+            criteria: Criteria::And(vec![Criteria::Refs(states.to_vec()), filter.clone()]),
             group_by: Vec::new(),
             aggregates: vec![Aggregate::Count],
             after: None,
         };
         let groups = ctx.aggregate(query).await?;
         let count = groups.first().and_then(|group| group.values.first()?.as_integer());
-        if count != Some(states.len() as i128) {
-            return Ok(false);
-        }
+        total += count.and_then(|it| usize::try_from(it).ok()).unwrap_or(0);
     }
-    Ok(true)
+    Ok(total)
 }

@@ -86,6 +86,8 @@ pub(crate) struct Create {
     pub(crate) peer: Option<X500Name>,
     /// Whether to record the transaction without verifying it or sending it to the peer.
     pub(crate) is_secret: bool,
+    /// Whether the peer receives the transaction only when it is final.
+    pub(crate) informs: bool,
 }
 
 impl Create {
@@ -97,6 +99,7 @@ impl Create {
             notary: name(notary),
             peer: None,
             is_secret: false,
+            informs: false,
         }
     }
 
@@ -125,7 +128,8 @@ impl Flow for Create {
         let mut sessions = Vec::new();
         if let Some(peer) = &self.peer {
             participants.push(ctx.party(peer).await?.owning_key);
-            sessions.push(ctx.session(peer).await?);
+            let session = ctx.session(peer).await?;
+            sessions.push(if self.informs { session.informed() } else { session });
         }
         for input in self.inputs {
             builder = builder.add_input(input);

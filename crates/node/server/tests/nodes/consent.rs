@@ -169,3 +169,35 @@ async fn gathered_cash_stays_under_a_validating_notary() {
     assert_contains(&error, "from a validating notary");
     stop_all(nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn final_delivery_may_continue_a_state_under_an_unlisted_notary() {
+    let strict = node_spec("Victim").accepting(&["New"]);
+    let world =
+        TestNetwork::new(vec![node_spec("Mallory"), strict, node_spec("Old").notary()]).await;
+    let (m, v, notary) = tokio::join!(
+        blobs::start(&world, "Mallory"),
+        blobs::start(&world, "Victim"),
+        world.start("Old")
+    );
+    let mallory = m.client().await;
+    let victim = v.client().await;
+    let shared = Create { sizes: vec![0, 0], ..Create::under("Old").with("Mallory") };
+    let shared = shared.run(&victim).await;
+    let update = |index: usize| Create {
+        inputs: vec![shared[index]],
+        informs: true,
+        ..Create::under("Old").with("Victim")
+    };
+    let proposal = Create { informs: false, ..update(0) };
+    assert_contains(&run_err(&mallory, Create::NAME, json!(proposal)).await, NOT_LISTED);
+
+    let continued = update(0).run(&mallory).await[0].tx;
+    until("the update has arrived", async || victim.transaction(continued).await.is_ok()).await;
+
+    let multiplied = Create { sizes: vec![0, 0], ..update(1) }.run(&mallory).await[0].tx;
+    let sql = "SELECT hex(tx_id) AS id FROM deliveries WHERE failures > 0";
+    until("the delivery has failed", async || !rows(&world, "Mallory", sql).await.is_empty()).await;
+    assert!(victim.transaction(multiplied).await.is_err());
+    stop_all([m, v, notary]).await;
+}
