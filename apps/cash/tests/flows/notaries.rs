@@ -100,3 +100,20 @@ fn swap_and_settlement_move_cash_to_the_notary_of_the_iou() {
     assert_eq!(balance(&net, "Carol"), "100.00 GBP");
     assert_eq!(notaries(&net, "Alice"), ["Notary"]);
 }
+
+#[test]
+fn notary_change_times_out_if_a_signer_is_silent() {
+    let mut net = net();
+    let debt = json!({
+        "amount": 50, "currency": "GBP", "lender": name("Bob"), "notary": name("Notary"),
+    });
+    net.run("Alice", parse::<IssueIou>(debt)).unwrap();
+    net.stop("Bob");
+    let state = net.node("Alice").unconsumed()[0].reference;
+    let change = json!({ "states": [state], "notary": name("OtherNotary") });
+    let flow = net.start_by_name("Alice", "quorate.ChangeNotary", change);
+    net.run_until_idle();
+    net.advance(Duration::from_secs(121));
+    assert_contains(&failure(net.result(&flow)), "did not respond");
+    assert_eq!(in_flight(&net, "Alice"), 0);
+}

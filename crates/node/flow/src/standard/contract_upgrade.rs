@@ -35,7 +35,7 @@ const MAX_ATTEMPTS: usize = 500;
 const MAX_PAGES: usize = 50;
 
 /// How long the initiator waits for each message of a signer while it holds soft locks.
-const SIGNER_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const SIGNER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Asks an installed contract to convert states. The result depends only on the request.
 #[derive(Debug, Serialize, Deserialize)]

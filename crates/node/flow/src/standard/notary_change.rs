@@ -12,6 +12,7 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::LockTarget;
 use crate::standard::ChangeNotary;
+use crate::standard::contract_upgrade::SIGNER_TIMEOUT;
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::notarise::add_signatures;
 use crate::standard::signatures::{collect_signatures, sign_transaction};
@@ -58,7 +59,7 @@ impl Flow for ChangeNotary {
         let mut sessions = Vec::new();
         for key in others {
             let party = ctx.party_of_key(&key).await?;
-            sessions.push(ctx.session(&party.name).await?);
+            sessions.push(ctx.session(&party.name).await?.with_timeout(SIGNER_TIMEOUT));
         }
         transaction = collect_signatures(&ctx, &transaction, &sessions).await?;
         let transaction = finalise(&ctx, &transaction, &sessions).await?;
