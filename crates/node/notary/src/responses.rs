@@ -153,8 +153,8 @@ impl BatchResponder {
             (NotaryResult::OutsideTimeWindow, Some(window)) => {
                 NotaryError::TimeWindowInvalid { window: *window, now: self.now }
             }
-            (NotaryResult::OutsideTimeWindow, None) => undecided(),
-            (NotaryResult::Undecided, _) => retry,
+            // Without a window, this is a cancellation whose first entry was not decided.
+            (NotaryResult::OutsideTimeWindow, None) | (NotaryResult::Undecided, _) => retry,
         };
         NotarisationResponse::Refused(error)
     }
@@ -177,5 +177,33 @@ impl BatchResponder {
             Envelope::new(from, to, (address.session, false), 0, owner, body)
         });
         Ok(envelopes.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_identity::{KeyPair, SignatureScheme, X500Name};
+    use quorate_runtime::Metrics;
+
+    use super::*;
+
+    #[test]
+    fn cancellation_with_an_undecided_marker_is_retried() {
+        let key = KeyPair::generate(SignatureScheme::Ed25519);
+        let name = X500Name::new("Notary", "Osaka", "JP").unwrap();
+        let party = Party { name, owning_key: key.public().clone() };
+        let owner = Owner { instance: String::new(), generation: 1 };
+        let tx: TxId = borsh::from_slice(&[1; 32]).unwrap();
+        let responder = BatchResponder {
+            identity: Identity { party, key: key.into(), owner },
+            entries: vec![(tx, None); 2],
+            sessions: Vec::new(),
+            now: Timestamp::EPOCH,
+            metrics: NotaryMetrics::new(&Metrics::new()),
+        };
+        let requests = [(RequestStatus::InBatch(1), None)];
+        let results = [NotaryResult::Undecided, NotaryResult::OutsideTimeWindow];
+        let responses = responder.responses(requests.iter(), &results).unwrap();
+        assert!(matches!(responses[0].error(), Some(NotaryError::Overloaded { .. })));
     }
 }
