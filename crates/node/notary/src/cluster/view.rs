@@ -100,10 +100,10 @@ pub enum NotServing {
     /// The history is empty, and the members have not been asked for earlier signatures yet.
     #[error("the worker is asking the members whether the notary's key has signed before")]
     AskingMembers,
-    /// The history is empty, but this member holds a transaction that the notary has signed.
+    /// This member holds a transaction that the notary has signed, and the history lacks it.
     #[error(
-        "the notary's key has signed before: {0} holds such a transaction, but the channel has no \
-         spent states; after a migration, correct notary.ordering.initialDigest and restore the \
+        "the notary's key has signed before: {0} holds such a transaction, but the channel lacks \
+         its spends; after a migration, correct notary.ordering.initialDigest and restore the \
          snapshot, and otherwise bring back the orderers' latest data"
     )]
     SignedBefore(X500Name),
@@ -300,6 +300,8 @@ pub(super) struct Shared {
     required: Mutex<RequiredHistory>,
     /// Why the worker must not sign with an empty history. Outlives a reset of the view too.
     empty_history: Mutex<Option<NotServing>>,
+    /// Why the worker must not sign with any history.
+    refusal: Mutex<Option<NotServing>>,
     view: watch::Sender<View>,
     status: watch::Sender<WorkerStatus>,
 }
@@ -313,6 +315,7 @@ impl Shared {
             context,
             required: Mutex::default(),
             empty_history: Mutex::default(),
+            refusal: Mutex::default(),
             view: watch::Sender::default(),
             status: watch::Sender::new(View::default().status(0, RequiredHistory::default())),
         }
@@ -348,6 +351,10 @@ impl Shared {
         self.update(|_| *lock(&self.empty_history) = reason);
     }
 
+    pub(super) fn refuse(&self, reason: NotServing) {
+        self.update(|_| *lock(&self.refusal) = Some(reason));
+    }
+
     /// Changes the view, and publishes the resulting status.
     pub(super) fn update(&self, change: impl FnOnce(&mut View)) {
         self.view.send_modify(|view| {
@@ -362,6 +369,7 @@ impl Shared {
             if status.not_serving.is_none() && !status.has_notarised {
                 status.not_serving = lock(&self.empty_history).clone();
             }
+            status.not_serving = status.not_serving.or_else(|| lock(&self.refusal).clone());
             self.publish(status);
         });
     }

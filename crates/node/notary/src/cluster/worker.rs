@@ -62,6 +62,11 @@ impl Worker {
         self.shared.refuse_empty_history(reason);
     }
 
+    /// Stops signing until the worker restarts.
+    pub fn refuse(&self, reason: NotServing) {
+        self.shared.refuse(reason);
+    }
+
     /// Returns once the database contains every decision that any worker made before the call.
     /// Cancellation-safe.
     ///

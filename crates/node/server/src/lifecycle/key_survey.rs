@@ -5,6 +5,9 @@
 //! the notary's signature. It waits only briefly, so that one member cannot block a new notary, and
 //! keeps asking the silent members until its history is no longer empty.
 //!
+//! Any member can end that phase by having a transaction notarised. After each start, a worker with
+//! a history therefore also compares a sample of each member's spends with its database.
+//!
 //! Any member can invent a cancellation. Cancellations therefore count neither as evidence nor as
 //! history.
 
@@ -16,10 +19,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use quorate_identity::{Party, X500Name};
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_node_network::notary_evidence::EvidenceQuery;
+use quorate_node_network::notary_evidence::{Cursor, EvidenceQuery};
 use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::cluster::{NotServing, Worker};
 use quorate_runtime::{Backoff, Tasks};
+use quorate_storage::Store;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -31,8 +35,22 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// The number of members that are asked at once. One page of each is in memory.
 const MAX_CONCURRENT_MEMBERS: usize = 32;
+/// The number of transactions after which the comparison with one member ends. A member returns
+/// them in the order of their ids, which is unrelated to their age.
+const SAMPLE_SIZE: usize = 1_000;
+
+/// The progress of the comparison with one member.
+struct Sample {
+    member: X500Name,
+    next: Option<Cursor>,
+    compared: usize,
+}
 
 pub(super) struct KeySurvey {
+    /// Whether `initialDigest` is zero. Otherwise the history may lack spends whose loss the
+    /// operator accepted before the migration.
+    pub(super) is_key_new: bool,
+    pub(super) store: Store,
     pub(super) worker: Worker,
     pub(super) notary: Party,
     pub(super) peers: PeerClient,
@@ -48,12 +66,62 @@ impl KeySurvey {
         tasks.spawn("notary key survey", async move {
             let survey = async {
                 if connected.wait_for(|connected| *connected).await.is_ok() {
-                    let holder = self.find_holder().await;
-                    self.worker.refuse_empty_history(Some(NotServing::SignedBefore(holder)));
+                    let while_empty = async {
+                        let holder = self.find_holder().await;
+                        self.worker.refuse_empty_history(Some(NotServing::SignedBefore(holder)));
+                    };
+                    futures::future::join(while_empty, self.compare_history()).await;
                 }
             };
             shutdown.run(survey).await;
         });
+    }
+
+    /// Compares one page of each member in each round, until all samples are complete.
+    async fn compare_history(&self) {
+        if !self.is_key_new {
+            return;
+        }
+        let mut status = self.worker.status();
+        let _ = status.wait_for(|it| it.has_notarised && it.not_serving.is_none()).await;
+        let network = Arc::clone(&self.network.borrow());
+        let mut samples = Vec::new();
+        for member in network.member_names() {
+            if !network.can_act_for(member, &self.notary.name) {
+                samples.push(Sample { member: member.clone(), next: Some(0), compared: 0 });
+            }
+        }
+        let mut rounds = 0;
+        while !samples.is_empty() {
+            let mut pages = Vec::new();
+            for sample in &mut samples {
+                pages.push(self.compare_page(sample));
+            }
+            futures::stream::iter(pages).buffer_unordered(MAX_CONCURRENT_MEMBERS).count().await;
+            samples.retain(|it| it.next.is_some() && it.compared < SAMPLE_SIZE);
+            sleep(BACKOFF.delay(rounds)).await;
+            rounds = rounds.saturating_add(1);
+        }
+    }
+
+    /// Stops the worker if the history lacks a spend of the member's next page. After a failure, it
+    /// returns `None` and leaves `sample` unchanged.
+    async fn compare_page(&self, sample: &mut Sample) -> Option<()> {
+        let query = EvidenceQuery { notary: self.notary.clone(), from: sample.next? };
+        let page = self.peers.ask(&sample.member, query.clone(), MEMBER_TIMEOUT).await.ok()?;
+        let mut spends = page.verify(&query)?;
+        spends.retain(|_, inputs| !inputs.is_empty());
+        let ids = Vec::from_iter(spends.into_keys());
+        if self.store.notarised(&ids).await.ok()?.len() < ids.len() {
+            // Another worker may have signed a transaction that this one has yet to apply.
+            self.worker.barrier().await.ok()?;
+            if self.store.notarised(&ids).await.ok()?.len() < ids.len() {
+                self.worker.refuse(NotServing::SignedBefore(sample.member.clone()));
+            }
+        }
+        sample.next = page.next;
+        sample.compared += ids.len();
+        Some(())
     }
 
     /// Returns a member that holds a transaction with the notary's signature, if there ever is one

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_flow::standard::NODE_INFOS;
 use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
-use quorate_identity::{NodeKeys, SigningKey, X500Name};
+use quorate_identity::{NodeKeys, SecureHash, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::contracts::transfer;
 use quorate_node_flow_runner::deliveries::DeliveryService;
@@ -421,6 +421,8 @@ impl<'a> Startup<'a> {
             && ordering.accept_loss_up_to_page == 0
         {
             let survey = KeySurvey {
+                is_key_new: ordering.initial_digest == Some(SecureHash::ZERO),
+                store: spent.store.clone(),
                 worker: worker.clone(),
                 notary: spent.notary.party(),
                 peers: self.peers.clone(),

@@ -273,3 +273,43 @@ async fn failed_checks_seal_nothing_and_an_earlier_copy_stays_stopped() {
     let refused = command(&world, "Notary", recover).await.unwrap_err();
     assert_contains(&refused, "permanently sealed");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_member_reveals_an_old_key_after_the_first_notarisation() {
+    let specs = vec![node_spec("PartyA"), node_spec("Mallory"), node_spec("Notary").notary()];
+    let world = TestNetwork::new(specs).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let spend = async |node: &ActiveNode, payee: &'static str| {
+        let client = node.client().await;
+        issue(&client, "10").await;
+        pay(&client, "1", payee).await.unwrap();
+    };
+    spend(&a, "PartyA").await;
+    generate(&world, "Notary");
+    migrate(&world, "snapshot").await.unwrap();
+    notary.stopped().await.unwrap();
+    a.stop().await;
+    try_bootstrap(&world).await.unwrap();
+
+    let log = memory_log();
+    let start = async |worker: &'static str| {
+        let mut configuration = load_configuration(&world.directory(worker));
+        let ordering = configuration.notary.as_mut().unwrap().ordering.as_mut().unwrap();
+        ordering.initial_digest = Some(SecureHash::ZERO);
+        let apps = world.apps("Notary");
+        let log = Some(log.clone());
+        let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
+        started.await.unwrap().wait_until_active().await.unwrap()
+    };
+    let (one, two, mallory) = tokio::join!(start("One"), start("Two"), world.start("Mallory"));
+    spend(&mallory, "Mallory").await;
+    let a = world.start("PartyA").await;
+    for worker in [&one, &two] {
+        until("the worker has found its key's signature", async || {
+            let status = worker.socket.notary_worker_status().await.unwrap();
+            !status.serving && status.reason.unwrap().contains("O=PartyA")
+        })
+        .await;
+    }
+    stop_all([a, mallory, one, two]).await;
+}
