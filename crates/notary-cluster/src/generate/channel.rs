@@ -14,6 +14,8 @@ use super::{CHANNEL, GENESIS_FILE, GenerateError, Result};
 
 /// The file in the admin directory that shows that the channel was created.
 const MARKER_FILE: &str = "channel-created";
+/// The file that shows that one founder has joined, and that a majority may have followed.
+const STARTED_FILE: &str = "channel-started";
 
 pub(super) struct Founder<'a> {
     pub(super) address: &'a str,
@@ -42,11 +44,13 @@ pub(super) async fn create(admin: &Path, founders: &[Founder<'_>]) -> Result<()>
     if marker.try_exists().map_err(GenerateError::read(&marker))? {
         return Err(GenerateError::ChannelExists(format!("{} exists", marker.display())));
     }
-    let mark = || write_public(&marker, b"Creating the channel again would allow double spends.\n");
+    let mark = |file: &Path| {
+        write_public(file, b"Creating the channel again would allow double spends.\n")
+    };
     let genesis = read(&admin.join(GENESIS_FILE))?;
     let must_join = try_join_all(founders.iter().map(Founder::must_join)).await;
     if matches!(must_join, Err(GenerateError::ChannelExists(_))) {
-        mark()?;
+        mark(&marker)?;
     }
     let mut joins = Vec::new();
     for (founder, must_join) in founders.iter().zip(must_join?) {
@@ -54,6 +58,21 @@ pub(super) async fn create(admin: &Path, founders: &[Founder<'_>]) -> Result<()>
             joins.push(founder.join(&genesis));
         }
     }
+    let started = admin.join(STARTED_FILE);
+    let has_started = started.try_exists().map_err(GenerateError::read(&started))?;
+    if joins.len() == founders.len() {
+        if has_started {
+            let reason = format!("{} exists, but no orderer has the channel", started.display());
+            return Err(GenerateError::ChannelExists(reason));
+        }
+        // One founder of several cannot order. Its ledger later shows that a repetition is safe.
+        if let Some(first) = joins.pop() {
+            first.await?;
+        }
+    }
+    if !has_started {
+        mark(&started)?;
+    }
     join_all(joins).await.into_iter().collect::<Result<()>>()?;
-    mark()
+    mark(&marker)
 }

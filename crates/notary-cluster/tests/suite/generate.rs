@@ -420,3 +420,37 @@ async fn removed_worker_loses_access_to_the_channel_and_to_new_keys() {
     assert_eq!(counts, [1, 1, 2, 2]);
     stop(orderers).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partly_created_channel_is_completed_but_not_created_again() {
+    logs::init();
+    let [network, hosts] = [(); 2].map(|()| tempdir().unwrap());
+    let plan = local_plan();
+    let machines = generate(&plan, network.path()).unwrap();
+    let admin = ClusterAdmin::open(&plan.admin_directory(network.path())).unwrap();
+    let host = |name: &str| hosts.path().join(name);
+    let deploy = async |index: usize, name: &str| {
+        start_copy(&machines[index].orderer_directory, &host(name)).await
+    };
+    // The orderer with the highest address joins first, and the one with the lowest fails.
+    let mut order = [0_usize, 1, 2];
+    order.sort_by_key(|it| plan.machines[*it].orderer_admin_port.to_string());
+    let [a, b, c] = order;
+    let file = machines[a].orderer_directory.join("orderer.yaml");
+    let text = fs::read_to_string(&file).unwrap();
+    let limited = "ChannelParticipation:\n  MaxRequestBodySize: 1 KB";
+    fs::write(&file, text.replace("ChannelParticipation:", limited)).unwrap();
+    let orderers = [deploy(a, "a").await, deploy(b, "b").await, deploy(c, "c").await];
+    assert_contains(&admin.create_channel(None, TIMEOUT).await.unwrap_err(), "repeat the command");
+    stop(orderers).await;
+
+    fs::write(&file, text).unwrap();
+    let repaired = deploy(a, "new-a").await;
+    let redeployed = [deploy(b, "new-b").await, deploy(c, "new-c").await];
+    assert_contains(&admin.create_channel(None, TIMEOUT).await.unwrap_err(), "channel-started");
+    stop(redeployed).await;
+
+    let orderers = [repaired, start_orderer(&host("b")).await, start_orderer(&host("c")).await];
+    admin.create_channel(None, TIMEOUT).await.unwrap();
+    stop(orderers).await;
+}
