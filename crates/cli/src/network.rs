@@ -20,6 +20,7 @@ use quorate_flow::App;
 use quorate_ledger::limits::MAX_NETWORK_FILE_BYTES;
 use quorate_network_services::Registry;
 use quorate_network_services::config::Configuration;
+use quorate_node_network::notary_history::Export;
 use quorate_runtime::Clock;
 use quorate_storage::network::NetworkStore;
 use serde_json::Value;
@@ -148,4 +149,15 @@ fn print_table(columns: &[&str], rows: &[Value]) -> Result<()> {
         column.set_padding((0, 2));
     }
     Ok(crate::print(&(table.trim_fmt() + "\n"))?)
+}
+
+/// Opens the final histories of notaries, and prints their digests for the operator to compare.
+fn open_histories(directories: &[PathBuf]) -> Result<Vec<Export>> {
+    let mut exports = Vec::new();
+    for directory in directories {
+        let export = Export::open(directory)?;
+        show!("{export}");
+        exports.push(export);
+    }
+    Ok(exports)
 }

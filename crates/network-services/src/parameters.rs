@@ -7,6 +7,7 @@ use quorate_ledger::network::{
     SignedParametersUpdate,
 };
 use quorate_ledger::{PLATFORM_VERSION, Timestamp};
+use quorate_node_network::notary_history::Export;
 use quorate_storage::network::{Filter, Session};
 use serde::Serialize;
 
@@ -28,8 +29,10 @@ pub enum Notary {
 pub struct Changes {
     /// The notaries to add or replace, each with whether it is validating.
     pub notaries: Vec<(Notary, bool)>,
-    /// The notaries that become former notaries. Their past signatures remain valid.
+    /// The notaries to remove. Each needs a final history, unless it is distrusted.
     pub removed_notaries: Vec<X500Name>,
+    /// The final histories of removed notaries.
+    pub notary_histories: Vec<Export>,
     /// The former notaries whose past signatures are no longer trusted.
     pub distrusted_notaries: Vec<X500Name>,
     /// The lowest platform version that may take part.
@@ -156,6 +159,15 @@ pub async fn propose(
     description: &str,
     deadline: Timestamp,
 ) -> Result<NetworkParameters, Error> {
+    // Each part has its own commit, so that a long history does not delay revocations.
+    for export in &changes.notary_histories {
+        for part in export.parts() {
+            let part = part.map_err(Error::invalid)?;
+            let mut session = registry.write().await?;
+            session.put_history_part(part).await?;
+            session.commit().await?;
+        }
+    }
     let mut change = registry.repair().await?;
     let mut parameters = change.parameters().ok_or_else(not_set)?.clone();
     if parameters.update.is_some() {
@@ -257,9 +269,12 @@ async fn apply(
         contracts: changes.contracts.as_ref().unwrap_or(&old.contracts).clone(),
         ..old.clone()
     };
-    new.replace_notaries(notaries, &changes.distrusted_notaries);
+    let histories = Vec::from_iter(changes.notary_histories.iter().map(|it| it.index().clone()));
+    new.replace_notaries(notaries, &histories, &changes.distrusted_notaries)
+        .map_err(Error::invalid)?;
     for name in &changes.distrusted_notaries {
-        let mut trusted = old.notaries.iter().map(|it| &it.identity).chain(&old.former_notaries);
+        let former = old.former_notaries.iter().map(|it| &it.identity);
+        let mut trusted = old.notaries.iter().map(|it| &it.identity).chain(former);
         if !trusted.any(|it| it.name == *name && !new.is_or_was_notary(it)) {
             return Err(Error::Invalid(format!(
                 "{name} is not a former notary; to distrust a current notary, also remove it"

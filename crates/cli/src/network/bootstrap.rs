@@ -42,8 +42,11 @@ pub(super) struct Arguments {
     /// File with the `trusted` and `retired` contracts, which replace those in the parameters
     #[arg(long, value_name = "FILE")]
     contracts: Option<PathBuf>,
-    /// Distrust all signatures of this former notary, including past ones, because its key was
-    /// compromised
+    /// Final history of a notary that is removed, as written by `quorate notary retire`
+    #[arg(long, value_name = "DIR")]
+    notary_history: Vec<PathBuf>,
+    /// Distrust all signatures of this former notary, including past ones. This invalidates
+    /// every state that has ever used it
     #[arg(long, value_name = "NAME")]
     distrust_notary: Vec<X500Name>,
     /// Propose the changed parameters instead of applying them immediately. Nodes can accept
@@ -66,6 +69,7 @@ pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         max_transaction_size: arguments.max_transaction_size,
         event_horizon_days: arguments.event_horizon,
         contracts: arguments.contracts.as_deref().map(read_contract_policy).transpose()?,
+        notary_histories: super::open_histories(&arguments.notary_history)?,
         distrusted_notaries: arguments.distrust_notary,
         proposal: arguments.propose_until.map(|update_deadline| ProposalOptions {
             description: arguments.description,

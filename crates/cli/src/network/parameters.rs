@@ -37,11 +37,14 @@ enum Command {
     Propose {
         #[command(flatten)]
         values: Values,
-        /// Notary to remove. Its states can no longer be spent, but its past signatures stay valid
+        /// Notary to remove, which needs --notary-history. Its states can no longer be spent
         #[arg(long, value_name = "NAME")]
         remove_notary: Vec<X500Name>,
-        /// Distrust all signatures of this former notary, including past ones, because its key was
-        /// compromised
+        /// Final history of a notary that is removed, as written by `quorate notary retire`
+        #[arg(long, value_name = "DIR")]
+        notary_history: Vec<PathBuf>,
+        /// Distrust all signatures of this former notary, including past ones. This invalidates
+        /// every state that has ever used it
         #[arg(long, value_name = "NAME")]
         distrust_notary: Vec<X500Name>,
         /// Description of the change, for the operators who must accept it
@@ -128,9 +131,17 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
         Command::Set(values) => {
             report("Set", &parameters::set(registry, &values.changes()?).await?)
         }
-        Command::Propose { values, remove_notary, distrust_notary, description, deadline } => {
+        Command::Propose {
+            values,
+            remove_notary,
+            notary_history,
+            distrust_notary,
+            description,
+            deadline,
+        } => {
             let changes = Changes {
                 removed_notaries: remove_notary,
+                notary_histories: super::open_histories(&notary_history)?,
                 distrusted_notaries: distrust_notary,
                 ..values.changes()?
             };

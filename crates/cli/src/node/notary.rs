@@ -6,7 +6,7 @@ mod migrate;
 mod snapshot;
 mod status;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +56,16 @@ enum Command {
     Init,
     /// Permanently stop a database notary, and export its spent states for a notary cluster
     Migrate(migrate::Arguments),
+    /// Permanently stop a notary, and export its final history for the network operator. States
+    /// that are still assigned to it can never be spent
+    Retire {
+        /// Retire although this node's own vault has unconsumed states, which are then lost
+        #[arg(long)]
+        abandon_vault: bool,
+        /// The directory to write the history to
+        #[arg(value_name = "DIR")]
+        output: PathBuf,
+    },
     /// Create, verify or restore a snapshot of a notary cluster's worker
     #[command(subcommand)]
     Snapshot(snapshot::Command),
@@ -108,6 +118,7 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             Ok(ExitCode::SUCCESS)
         }
         Command::Migrate(arguments) => migrate::run(arguments, node).await,
+        Command::Retire { abandon_vault, output } => retire(node, &output, abandon_vault).await,
         Command::Snapshot(command) => snapshot::run(command, node).await,
         Command::Recover { dry_run } => recover(node, dry_run).await,
         Command::Resume {
@@ -124,6 +135,28 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         }
     })
     .await
+}
+
+async fn retire(
+    node: quorate_node::NodeOptions,
+    output: &Path,
+    abandon_vault: bool,
+) -> Result<ExitCode> {
+    let is_worker = node.configuration.notary_ordering().is_some();
+    let export = {
+        let progress = Progress::new();
+        let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
+        notary::retire(node, output, abandon_vault, &on_progress).await?
+    };
+    show!("{export}");
+    show!("Give {} to the network operator, and confirm the digest separately.", output.display());
+    if is_worker {
+        show!(
+            "WARNING: run this command on EVERY worker, and hand over all histories. A transaction \
+             that is in none of them becomes invalid."
+        );
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitCode> {

@@ -150,7 +150,7 @@ fn notaries(parameters: &NetworkParameters) -> Vec<(&Party, String)> {
         let default = if index == 0 { ", default" } else { "" };
         (&notary.identity, format!("{kind}{default}"))
     });
-    let former = parameters.former_notaries.iter();
+    let former = parameters.former_notaries.iter().map(|former| &former.identity);
     current.chain(former.map(|party| (party, "former notary".to_owned()))).collect()
 }
 

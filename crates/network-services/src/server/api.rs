@@ -110,6 +110,7 @@ pub(super) fn router(registry: Arc<Registry>, metrics: &Metrics) -> Router {
         .route("/network-map/receipt", post(receipt))
         .route("/network-map/node-info/{hash}", get(node_info))
         .route("/network-map/network-parameters/{hash}", get(network_parameters))
+        .route("/network-map/notary-history/{hash}", get(notary_history))
         .route("/network-map/my-hostname", get(my_hostname))
         .route("/network-map/{uuid}", get((unsupported, NO_PRIVATE_MAPS)))
         .fallback((StatusCode::NOT_FOUND, "there is no such endpoint"))
@@ -281,6 +282,12 @@ async fn network_parameters(State(api): Shared, Path(hash): Path<String>) -> Res
     let hash: SecureHash = hash.parse().map_err(Error::invalid)?;
     let found = api.registry.read().await?.parameters(&hash).await?;
     found.ok_or_else(|| Error::NotFound(format!("the network parameters {hash} are unknown")))
+}
+
+async fn notary_history(State(api): Shared, Path(hash): Path<String>) -> Result<Vec<u8>> {
+    let hash: SecureHash = hash.parse().map_err(Error::invalid)?;
+    let found = api.registry.read().await?.history_part(&hash).await?;
+    found.ok_or_else(|| Error::NotFound(format!("no notary history has the part {hash}")))
 }
 
 async fn my_hostname(Extension(Origin(origin)): Extension<Origin>) -> String {

@@ -5,12 +5,14 @@ use quorate_identity::{
     CertRole, CertificatePath, Crl, Identity, KeyPair, Revocation, SecureHash, SigningKey,
     TrustStore,
 };
-use quorate_ledger::Timestamp;
 use quorate_ledger::network::{SignedNodeInfo, SignedParametersAck};
+use quorate_ledger::notary_history::Index;
+use quorate_ledger::{Timestamp, TxId};
 use quorate_network_services::doorman;
 use quorate_network_services::members::revoke;
 use quorate_network_services::parameters::{self, Changes, Notary};
 use quorate_network_services::signers::Signers;
+use quorate_node_network::notary_history::{Export, write_part};
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, Issuer};
 
 use crate::support::{
@@ -266,7 +268,18 @@ async fn proposal_takes_effect_on_the_flag_day(database: Database) {
     let mut remove = Changes { distrusted_notaries: vec![name("Notary")], ..Changes::default() };
     assert_refused(propose(&remove).await, "not a former notary");
     remove.removed_notaries = std::mem::take(&mut remove.distrusted_notaries);
-    assert_eq!(propose(&remove).await.unwrap().former_notaries, [service.party()].into());
+    assert_refused(propose(&remove).await, "without a final history");
+    let directory = tempfile::tempdir().unwrap();
+    let mut index = Index::new(service.party());
+    let page = index.push(service.key(), &[TxId::new(SecureHash::ZERO)]).unwrap();
+    write_part(directory.path(), &page).unwrap();
+    remove.notary_histories = vec![Export::finish(directory.path(), &index).unwrap()];
+    let retired = propose(&remove).await.unwrap();
+    assert_eq!(retired.former_notary(&service.party()).unwrap().history, index.digest());
+    for part in [page, index.encode()] {
+        let path = format!("/network-map/notary-history/{}", SecureHash::sha256(&part));
+        assert_eq!(network.b.get(&path).await.body, part);
+    }
     assert_refused(revoke(a, worker.name(), false).await, "provides a notary");
     revoke(a, service.name(), true).await.unwrap();
     assert_eq!(network.listed().await, ["Alice"]);

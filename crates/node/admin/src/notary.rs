@@ -1,5 +1,5 @@
 //! The operator's commands for a notary's database of spent states: [`initialise`], [`recover`],
-//! [`resume`] and [`migrate()`].
+//! [`resume`], [`migrate()`] and [`retire()`].
 //!
 //! They run in the command's own process, and work alike on a notary's own database and on one that
 //! workers share. A recovery quarantines the database and rebuilds the spent states from the signed
@@ -9,6 +9,7 @@
 mod collect;
 pub mod migrate;
 mod report;
+mod retire;
 pub mod snapshot;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use self::collect::{Collector, MAX_CONCURRENT_MEMBERS};
 pub use self::migrate::{MigrationError, migrate};
 pub use self::report::{MemberReport, RecoveryReport};
 use self::report::{STARTED_SETTING, member_setting};
+pub use self::retire::{RetirementError, retire};
 
 /// The lease under which the commands write to spent states without being the node's active
 /// instance. A second command takes it from the first.

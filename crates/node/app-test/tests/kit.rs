@@ -19,7 +19,7 @@ use quorate_flow::{
     Session, SideEffect, StatesToRecord,
 };
 use quorate_identity::SecureHash;
-use quorate_ledger::network::{NetworkParameters, NotaryInfo};
+use quorate_ledger::network::{FormerNotary, NetworkParameters, NotaryInfo};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{
@@ -342,7 +342,10 @@ fn kit_applies_every_rule_of_the_verifier() {
         .map(|name| NotaryInfo { identity: party(name), validating: false });
     let parameters = NetworkParameters {
         max_transaction_size: verdicts::MAX_TRANSACTION_SIZE,
-        former_notaries: [party("FormerNotary")].into(),
+        former_notaries: vec![FormerNotary {
+            identity: party("FormerNotary"),
+            history: SecureHash::ZERO,
+        }],
         contracts: verdicts::contract_policy(),
         ..NetworkParameters::initial(notaries.to_vec(), Timestamp::EPOCH)
     };

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use quorate_identity::{CertificateName, IssueError, KeyStoreError, SecureHash, X500Name};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::NetworkError;
+use quorate_ledger::network::{NetworkError, NotaryListError};
 use quorate_node_config::{ConfigurationError, FILE_NAME};
 use quorate_node_keys::NodeKeysError;
 use quorate_node_network::map::{LocalNodeInfoError, NetworkFileError};
+use quorate_node_network::notary_history::HistoryError;
 
 use super::{CONFIGURATION_SUFFIX, MAX_NODES};
 
@@ -36,6 +37,12 @@ pub enum BootstrapError {
         /// The number of node configurations that the bootstrapper found.
         count: usize,
     },
+    /// The directory omits a notary that has not retired, or provides one that has.
+    #[error(transparent)]
+    Notaries(#[from] NotaryListError),
+    /// The final history of a notary cannot be copied.
+    #[error(transparent)]
+    History(#[from] HistoryError),
     /// Another network bootstrapper process is running in the same directory.
     #[error("another bootstrapper is running in {}; wait until it has finished",
         .directory.display())]

@@ -28,10 +28,12 @@ use quorate_node_network::map::{
     ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE,
     PublishedNodeInfo, node_info_file,
 };
+use quorate_node_network::notary_history::Export;
 use quorate_runtime::{Clock, Entropy};
 
 mod authority;
 mod error;
+mod histories;
 mod members;
 mod migration;
 mod parameters;
@@ -75,8 +77,9 @@ pub struct BootstrapOptions {
     pub event_horizon_days: Option<u32>,
     /// The trusted and retired contracts, which replace those in the network parameters.
     pub contracts: Option<ContractPolicy>,
-    /// Former notaries whose signatures, including past ones, are no longer trusted. Use this after
-    /// a notary key is stolen.
+    /// The final histories of the notaries that the directory no longer provides.
+    pub notary_histories: Vec<Export>,
+    /// Former notaries whose signatures, including past ones, are no longer trusted.
     pub distrusted_notaries: Vec<X500Name>,
     /// If set, changed network parameters are proposed to the nodes instead of taking effect
     /// immediately.
@@ -133,8 +136,12 @@ pub fn bootstrap(
     let member_notaries = members.notaries(options, &plan, &parameters)?;
     check_new_identities(&plan, &existing, &services, &members)?;
     // Validate the options with the existing notaries, because new notaries may not have keys yet.
-    let previous_notaries = parameters.notaries().to_vec();
-    let trial = parameters.apply_options(options, previous_notaries, now);
+    let mut remaining = parameters.notaries().to_vec();
+    remaining.retain(|notary| {
+        member_notaries.iter().any(|it| it.identity == notary.identity)
+            || plan.nodes.iter().any(|node| node.notary_name() == Some(&notary.identity.name))
+    });
+    let trial = parameters.apply_options(options, remaining, now)?;
     sign(&trial, &ca)?;
     if let Some(proposal) = &options.proposal
         && proposal.update_deadline <= now
@@ -195,7 +202,8 @@ pub fn bootstrap(
         .collect::<BTreeMap<_, _>>()
         .into_values()
         .collect();
-    let desired = parameters.apply_options(options, notaries, now);
+    let desired = parameters.apply_options(options, notaries, now)?;
+    histories::distribute(&options.notary_histories, &desired, &plan, &work_dir)?;
     warnings.extend(parameters.removed_notary_warnings(&desired));
     warnings.extend(parameters.ineffective_distrust_warnings(options, &desired));
     if desired.notaries.is_empty() {

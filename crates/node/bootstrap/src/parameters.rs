@@ -109,12 +109,14 @@ impl ExistingParameters {
         options: &BootstrapOptions,
         notaries: Vec<NotaryInfo>,
         now: Timestamp,
-    ) -> NetworkParameters {
+    ) -> Result<NetworkParameters, BootstrapError> {
         let mut parameters = match &self.newest {
             Some((_, newest)) => newest.clone(),
             None => NetworkParameters::initial(Vec::new(), now),
         };
-        parameters.replace_notaries(notaries, &options.distrusted_notaries);
+        let histories =
+            Vec::from_iter(options.notary_histories.iter().map(|it| it.index().clone()));
+        parameters.replace_notaries(notaries, &histories, &options.distrusted_notaries)?;
         if let Some(version) = options.minimum_platform_version {
             parameters.minimum_platform_version = version;
         }
@@ -137,7 +139,7 @@ impl ExistingParameters {
             parameters.epoch = parameters.epoch.max(proposed).saturating_add(1);
             parameters.modified_time = now;
         }
-        parameters
+        Ok(parameters)
     }
 
     /// Returns the notaries listed in the existing network parameters.
@@ -161,7 +163,7 @@ impl ExistingParameters {
             .filter(|notary| !desired.is_notary(&notary.identity))
             .map(|notary| {
                 let past_signatures = match desired.is_or_was_notary(&notary.identity) {
-                    true => "its past signatures remain valid",
+                    true => "the transactions in its final history remain valid",
                     false => {
                         "transactions that it signed are rejected by nodes that do not have \
                          them yet"
@@ -170,7 +172,7 @@ impl ExistingParameters {
                 format!(
                     "{} (key {}) is no longer a notary of the network, because no \
                      configuration in this directory provides it; its states cannot be spent \
-                     until it is a notary again; {past_signatures}",
+                     any more; {past_signatures}",
                     notary.identity,
                     notary.identity.owning_key.to_string_short()
                 )
@@ -190,7 +192,7 @@ impl ExistingParameters {
         let distrusted_names: BTreeSet<&X500Name> = newest
             .flat_map(|newest| {
                 let present = newest.notaries.iter().map(|notary| &notary.identity);
-                present.chain(&newest.former_notaries)
+                present.chain(newest.former_notaries.iter().map(|former| &former.identity))
             })
             .filter(|notary| !desired.is_or_was_notary(notary))
             .map(|notary| &notary.name)

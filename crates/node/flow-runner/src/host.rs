@@ -17,6 +17,7 @@ use quorate_flow::{
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
 use quorate_ledger::limits::MAX_LOAD_BYTES;
+use quorate_ledger::network::FormerNotary;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery, VaultUpdate};
 use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
 use quorate_ledger::{
@@ -696,6 +697,13 @@ impl<'a> verifier::Host for VerifierHost<'a> {
             true => StoredStatus::Final,
             false => StoredStatus::InFlight,
         }))
+    }
+
+    async fn is_in_history(&self, notary: &FormerNotary, id: TxId) -> Result<bool, HostError> {
+        let network = Arc::clone(&self.0.network.borrow());
+        // The box keeps this rare path out of the future of every request.
+        let page = Box::pin(network.notary_histories().find(notary, id)).await;
+        Ok(page.map_err(|error| HostError::Transient(error_chain(&error)))?.is_some())
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

@@ -12,7 +12,8 @@ use futures::stream::FuturesUnordered;
 use quorate_identity::{Party, SigningKey, X500Name};
 pub use quorate_ledger::NotaryStatus;
 use quorate_ledger::{
-    HashedTxId, NotaryStatusRequest, SignedNotaryStatus, StateRef, TxId, try_sign_batch,
+    HashedTxId, NotarisationRequest, NotaryStatusRequest, SignedNotaryStatus, StateRef, TxId,
+    try_sign_batch,
 };
 use quorate_node_network::notary_queries::StatusQuery;
 use quorate_notary::cluster::Worker;
@@ -48,6 +49,9 @@ pub struct NotaryStatusError {
 ///
 /// The lists may have any length. A spent state stays spent, but a request that is still on its way
 /// to the notary may spend any other state at any time.
+///
+/// A former notary is not asked, because its key proves nothing. Its final history gives the
+/// signatures, all other `transactions` count as cancelled, and `states` are not looked up.
 pub async fn ask_notary(
     client: &PeerClient,
     network: &NetworkSnapshot,
@@ -55,6 +59,9 @@ pub async fn ask_notary(
     states: &[StateRef],
     transactions: &[TxId],
 ) -> Result<NotaryStatus, NotaryStatusError> {
+    if !network.parameters().is_notary(notary) {
+        return Box::pin(final_status(network, notary, transactions)).await;
+    }
     let mut workers = network.serving_nodes(&notary.name);
     let mut status = NotaryStatus::default();
     // All states are looked up before any transaction. Otherwise a state could appear to be spent
@@ -77,6 +84,29 @@ pub async fn ask_notary(
         let page = ask_any_worker(&notary.name, &mut workers, ask).await?;
         status.spent.extend(page.spent);
         status.signatures.extend(page.signatures);
+    }
+    Ok(status)
+}
+
+async fn final_status(
+    network: &NetworkSnapshot,
+    notary: &Party,
+    transactions: &[TxId],
+) -> Result<NotaryStatus, NotaryStatusError> {
+    let failure =
+        |reason: String| NotaryStatusError { notary: notary.name.clone(), failures: vec![reason] };
+    let Some(former) = network.parameters().former_notary(notary) else {
+        return Err(failure("it is not in the network parameters".to_owned()));
+    };
+    let mut status = NotaryStatus::default();
+    for &tx in transactions {
+        let found = network.notary_histories().find(former, tx).await;
+        if let Some(page) = found.map_err(|error| failure(error_chain(&error)))? {
+            status.signatures.extend(page.signature(&tx).map(|signature| (tx, signature)));
+        } else {
+            let spender = NotarisationRequest::for_cancellation(tx).tx();
+            status.spent.insert(StateRef::cancellation_marker(tx), HashedTxId::of(&spender));
+        }
     }
     Ok(status)
 }

@@ -39,6 +39,8 @@ pub mod network;
 pub mod notarisation;
 pub mod notary_change;
 mod notary_error;
+#[cfg(not(target_family = "wasm"))]
+pub mod notary_history;
 mod reference;
 pub mod scheduled;
 pub mod schema;

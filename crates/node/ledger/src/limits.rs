@@ -185,7 +185,7 @@ const _: () = assert!(
 );
 #[cfg(not(target_family = "wasm"))]
 const _: () = assert!(
-    2 * MAX_NOTARIES * (MAX_NAME_BYTES + 64)
+    2 * MAX_NOTARIES * (MAX_NAME_BYTES + 96)
         + MAX_DESCRIPTION_BYTES
         + MAX_PATH_CERTIFICATES * (MAX_CERTIFICATE_BYTES + 4)
         + ENVELOPE_OVERHEAD_BYTES

@@ -29,9 +29,11 @@ use crate::{
     time::Timestamp,
 };
 
+mod former_notary;
 mod map;
 mod notary_info;
 
+pub use former_notary::{FormerNotary, NotaryListError};
 pub use map::{MapId, MapReceipt, NetworkMapContent, SignedNetworkMap, SignedParametersAck};
 pub use notary_info::NotaryInfo;
 
@@ -466,10 +468,9 @@ pub struct NetworkParameters {
     /// duplicate messages from a peer that has reset its queues. A network map service also drops
     /// nodes that have not published their node info for this long.
     pub event_horizon_days: u32,
-    /// Parties that used to be notaries. Their past signatures remain valid, but new transactions
-    /// cannot use them.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub former_notaries: BTreeSet<Party>,
+    /// The retired notaries. New transactions cannot use them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_notaries: Vec<FormerNotary>,
     /// The contract code that all nodes trust, and the code that is retired on all nodes.
     #[serde(default, skip_serializing_if = "ContractPolicy::is_empty")]
     pub contracts: ContractPolicy,
@@ -487,7 +488,7 @@ impl NetworkParameters {
             modified_time,
             epoch: 1,
             event_horizon_days: 30,
-            former_notaries: BTreeSet::new(),
+            former_notaries: Vec::new(),
             contracts: ContractPolicy::default(),
         }
     }
@@ -507,10 +508,9 @@ impl NetworkParameters {
         self.notaries.iter().any(|notary| notary.identity == *party)
     }
 
-    /// Returns true if `party` matches a current or former notary in both name and key, so that its
-    /// notary signatures are valid.
+    /// Returns true if `party` matches a current or former notary in both name and key.
     pub fn is_or_was_notary(&self, party: &Party) -> bool {
-        self.is_notary(party) || self.former_notaries.contains(party)
+        self.is_notary(party) || self.former_notary(party).is_some()
     }
 
     /// Returns the extra time for which nodes, by default, keep detecting duplicate messages from a
@@ -549,7 +549,9 @@ impl NetworkParameters {
         if former.len() > MAX_NOTARIES {
             return Err(FieldError::TooManyNotaries(former.len(), "former notaries"));
         }
-        if let Some(party) = former.iter().find(|party| self.is_notary(party)) {
+        if let Some(party) =
+            former.iter().map(|it| &it.identity).find(|party| self.is_notary(party))
+        {
             return Err(FieldError::CurrentAndFormer(party.clone()));
         }
         self.contracts.validate()?;
@@ -563,23 +565,6 @@ impl NetworkParameters {
         check_size("maxMessageSize", size, MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES)?;
         let size = self.max_transaction_size;
         check_size("maxTransactionSize", size, 1, MAX_TRANSACTION_BYTES)
-    }
-
-    /// Makes `notaries` the current notaries. Removed notaries become former notaries,
-    /// because their signatures appear in backchains that other nodes have yet to verify. Former
-    /// notaries with a `distrusted` name are dropped.
-    pub fn replace_notaries(&mut self, notaries: Vec<NotaryInfo>, distrusted: &[X500Name]) {
-        let previous = std::mem::replace(&mut self.notaries, notaries);
-        // Applications use the first notary by default, so new notaries go after the existing ones.
-        self.notaries.sort_by_key(|notary| {
-            let mut existing = previous.iter();
-            let position = existing.position(|known| known.identity.name == notary.identity.name);
-            position.unwrap_or(usize::MAX)
-        });
-        let mut former = std::mem::take(&mut self.former_notaries);
-        former.extend(previous.into_iter().map(|notary| notary.identity));
-        former.retain(|notary| !self.is_notary(notary) && !distrusted.contains(&notary.name));
-        self.former_notaries = former;
     }
 }
 

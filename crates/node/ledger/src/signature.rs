@@ -283,6 +283,6 @@ fn sign<E>(
     Ok(TransactionSignature { by: by.clone(), signature, metadata, proof: None })
 }
 
-fn batch_leaf(id: &TxId) -> SecureHash {
+pub(crate) fn batch_leaf(id: &TxId) -> SecureHash {
     SecureHash::double_hash(id.as_bytes())
 }

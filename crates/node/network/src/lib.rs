@@ -7,6 +7,7 @@
 //!   [`agreement`] tracks which proposed parameters the operator has accepted.
 //! * [`map_service`] polls the network map service, caches its map and publishes the node info.
 //!   [`services`] locates that service and the [`doorman`], with which a node registers.
+//! * [`notary_history`] holds the final histories of retired notaries.
 //! * [`router`] moves messages between the durable queues and peers. [`witness`] detects a rollback of
 //!   the database from what peers have received.
 //! * [`peer_queries`] exchanges requests that bypass the queues. A query implements
@@ -25,6 +26,7 @@ pub mod map_service;
 pub mod metrics;
 pub mod module_query;
 pub mod notary_evidence;
+pub mod notary_history;
 pub mod notary_queries;
 pub mod peer_queries;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -34,6 +34,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 mod directory;
 pub mod files;
+mod histories;
 mod listing;
 mod own_info;
 mod parameters;
@@ -213,6 +214,7 @@ impl NetworkMap {
         let agreed = AcceptedParametersSender::new(None);
         let parameters = ParametersWatcher::load(
             listing,
+            base_directory,
             parameters_directory,
             agreed.subscribe(),
             trust.clone(),
@@ -413,6 +415,11 @@ impl NetworkMap {
     /// Spawns a task in `tasks` that polls the network map files until shutdown is requested.
     pub fn spawn_watcher(self, tasks: &Tasks) {
         tracing::debug!(directory = %self.directory.path().display(), "watching for node infos");
+        let completing = histories::keep_complete(self.subscribe());
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn("notary histories", async move {
+            shutdown.run(Box::pin(completing)).await;
+        });
         tasks.spawn("network map", self.run(tasks.shutdown().clone()));
     }
 

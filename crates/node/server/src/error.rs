@@ -217,10 +217,11 @@ pub enum NodeError {
         /// The legal name of the notary.
         notary: X500Name,
     },
-    /// The notary has been migrated to a notary cluster.
+    /// The notary has retired, or has been migrated to a notary cluster.
     #[error(
-        "`quorate notary migrate` has permanently sealed this notary's spent states, so this node \
-         never signs again; start the workers of the notary cluster instead"
+        "`quorate notary retire` or `quorate notary migrate` has permanently sealed this notary's \
+         spent states, so this node never signs again; after a migration, start the workers of the \
+         notary cluster instead"
     )]
     NotarySealed,
     /// A worker of a database notary is configured for a cluster that lacks its spent states.

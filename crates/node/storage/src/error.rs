@@ -123,7 +123,7 @@ pub enum Error {
         reason: String,
     },
     /// The notary's spent states have been sealed, so no instance may use the database.
-    #[error("`quorate notary migrate` has permanently sealed this notary's spent states")]
+    #[error("a retirement or migration has permanently sealed this notary's spent states")]
     NotarySealed,
     /// The spent states cannot be exported, because they can still change.
     #[error("the database has no seal; it may have failed over to a replica that lacks commits")]

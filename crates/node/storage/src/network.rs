@@ -342,6 +342,22 @@ impl Session {
         self.execute("storing parameters", sql, parameters).await
     }
 
+    /// Returns the index or page of a retired notary's history that has this hash.
+    pub async fn history_part(&mut self, hash: &SecureHash) -> Result<Option<Vec<u8>>, Error> {
+        let sql = "SELECT content FROM network_notary_histories WHERE hash = $1";
+        let row = self.first("reading a notary history", sql, values![hash.as_bytes()]);
+        row.await?.map(|row| row.bytes(0)).transpose()
+    }
+
+    /// Stores an index or page of a retired notary's history under its hash.
+    pub async fn put_history_part(&mut self, content: Vec<u8>) -> Result<(), Error> {
+        let sql = "INSERT INTO network_notary_histories (hash, content) VALUES ($1, $2)
+                   ON CONFLICT (hash) DO NOTHING";
+        let hash = SecureHash::sha256(&content);
+        let parameters = values![hash.as_bytes(), content];
+        self.execute("storing a notary history", sql, parameters).await
+    }
+
     fn connection(&mut self) -> &mut Connection {
         self.guard.0.as_mut().expect("only drop takes the connection")
     }

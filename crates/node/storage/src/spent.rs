@@ -94,6 +94,19 @@ impl Store {
         found.await?.iter().map(|row| row.tx_id(0)).collect()
     }
 
+    /// Returns up to `limit` of the transactions and cancellations that the notary has committed,
+    /// ordered by id and starting after `after`.
+    pub async fn notarised_after(
+        &self,
+        after: Option<TxId>,
+        limit: u32,
+    ) -> Result<Vec<TxId>, Error> {
+        let sql = "SELECT tx_id FROM notary_transactions WHERE tx_id > $1 ORDER BY tx_id LIMIT $2";
+        let after = after.map(|tx| tx.as_bytes().to_vec()).unwrap_or_default();
+        let parameters = values![after, limit.min(MAX_ROWS)];
+        self.fetch_all(OPERATION, sql, parameters, |row| row.tx_id(0)).await
+    }
+
     /// Returns whether the notary has committed anything other than cancellations.
     pub async fn has_notarised(&self) -> Result<bool, Error> {
         // A cancellation has one row in each table. A transaction without inputs has no state.

@@ -139,7 +139,7 @@ pub async fn migrate(
         let snapshot = SnapshotWriter::create(output, &keys)?;
         let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
         if !is_sealed(&spent).await? {
-            seal(&node, &spent, &seal_file).await?;
+            seal(&node, &spent, &seal_file, false).await?;
         }
         let exported = export(&spent, &seal_file, snapshot, progress).await;
         exported.map_err(|error| MigrationError::Export(Box::new(error)))
@@ -173,7 +173,7 @@ fn check_cluster<'a>(
 }
 
 /// Returns whether the database is sealed. Fails if it may have lost spent states.
-async fn is_sealed(spent: &SpentStates<'_>) -> Result<bool> {
+pub(super) async fn is_sealed(spent: &SpentStates<'_>) -> Result<bool> {
     match spent.store.verify_as_instance().await {
         Ok(()) => Ok(false),
         Err(StoreError::NotarySealed) => Ok(true),
@@ -194,7 +194,12 @@ async fn is_active(node: &OfflineNode) -> Result<bool> {
     }))
 }
 
-async fn seal(node: &OfflineNode, spent: &SpentStates<'_>, seal_file: &SealFile) -> Result<()> {
+pub(super) async fn seal(
+    node: &OfflineNode,
+    spent: &SpentStates<'_>,
+    seal_file: &SealFile,
+    abandon_vault: bool,
+) -> Result<()> {
     if seal_file.exists() {
         return Err(MigrationError::OtherDatabase);
     }
@@ -205,7 +210,7 @@ async fn seal(node: &OfflineNode, spent: &SpentStates<'_>, seal_file: &SealFile)
     }
     let unconsumed = VaultQuery::default();
     let vault = node.prepared.store.vault_query(&unconsumed).await?;
-    if !vault.states.is_empty() {
+    if !abandon_vault && !vault.states.is_empty() {
         return Err(MigrationError::VaultNotEmpty);
     }
     let directory = &node.prepared.configuration.base_directory;

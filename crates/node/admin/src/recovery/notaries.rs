@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_flow::{Finality, Recording, StatesToRecord};
-use quorate_identity::X500Name;
+use quorate_identity::{Party, X500Name};
 use quorate_ledger::vault::Cursor;
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TxId};
 use quorate_node::OfflineNode;
@@ -71,12 +71,12 @@ impl Comparison<'_> {
             after = page.last().copied();
             done += page.len() as u64;
             let ids: Vec<TxId> = page.iter().map(|found| found.tx).collect();
-            let mut by_notary: BTreeMap<Option<X500Name>, Vec<SignedTransaction>> = BTreeMap::new();
+            let mut by_notary: BTreeMap<Option<Party>, Vec<SignedTransaction>> = BTreeMap::new();
             let stored = self.ledger.transactions(&ids).await?;
             for stored in stored.into_values().filter(|it| !it.is_final) {
                 let wire = stored.transaction.wire();
                 let notary = wire.notary().filter(|_| wire.needs_notary());
-                let group = by_notary.entry(notary.map(|notary| notary.name.clone()));
+                let group = by_notary.entry(notary.cloned());
                 group.or_default().push(stored.transaction);
             }
             let mut unit = UnitOfWork::new();
@@ -84,7 +84,7 @@ impl Comparison<'_> {
                 let states: Vec<StateRef> = transactions.iter().flat_map(used_states).collect();
                 let ids: Vec<TxId> = transactions.iter().map(SignedTransaction::id).collect();
                 let status = match notary {
-                    Some(notary) => self.ask(&notary, &states, &ids).await,
+                    Some(notary) => self.ask(&notary.name, Some(&notary), &states, &ids).await,
                     None => NotaryStatus::default(),
                 };
                 for transaction in transactions {
@@ -194,7 +194,7 @@ impl Comparison<'_> {
             }
             let mut consumed = Vec::new();
             for (notary, states) in by_notary {
-                let status = self.ask(&notary, &states, &[]).await;
+                let status = self.ask(&notary, None, &states, &[]).await;
                 // Ignore any state in the response that this notary was not asked about.
                 for state in states {
                     if let Some(consumer) = status.spent.get(&state) {
@@ -208,15 +208,22 @@ impl Comparison<'_> {
         }
     }
 
-    /// Asks a notary. If it fails, the status is empty, and the notary is not asked again.
-    async fn ask(&mut self, name: &X500Name, states: &[StateRef], ids: &[TxId]) -> NotaryStatus {
+    /// Asks a notary. If it fails, the status is empty, and the notary is not asked again. Without an
+    /// `identity`, it must be a current notary, because a final history lists no spent states.
+    async fn ask(
+        &mut self,
+        name: &X500Name,
+        identity: Option<&Party>,
+        states: &[StateRef],
+        ids: &[TxId],
+    ) -> NotaryStatus {
         if self.report.failures.iter().any(|(it, _)| it == name) {
             return NotaryStatus::default();
         }
         let network = Arc::clone(&self.node.prepared.network.borrow());
-        let notary = network.party(name);
-        let reason = match notary.filter(|it| network.parameters().is_or_was_notary(it)) {
-            None => "it is not in the network map".to_owned(),
+        let current = network.party(name).filter(|it| network.parameters().is_notary(it));
+        let reason = match identity.or(current) {
+            None => "it is not in the network map, or has retired".to_owned(),
             Some(notary) => {
                 match ask_notary(self.node.peers(), &network, notary, states, ids).await {
                     Ok(status) => return status,

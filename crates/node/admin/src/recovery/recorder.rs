@@ -9,11 +9,13 @@ use quorate_flow::{
     StatesToRecord,
 };
 use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::network::FormerNotary;
 use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
 use quorate_ledger::{Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, TxId};
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_network::map::NetworkSnapshot;
+use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Holding, NewAttachment, UnitOfWork};
 
 use super::consent;
@@ -272,6 +274,12 @@ impl verifier::Host for VerifierHost<'_> {
             true => StoredStatus::Final,
             false => StoredStatus::InFlight,
         }))
+    }
+
+    async fn is_in_history(&self, notary: &FormerNotary, id: TxId) -> Result<bool, Failure> {
+        let network = Arc::clone(&self.store.node.prepared.network.borrow());
+        let page = network.notary_histories().find(notary, id).await;
+        Ok(page.map_err(|error| HostError::Transient(error_chain(&error)))?.is_some())
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

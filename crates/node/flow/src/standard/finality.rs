@@ -377,6 +377,7 @@ async fn accept_and_wait(
     if bytes == ABORT_MESSAGE {
         return Ok(None);
     }
+    super::notarise::check_not_retired(ctx, transaction).await?;
     let signatures: Vec<TransactionSignature> =
         borsh::from_slice(&bytes).map_err(|error| session.malformed(EXPECTED, error))?;
     transaction

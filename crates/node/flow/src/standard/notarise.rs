@@ -63,6 +63,7 @@ pub(super) async fn request_cancellation(
     transaction: &SignedTransaction,
     timeout: Option<Duration>,
 ) -> Result<Option<Vec<TransactionSignature>>, FlowError> {
+    check_not_retired(ctx, transaction).await?;
     let notary = notary_of(transaction)?.clone();
     let payload = NotarisationPayload::Cancellation { tx: transaction.id(), notary };
     let message = sign_payload(ctx, payload).await?;
@@ -125,6 +126,7 @@ async fn request_until_decided(
             }
             result => result?,
         };
+        check_not_retired(ctx, transaction).await?;
         match verify_response(&session, &bytes, transaction, notary, &digest)? {
             Ok(signatures) => return Ok(signatures),
             Err(NotaryError::Overloaded { retry_after_millis }) if timeout.is_none() => {
@@ -149,6 +151,18 @@ pub(super) async fn is_validating(ctx: &Context, notary: &Party) -> Result<bool,
             notary.name
         ))
     })
+}
+
+/// Fails if the transaction's notary has left the network parameters. Nothing that its key signs
+/// counts then. The transaction stays in doubt until the node has looked it up in the final history.
+pub(super) async fn check_not_retired(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+) -> Result<(), FlowError> {
+    if let Some(notary) = transaction.wire().notary() {
+        is_validating(ctx, notary).await?;
+    }
+    Ok(())
 }
 
 /// Builds and signs the request to notarise `transaction`.

@@ -71,6 +71,21 @@ fn complete(harness: &mut Harness, flow: FlowId, (from, session): &(X500Name, Se
 }
 
 #[test]
+fn signature_that_arrives_after_the_notary_has_retired_is_refused() {
+    let (mut harness, flow) = start_notarisation(&["You"]);
+    let (from, session) = all_notary_requests(&harness).remove(0);
+    let mut network_view = Harness::network_view();
+    network_view.providers.insert(name("Notary"), vec![name("You")]);
+    network_view.notaries.clear();
+    harness.machine.set_network_view(Arc::new(network_view));
+    let signature = sign_transaction(&key("Notary"), &transaction().id());
+    let payload = NotarisationResponse::Signed(vec![signature]).encode();
+    let body = SessionMessage::Data { payload, last: true };
+    harness.run_delivery(from.organisation(), session, false, 0, body);
+    assert_contains(&harness.result(flow)[0], "not in the network parameters");
+}
+
+#[test]
 fn backoff_grows_and_survives_restarts() {
     let (mut harness, flow) = start_notarisation(&["You", "Other"]);
     let mut longest = 30.0;

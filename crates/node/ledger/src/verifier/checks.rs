@@ -112,6 +112,7 @@ pub async fn verify<H: Host>(
     let items = request.items();
     for &(transaction, policy, _) in &items {
         check_signatures(transaction, policy, rules.parameters)?;
+        check_final_history(transaction.wire(), rules.parameters, host).await?;
         host.yield_now().await;
     }
 
@@ -187,6 +188,24 @@ fn check_signatures(
         SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary).collect(),
     };
     transaction.verify_signatures_except(&exempt).map_err(|error| Rejection::new(wire.id(), error))
+}
+
+/// Checks that a former notary committed a transaction before it retired. Its signature does not
+/// prove that, because the key still exists.
+async fn check_final_history<H: Host>(
+    wire: &WireTransaction,
+    parameters: &NetworkParameters,
+    host: &H,
+) -> Result<(), H::Error> {
+    let notary = wire.notary().filter(|_| wire.needs_notary());
+    let Some(former) = notary.and_then(|notary| parameters.former_notary(notary)) else {
+        return Ok(());
+    };
+    if host.is_in_history(former, wire.id()).await? {
+        return Ok(());
+    }
+    let reason = InvalidTransaction::NotInFinalHistory(Box::new(former.identity.clone()));
+    Err(Rejection::new(wire.id(), reason).into())
 }
 
 /// Checks that `is_trusted` accepts the transaction's notary and the notary of every output. A

@@ -9,7 +9,7 @@ use super::contracts::{ContractRun, InstalledContracts, Verdict};
 use super::rejection::Rejection;
 use crate::contract_policy::Retirement;
 use crate::ledger_transaction::{Attachment, Contract};
-use crate::network::NetworkParameters;
+use crate::network::{FormerNotary, NetworkParameters};
 use crate::reference::{AttachmentId, TxId};
 use crate::signed_transaction::{SignaturePolicy, SignedTransaction};
 use crate::state::ContractRef;
@@ -109,6 +109,14 @@ pub trait Host: Sync {
         &self,
         id: TxId,
     ) -> impl Future<Output = Result<Option<StoredStatus>, Self::Error>> + Send;
+
+    /// Returns whether the final history of `notary` lists a transaction. A history that cannot be
+    /// read is a failure of the host.
+    fn is_in_history(
+        &self,
+        notary: &FormerNotary,
+        id: TxId,
+    ) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
     /// Returns whether `key` belongs to one of the node's identities.
     fn is_own_key(&self, key: &PublicKey) -> bool;

@@ -12,6 +12,7 @@ use super::contracts::{ContractRun, Verdict};
 use super::interface::{Host, Request, Rules, StoredStatus};
 use super::rejection::Rejection;
 use crate::ledger_transaction::{Attachment, Contract};
+use crate::network::FormerNotary;
 use crate::reference::{AttachmentId, TxId};
 use crate::signed_transaction::SignedTransaction;
 use crate::state::ContractRef;
@@ -26,7 +27,8 @@ pub trait MemoryStore: Sync {
     fn attachment(&self, id: &AttachmentId) -> Option<&Attachment>;
 }
 
-/// Like [`verify`], for a node that holds `own_keys` and runs only its installed contracts.
+/// Like [`verify`], for a node that holds `own_keys` and runs only its installed contracts. The final
+/// history of every former notary is empty.
 ///
 /// # Errors
 /// Returns the first rule that a transaction violates.
@@ -85,6 +87,10 @@ impl Host for MemoryHost<'_> {
             Some(_) => Some(StoredStatus::Final),
             None => self.store.is_in_flight(&id).then_some(StoredStatus::InFlight),
         })
+    }
+
+    async fn is_in_history(&self, _: &FormerNotary, _: TxId) -> Result<bool, Rejection> {
+        Ok(false)
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

@@ -65,6 +65,12 @@ pub enum InvalidTransaction {
         key = .0.owning_key.to_string_short()
     )]
     UntrustedNotary(Box<Party>),
+    /// The transaction needs a former notary, which did not commit it before it retired.
+    #[error(
+        "its notary {0} has retired, and it is not in that notary's final history; if it has the \
+         notary's signature, report a misuse of the retired key to the network operator"
+    )]
+    NotInFinalHistory(Box<Party>),
     /// A signature is missing or invalid.
     #[error(transparent)]
     Signatures(#[from] SignaturesError),

@@ -9,7 +9,7 @@ use quorate_ledger::{
     NotarisationResponse, NotaryError, SignatureMetadata, SignedTransaction, Timestamp,
     TransactionSignature, TxId, WireTransaction,
     network::{
-        NetworkMapContent, NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate,
+        FormerNotary, NetworkMapContent, NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate,
         SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo, SignedParametersAck,
         SignedParametersUpdate,
     },
@@ -174,7 +174,8 @@ fn network_parameters() {
 
     // The former notaries precede the two lists of the contract policy.
     let empty = parameters.encode();
-    parameters.former_notaries = [party("Alice")].into();
+    parameters.former_notaries =
+        vec![FormerNotary { identity: party("Alice"), history: SecureHash::ZERO }];
     let former = borsh::to_vec(&parameters.former_notaries).unwrap();
     let expected = [&empty[..empty.len() - 12], &former[..], &[0; 8]].concat();
     assert_eq!(parameters.encode(), expected);

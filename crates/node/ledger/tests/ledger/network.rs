@@ -8,8 +8,8 @@ use quorate_ledger::{
     Timestamp,
     limits::{MAX_MAP_CRLS, MAX_MESSAGE_BYTES, MIN_MESSAGE_BYTES},
     network::{
-        NetworkError, NetworkHostAndPort, NetworkMapContent, NetworkParameters, NodeInfo,
-        NotaryInfo, ParametersUpdate, PartyAndCertificate, SignedNetworkMap,
+        FormerNotary, NetworkError, NetworkHostAndPort, NetworkMapContent, NetworkParameters,
+        NodeInfo, NotaryInfo, ParametersUpdate, PartyAndCertificate, SignedNetworkMap,
         SignedNetworkParameters, SignedNodeInfo, SignedParametersAck, SignedParametersUpdate,
     },
 };
@@ -132,7 +132,10 @@ fn parameters_are_signed_by_the_network() {
     assert!(parameters().is_notary(&party("Notary")) && !parameters().is_notary(&party("Alice")));
     assert_json_round_trip(&parameters());
 
-    let later = NetworkParameters { former_notaries: [party("Alice")].into(), ..parameters() };
+    let later = NetworkParameters {
+        former_notaries: vec![FormerNotary { identity: party("Alice"), history: SecureHash::ZERO }],
+        ..parameters()
+    };
     assert!(!later.is_notary(&party("Alice")) && later.is_or_was_notary(&party("Alice")));
     assert!(later.is_or_was_notary(&party("Notary")) && !later.is_or_was_notary(&party("Bob")));
     assert_eq!(NetworkParameters::decode(&later.encode()).unwrap(), later);
@@ -203,7 +206,10 @@ fn invalid_parameters_are_rejected() {
         |bad| bad.max_transaction_size = 0,
         |bad| bad.epoch = 0,
         |bad| bad.notaries.extend(parameters().notaries),
-        |bad| bad.former_notaries = [party("Notary")].into(),
+        |bad| {
+            bad.former_notaries =
+                vec![FormerNotary { identity: party("Notary"), history: SecureHash::ZERO }]
+        },
     ];
     for change in changes {
         let mut bad = parameters();

@@ -7,6 +7,7 @@ use quorate_identity::X500Name;
 use tokio::sync::Notify;
 
 use super::{ParametersProposal, VerifiedNodeInfo, VerifiedParameters};
+use crate::notary_history::HistoryService;
 
 /// The verified content of the service's map. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -19,6 +20,7 @@ pub struct MapListing {
     pub proposed: Option<Arc<ParametersProposal>>,
     /// Requests a poll before the next regular one.
     pub(crate) poll_requests: Arc<Notify>,
+    pub(crate) history_service: Arc<HistoryService>,
 }
 
 impl MapListing {

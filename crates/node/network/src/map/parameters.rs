@@ -22,6 +22,7 @@ use super::files::{
 };
 use super::verified::{ParametersProposal, VerifiedParameters};
 use super::{MapListing, NetworkMapError};
+use crate::notary_history::NotaryHistories;
 
 /// Notifies the network map that parameters accepted by the node operator have taken effect.
 pub type AcceptedParametersSender = watch::Sender<Option<Arc<VerifiedParameters>>>;
@@ -35,6 +36,7 @@ pub(super) struct KnownParameters {
     pub(super) proposed: Option<Arc<ParametersProposal>>,
     /// The source of the parameters, if the network has a map service.
     pub(super) listing: Option<MapListing>,
+    pub(super) histories: Arc<NotaryHistories>,
 }
 
 /// Watches the network parameter files and determines the current parameters.
@@ -49,6 +51,7 @@ pub(super) struct ParametersWatcher {
 impl ParametersWatcher {
     pub(super) fn load(
         listing: Option<MapListing>,
+        base_directory: &Path,
         directory: &Path,
         agreed: watch::Receiver<Option<Arc<VerifiedParameters>>>,
         trust: TrustStore,
@@ -64,6 +67,7 @@ impl ParametersWatcher {
             WatchedFile::read(path, |path| read_parameters(path, &trust, now))
                 .map_err(NetworkMapError::Parameters)?
         };
+        let service = listing.as_ref().map(|listing| listing.history_service.clone());
         Ok(Self {
             trust,
             file,
@@ -74,6 +78,7 @@ impl ParametersWatcher {
                 hash: signed.hash(),
                 proposed: None,
                 listing,
+                histories: Arc::new(NotaryHistories::new(base_directory, service)),
             },
         })
     }

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use super::directory::VerifiedNodeInfo;
 use super::parameters::KnownParameters;
 use super::verified::ParametersProposal;
+use crate::notary_history::NotaryHistories;
 
 /// The members of the network, their addresses, and the identities that each node may act for.
 #[derive(Debug)]
@@ -159,6 +160,11 @@ impl NetworkSnapshot {
     /// Returns whether a network map service determines the members and the parameters.
     pub fn has_service(&self) -> bool {
         self.known.listing.is_some()
+    }
+
+    /// Returns the node's copy of the former notaries' final histories.
+    pub fn notary_histories(&self) -> &NotaryHistories {
+        &self.known.histories
     }
 
     /// Requests an additional poll of the network map service, if there is one.

@@ -23,6 +23,7 @@ use super::{HeldMap, MapContext, MapService, MapServiceError, MapState, REQUEST_
 use crate::agreement::accepted_hash;
 use crate::map::{MapHandle, MapListing, ParametersProposal, VerifiedParameters};
 use crate::metrics::MapMetrics;
+use crate::notary_history::HistoryService;
 
 /// The part of the polling interval that lies between two polls. The rest is left for the request,
 /// so that a change takes effect within one interval.
@@ -86,6 +87,10 @@ impl MapFollower {
             parameters: usable(parameters)?,
             proposed: None,
             poll_requests: Arc::default(),
+            history_service: Arc::new(HistoryService {
+                client: context.client.clone(),
+                url: context.url.clone(),
+            }),
         };
         let state = MapState { map, listing, awaits_own_info: true, accepted: None, failure: None };
         Ok(Self {

@@ -233,14 +233,7 @@ pub async fn create(
     progress: OnProgress<'_>,
 ) -> Result<Snapshot> {
     let stored = store.notary_replica().await?;
-    let checkpoint = match decode_checkpoint(&stored)? {
-        Some(checkpoint) if checkpoint.history() == stored.head => checkpoint,
-        None if stored.head == HistoryHead::EMPTY => return Err(SnapshotError::Empty),
-        _ => return Err(SnapshotError::UnfinishedRestore),
-    };
-    if let Some(dispute) = checkpoint.dispute(&worker.to_string()) {
-        return Err(SnapshotError::Diverged(dispute));
-    }
+    let checkpoint = complete_checkpoint(&stored, worker)?;
     let mut writer = SnapshotWriter::create(path, keys)?;
     let total = stored.head.pages;
     while writer.head().pages < total {
@@ -258,6 +251,22 @@ pub async fn create(
     }
     let configuration = stored.configuration.as_deref();
     writer.finish(&checkpoint, configuration, progress).await
+}
+
+/// Returns the checkpoint of the replica of `worker`.
+///
+/// # Errors
+/// Returns an error if the replica is new, partly restored or disputed by the other workers.
+pub fn complete_checkpoint(stored: &StoredReplica, worker: &X500Name) -> Result<Checkpoint> {
+    let checkpoint = match decode_checkpoint(stored)? {
+        Some(checkpoint) if checkpoint.history() == stored.head => checkpoint,
+        None if stored.head == HistoryHead::EMPTY => return Err(SnapshotError::Empty),
+        _ => return Err(SnapshotError::UnfinishedRestore),
+    };
+    if let Some(dispute) = checkpoint.dispute(&worker.to_string()) {
+        return Err(SnapshotError::Diverged(dispute));
+    }
+    Ok(checkpoint)
 }
 
 fn decode_checkpoint(stored: &StoredReplica) -> Result<Option<Checkpoint>> {

@@ -16,6 +16,9 @@ use crate::error::NodeError;
 /// The name of the seal file. The file is empty, or holds the initial digest of the export.
 pub const SEAL_FILE: &str = "notary-sealed";
 
+/// The name of the empty file with which `quorate notary retire` keeps a cluster's worker stopped.
+pub const RETIRED_FILE: &str = "notary-retired";
+
 /// The seal file holds no secret.
 const PUBLIC_MODE: u32 = 0o644;
 
@@ -61,6 +64,9 @@ pub fn check_not_migrated(configuration: &NodeConfiguration) -> Result<(), NodeE
         return Ok(());
     };
     let directory = &configuration.base_directory;
+    if directory.join(RETIRED_FILE).exists() {
+        return Err(NodeError::NotarySealed);
+    }
     let seal = SealFile::of(directory);
     let Some(ordering) = &notary.ordering else {
         return if seal.exists() { Err(NodeError::NotarySealed) } else { Ok(()) };

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_identity::{CertificateAuthority, NodeKeys, SecureHash, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::SignedNetworkParameters;
+use quorate_ledger::notary_history::Index;
 use quorate_node_bootstrap::KeysChange::{Created, Kept, ServiceAdded};
 use quorate_node_bootstrap::ParametersChange::{Unchanged, Updated};
 use quorate_node_bootstrap::{
@@ -17,6 +18,7 @@ use quorate_node_bootstrap::{
 use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_node_keys::load_or_create;
 use quorate_node_network::map::{NetworkMap, VerifiedParameters, node_info_file};
+use quorate_node_network::notary_history::Export;
 use quorate_runtime::{Clock, Entropy, ManualClock};
 use quorate_testkit::assert_contains;
 
@@ -303,10 +305,14 @@ fn adding_node_keeps_existing_identities() {
 
     // Removing a notary produces a warning.
     std::fs::remove_dir_all(fixture.path("Notary2")).unwrap();
+    let empty = Index::new(third.parameters.notaries[1].identity.clone());
+    fixture.options.notary_histories =
+        vec![Export::finish(&fixture.path("history"), &empty).unwrap()];
     let report = fixture.run().unwrap();
+    fixture.options.notary_histories.clear();
     assert_eq!(report.parameters.epoch, 4);
     assert_warning(&report, "O=Notary2");
-    // The removed notary is listed as a former notary until it returns or is distrusted.
+    // The removed notary is listed as a former notary until it is distrusted.
     let left = &third.parameters.notaries[1].identity;
     assert_eq!(left.name, name("Notary2"));
     let network = fixture.start("PartyB").snapshot();
@@ -327,6 +333,31 @@ fn adding_node_keeps_existing_identities() {
     let no_effect = |warning: &&String| warning.contains("has no effect");
     let no_effect: Vec<_> = report.warnings.iter().filter(no_effect).collect();
     assert!(matches!(no_effect[..], [only] if only.contains("O=Notary,")), "{report}");
+}
+
+#[test]
+fn notary_leaves_only_with_its_history_and_never_returns() {
+    let mut fixture = NetworkDir::new();
+    fixture.add_node("PartyA", 10000, DEVELOPMENT);
+    fixture.add_node("Notary", 10020, &format!("{DEVELOPMENT}notary.validating = false"));
+    let index = Index::new(fixture.run().unwrap().parameters.notaries[0].identity.clone());
+    let away = tempfile::tempdir().unwrap();
+    let history = Export::finish(away.path(), &index).unwrap();
+    fixture.options.notary_histories = vec![history.clone()];
+    fixture.assert_rejected(&["also remove that notary"]);
+
+    fixture.options.notary_histories.clear();
+    std::fs::rename(fixture.path("Notary"), away.path().join("Notary")).unwrap();
+    fixture.assert_rejected(&["O=Notary,", "quorate notary retire"]);
+    fixture.options.notary_histories = vec![history];
+    assert_eq!(fixture.run().unwrap().parameters.former_notaries[0].history, index.digest());
+
+    fixture.options.notary_histories.clear();
+    fixture.add_node("PartyB", 10010, DEVELOPMENT);
+    assert_eq!(fixture.run().unwrap().parameters_change, Unchanged);
+    assert!(fixture.path(&format!("PartyB/notary-histories/{}", index.digest())).exists());
+    std::fs::rename(away.path().join("Notary"), fixture.path("Notary")).unwrap();
+    fixture.assert_rejected(&["retired for ever"]);
 }
 
 #[test]

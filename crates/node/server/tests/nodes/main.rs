@@ -50,6 +50,7 @@ mod notary_cluster;
 mod notary_failover;
 mod notary_migration;
 mod notary_recovery;
+mod notary_retirement;
 mod operators;
 mod payments;
 mod peer_queries;

@@ -10,6 +10,7 @@ use quorate_testkit::{assert_contains, directory};
 use serde_json::json;
 
 use crate::ledger_recovery::wait_until_idle;
+use crate::notary_retirement::retire;
 use crate::world::*;
 
 /// Checks that the network's notary prevents a double spend.
@@ -156,8 +157,10 @@ async fn states_change_their_notary() {
     assert!(checked["milliseconds"].is_u64(), "{checked}");
 
     // A node that starts after a notary was removed still trusts that notary's earlier signatures.
-    old.stop().await;
-    world.remove_node("Notary").await;
+    assert_contains(&retire(&world, "Notary", false).await.unwrap_err(), "--abandon-vault");
+    let history = retire(&world, "Notary", true).await.unwrap();
+    old.stopped().await;
+    world.remove_notary("Notary", history).await;
     let c = world.start("PartyC").await;
     let client_c = c.client().await;
     let parameters = client_c.network_parameters().await.unwrap().parameters;

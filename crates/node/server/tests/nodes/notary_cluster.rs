@@ -23,6 +23,7 @@ use tokio::sync::watch;
 
 use crate::metrics::assert_cluster_metrics;
 use crate::notary_recovery::command;
+use crate::notary_retirement::retire;
 use crate::rollback::{BACK_UP, RESTORE, replace_database};
 use crate::world::*;
 
@@ -116,6 +117,27 @@ impl Cluster {
         store.close().await;
         incarnation
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_worker_retires_with_its_history_and_never_starts_again() {
+    let cluster = Cluster::on_sqlite().await;
+    let world = &cluster.world;
+    let members = world.start_all(["PartyA", "PartyB"]).await;
+    let one = cluster.start("One").await;
+    let two = cluster.start("Two").await;
+    let three = cluster.start("Three").await;
+    let client = members[0].client().await;
+    issue(&client, "10").await;
+    pay(&client, "1", "PartyA").await.unwrap();
+    wait_until_agreed(&[&one, &two, &three], 1).await;
+    retire(world, "One", false).await.expect_err("the worker is running");
+    stop_all(members.into_iter().chain([one, two, three])).await;
+
+    assert_eq!(retire(world, "One", false).await.unwrap().index().transactions, 1);
+    let configuration = load_configuration(&world.directory("One"));
+    let refused = quorate_node::seal::check_not_migrated(&configuration);
+    assert!(matches!(refused, Err(NodeError::NotarySealed)));
 }
 
 async fn status(worker: &ActiveNode) -> Option<NotaryWorkerStatus> {

@@ -8,7 +8,9 @@ use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD,
 };
 use quorate_identity::{NodeKeys, Party, SigningKey};
+use quorate_ledger::notary_history::Index;
 use quorate_node_bootstrap::BootstrapOptions;
+use quorate_node_network::notary_history::Export;
 use quorate_rpc::Client;
 use serde_json::{Value, json};
 
@@ -49,7 +51,9 @@ async fn kit_and_node_give_the_same_verdicts() {
             quorate_app_test::party(MOCK_NODE).owning_key,
         ],
     };
-    world.remove_node("FormerNotary").await;
+    let empty = Index::new(parties.former_notary.clone());
+    let history = Export::finish(&world.directory("history"), &empty).unwrap();
+    world.remove_notary("FormerNotary", history).await;
     let options = BootstrapOptions {
         max_transaction_size: Some(MAX_TRANSACTION_SIZE),
         contracts: Some(contract_policy()),

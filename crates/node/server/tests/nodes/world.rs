@@ -17,6 +17,7 @@ use quorate_node::control::NodeControl;
 use quorate_node::{LifecycleEvent, ListenAddresses, LogConnector, Node, NodeError, NodeOptions};
 use quorate_node_bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node_config::{LoadOptions, NodeConfiguration};
+use quorate_node_network::notary_history::Export;
 use quorate_rpc::control::ControlClient;
 use quorate_rpc::{Client, ClientError, Options, Password, RunningFlow};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
@@ -185,11 +186,11 @@ database {{ runMigration = true }}
         network
     }
 
-    /// Removes a node from the network. Removing a notary updates the network parameters
-    /// immediately.
-    pub(crate) async fn remove_node(&self, organisation: &str) {
+    /// Removes a retired notary from the network, and updates the network parameters immediately.
+    pub(crate) async fn remove_notary(&self, organisation: &str, history: Export) {
         std::fs::remove_dir_all(self.directory(organisation)).unwrap();
-        self.bootstrap(BootstrapOptions::default()).await;
+        let notary_histories = vec![history];
+        self.bootstrap(BootstrapOptions { notary_histories, ..BootstrapOptions::default() }).await;
     }
 
     /// Proposes network parameters with a very small `maxTransactionSize` to all nodes.

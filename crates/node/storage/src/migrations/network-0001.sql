@@ -45,3 +45,9 @@ CREATE TABLE network_map_history (
     serial BIGINT NOT NULL PRIMARY KEY,
     hash {bytes} NOT NULL
 );
+
+-- The indexes and pages of the final histories of retired notaries.
+CREATE TABLE network_notary_histories (
+    hash {bytes} NOT NULL PRIMARY KEY,
+    content {bytes} NOT NULL
+);

@@ -1,0 +1,208 @@
+//! Stores and reads the [final histories](quorate_ledger::notary_history) of retired notaries.
+//!
+//! A *part* is an index or a page. Each is a file that is named by its hash, and every read checks
+//! that hash, so neither the files nor the network map service are trusted. Nodes use
+//! [`NotaryHistories`]. An [`Export`] takes a history from the notary to the network operator.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::{fmt, fs};
+
+use quorate_identity::SecureHash;
+use quorate_ledger::network::FormerNotary;
+use quorate_ledger::notary_history::{Index, MAX_PART_BYTES, Page};
+use quorate_ledger::{DecodeError, TxId};
+use quorate_runtime::http_client::{HttpClient, HttpError, HttpUrl};
+use quorate_runtime::tasks::{TaskFailure, blocking, lock};
+
+/// The directory of all parts, in a node's base directory.
+pub const NOTARY_HISTORIES_DIRECTORY: &str = "notary-histories";
+
+/// The name of the index in an [`Export`].
+const INDEX_FILE: &str = "index";
+
+/// A history holds no secret.
+const PUBLIC_MODE: u32 = 0o644;
+
+/// The reason why a final history cannot be used. It says nothing about any transaction.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HistoryError {
+    /// A file is missing or damaged.
+    #[error(
+        "cannot read {} of a retired notary's history; copy its whole directory again",
+        .0.display()
+    )]
+    Read(PathBuf, #[source] io::Error),
+    /// A file cannot be written.
+    #[error("cannot write a retired notary's history to {}", .0.display())]
+    Write(PathBuf, #[source] io::Error),
+    /// The network map service is unreachable or has returned an error.
+    #[error("cannot download a retired notary's history from the network map service")]
+    Download(#[from] HttpError),
+    /// The network map service has returned other bytes than those with this hash.
+    #[error("the network map service returned a wrong part {0} of a retired notary's history")]
+    WrongPart(SecureHash),
+    /// A part has an unknown format.
+    #[error(transparent)]
+    Malformed(#[from] DecodeError),
+    /// The file I/O panicked.
+    #[error(transparent)]
+    Task(#[from] TaskFailure),
+}
+
+type Result<T> = std::result::Result<T, HistoryError>;
+
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)
+        .and_then(|file| file.take(MAX_PART_BYTES as u64).read_to_end(&mut bytes))
+        .map_err(|error| HistoryError::Read(path.to_owned(), error))?;
+    Ok(bytes)
+}
+
+fn write_file(directory: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    fs::create_dir_all(directory)
+        .and_then(|()| quorate_atomic_file::replace(&directory.join(name), bytes, PUBLIC_MODE))
+        .map_err(|error| HistoryError::Write(directory.to_owned(), error))
+}
+
+/// Reads the part with this hash from `directory`. Blocks.
+pub fn read_part(directory: &Path, hash: SecureHash) -> Result<Vec<u8>> {
+    let path = directory.join(hash.to_string());
+    let bytes = read_file(&path)?;
+    if SecureHash::sha256(&bytes) != hash {
+        return Err(HistoryError::Read(path, io::Error::other("the file is damaged")));
+    }
+    Ok(bytes)
+}
+
+/// Writes a part to `directory`, unless it is already there. Blocks.
+pub fn write_part(directory: &Path, bytes: &[u8]) -> Result<()> {
+    let hash = SecureHash::sha256(bytes);
+    if read_part(directory, hash).is_ok() {
+        return Ok(());
+    }
+    write_file(directory, &hash.to_string(), bytes)
+}
+
+/// A directory with one history, as `quorate notary retire` writes it. Its methods block.
+#[derive(Debug, Clone)]
+pub struct Export {
+    directory: PathBuf,
+    index: Index,
+}
+
+impl Export {
+    /// Completes an export whose pages [`write_part`] has written to `directory`, and opens it.
+    pub fn finish(directory: &Path, index: &Index) -> Result<Self> {
+        write_file(directory, INDEX_FILE, &index.encode())?;
+        Self::open(directory)
+    }
+
+    /// Opens an export, and checks that no page is missing or damaged.
+    pub fn open(directory: &Path) -> Result<Self> {
+        let index = Index::decode(&read_file(&directory.join(INDEX_FILE))?)?;
+        for hash in index.pages() {
+            Page::decode(&read_part(directory, hash)?)?;
+        }
+        Ok(Self { directory: directory.to_owned(), index })
+    }
+
+    /// Returns the index, which names the notary.
+    pub fn index(&self) -> &Index {
+        &self.index
+    }
+
+    /// Reads the pages one at a time, followed by the index.
+    pub fn parts(&self) -> impl Iterator<Item = Result<Vec<u8>>> {
+        let pages = self.index.pages().into_iter().map(|hash| read_part(&self.directory, hash));
+        pages.chain([Ok(self.index.encode())])
+    }
+}
+
+impl fmt::Display for Export {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Index { notary, transactions, .. } = &self.index;
+        let digest = self.index.digest();
+        write!(f, "Final history of {notary}: {transactions} transaction(s), digest {digest}")
+    }
+}
+
+/// The network map service from which missing parts are downloaded.
+pub(crate) struct HistoryService {
+    pub(crate) client: HttpClient,
+    /// The URL that ends with `/network-map`.
+    pub(crate) url: HttpUrl,
+}
+
+impl fmt::Debug for HistoryService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryService").finish_non_exhaustive()
+    }
+}
+
+/// A node's copy of the histories. Only the indexes stay in memory. All methods are
+/// cancellation-safe.
+#[derive(Debug)]
+pub struct NotaryHistories {
+    directory: PathBuf,
+    service: Option<Arc<HistoryService>>,
+    indexes: Mutex<BTreeMap<SecureHash, Arc<Index>>>,
+}
+
+impl NotaryHistories {
+    pub(crate) fn new(base_directory: &Path, service: Option<Arc<HistoryService>>) -> Self {
+        let directory = base_directory.join(NOTARY_HISTORIES_DIRECTORY);
+        Self { directory, service, indexes: Mutex::default() }
+    }
+
+    /// Returns the page that lists transaction `id`, or `None` if `notary` never committed it.
+    pub async fn find(&self, notary: &FormerNotary, id: TxId) -> Result<Option<Page>> {
+        let index = self.index(notary.history).await?;
+        for hash in index.pages_for(&id) {
+            let page = Page::decode(&self.part(hash).await?)?;
+            if page.contains(&id) {
+                return Ok(Some(page));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks all parts of a history, and downloads those that are missing.
+    pub(crate) async fn complete(&self, notary: &FormerNotary) -> Result<()> {
+        let index = self.index(notary.history).await?;
+        for hash in index.pages() {
+            self.part(hash).await?;
+        }
+        Ok(())
+    }
+
+    async fn index(&self, digest: SecureHash) -> Result<Arc<Index>> {
+        let cached = lock(&self.indexes).get(&digest).cloned();
+        if let Some(index) = cached {
+            return Ok(index);
+        }
+        let index = Arc::new(Index::decode(&self.part(digest).await?)?);
+        lock(&self.indexes).insert(digest, Arc::clone(&index));
+        Ok(index)
+    }
+
+    async fn part(&self, hash: SecureHash) -> Result<Vec<u8>> {
+        let directory = self.directory.clone();
+        let stored = blocking("read a notary history", move || read_part(&directory, hash)).await?;
+        let Some(service) = self.service.as_ref().filter(|_| stored.is_err()) else {
+            return stored;
+        };
+        let url = service.url.join(&format!("notary-history/{hash}"));
+        let bytes = service.client.get(&url, MAX_PART_BYTES).await?;
+        if SecureHash::sha256(&bytes) != hash {
+            return Err(HistoryError::WrongPart(hash));
+        }
+        let directory = self.directory.clone();
+        let store = move || write_part(&directory, &bytes).map(|()| bytes);
+        blocking("write a notary history", store).await?
+    }
+}

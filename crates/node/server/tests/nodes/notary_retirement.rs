@@ -1,0 +1,142 @@
+//! Tests that the key of a retired notary cannot add history.
+
+use std::sync::Arc;
+
+use quorate_cash::cash;
+use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, SigningKey};
+use quorate_ledger::network::{FormerNotary, SignedNetworkParameters};
+use quorate_ledger::notary_history::Index;
+use quorate_ledger::{
+    NotaryStatus, SignedTransaction, StateRef, TransactionBuilder, TxId, WireTransaction,
+    notary_change, try_sign_transaction,
+};
+use quorate_node::OfflineNode;
+use quorate_node_admin::notary::{self, RetirementError};
+use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
+use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+use serde_json::json;
+
+use crate::map_server::{Fault, MapServer};
+use crate::map_service::keys_in;
+use crate::notary_recovery::command;
+use crate::world::*;
+
+pub(crate) async fn retire(
+    world: &TestNetwork,
+    organisation: &str,
+    abandon_vault: bool,
+) -> Result<Export, RetirementError> {
+    let output = world.directory("history");
+    let run = async |node| notary::retire(node, &output, abandon_vault, &|_, _, _| {}).await;
+    command(world, organisation, run).await
+}
+
+/// Returns the status with which PartyA would resolve in-flight transactions.
+async fn status(
+    world: &TestNetwork,
+    notary: &Party,
+    ids: &[TxId],
+) -> Result<NotaryStatus, NotaryStatusError> {
+    command(world, "PartyA", async |options| {
+        let node = Box::pin(OfflineNode::open(options)).await.unwrap();
+        let network = Arc::clone(&node.prepared.network.borrow());
+        let status = ask_notary(node.peers(), &network, notary, &[], ids).await;
+        node.close().await;
+        node.prepared.store.close().await;
+        status
+    })
+    .await
+}
+
+fn signed(wire: WireTransaction, keys: &[&SigningKey]) -> SignedTransaction {
+    let id = wire.id();
+    let signatures = keys.iter().map(|key| try_sign_transaction(key, &id).unwrap());
+    SignedTransaction::unsigned(wire).with_signatures(signatures).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retired_key_cannot_double_a_coin() {
+    let mut specs = two_parties_and_notary();
+    specs.extend([node_spec("Thief"), node_spec("Successor").notary()]);
+    let world = TestNetwork::new(specs).await;
+    let [owner, stolen, successor] =
+        ["PartyA", "Notary", "Successor"].map(|it| keys_in(&world.directory(it)));
+    let [a, old, new] = world.start_all(["PartyA", "Notary", "Successor"]).await;
+    let client = a.client().await;
+    let issued = issue(&client, "100").await;
+    let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Successor") });
+    let moved = run_ok(&client, "quorate.ChangeNotary", change).await;
+    let moved: TxId = serde_json::from_value(moved).unwrap();
+
+    let history = retire(&world, "Notary", false).await.unwrap();
+    assert_contains(&old.stopped().await.unwrap(), "never signs again");
+    world.remove_notary("Notary", history).await;
+
+    // The owner and the holder of the retired key move the same coin again.
+    let store = connect_store(&world.directory("PartyA")).await;
+    let mut stored = store.transactions(&[issued]).await.unwrap();
+    store.close().await;
+    let issuance = stored.remove(&issued).unwrap().transaction;
+    let coin = issuance.wire().output(0).unwrap();
+    let key = owner.legal_identity().key();
+    let again = notary_change::build(&[coin], &successor.party(), key.public().clone(), [7; 32]);
+    let forged = signed(again.unwrap(), &[key, stolen.legal_identity().key()]);
+    let double = forged.wire().output(0).unwrap();
+    let spend = TransactionBuilder::new(successor.party())
+        .add_input(double.reference)
+        .add_output(double.state)
+        .add_command(cash::move_command([key.public().clone()]));
+    let spend = signed(spend.build([8; 32]).unwrap(), &[key]);
+    let [b, thief] = world.start_all(["PartyB", "Thief"]).await;
+    let offer =
+        json!({ "peer": name("PartyB"), "history": [issuance, forged], "transaction": spend });
+    let error = run_err(&thief.client().await, "test.Offer", offer).await;
+    assert_contains(&error, "not in that notary's final history");
+
+    // The genuine coin stays valid for a node that has never seen its backchain.
+    let mut genuine = payment("100", "PartyB");
+    genuine["notary"] = json!(name("Successor"));
+    run_ok(&client, "cash.Payment", genuine).await;
+    let payee = b.client().await;
+    until("the money has arrived", async || balance(&payee).await == 10_000).await;
+    stop_all([a, b, thief, new]).await;
+
+    // The history decides in-flight transactions, and a missing history decides nothing.
+    let ids = [moved, forged.id()];
+    let decided = status(&world, &stolen.party(), &ids).await.unwrap();
+    decided.signatures[&moved].verify(&moved).unwrap();
+    assert!(decided.rules_out(forged.id(), &forged.wire().required_unspent()));
+    std::fs::remove_dir_all(world.directory("PartyA").join(NOTARY_HISTORIES_DIRECTORY)).unwrap();
+    let error = status(&world, &stolen.party(), &ids).await.unwrap_err();
+    assert_contains(&error, "copy its whole directory");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_downloads_checks_and_keeps_a_history() {
+    let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
+    let key: SigningKey = KeyPair::generate(SignatureScheme::Ed25519).into();
+    let notary = Party::new(name("Notary"), key.public().clone());
+    let tx = TxId::new(SecureHash::sha256(b"committed"));
+    let mut index = Index::new(notary.clone());
+    let page = index.push(&key, &[tx]).unwrap();
+    {
+        let mut served = server.state();
+        let mut parameters = served.map.parameters.unverified().unwrap();
+        let former = FormerNotary { identity: notary.clone(), history: index.digest() };
+        parameters.former_notaries.push(former);
+        served.map.parameters = SignedNetworkParameters::sign(&parameters, &served.signer).unwrap();
+    }
+    let serve = |part: &[u8], response: Fault| {
+        let path = format!("/notary-history/{}", SecureHash::sha256(part));
+        server.state().faults.insert(path, response);
+    };
+    serve(&index.encode(), Fault::Body(index.encode()));
+    serve(&page, Fault::Body(b"another page".to_vec()));
+    assert_contains(&status(&world, &notary, &[tx]).await.unwrap_err(), "wrong part");
+    for response in [Fault::Body(page.clone()), Fault::Unavailable] {
+        serve(&page, response);
+        status(&world, &notary, &[tx]).await.unwrap().signatures[&tx].verify(&tx).unwrap();
+    }
+}
