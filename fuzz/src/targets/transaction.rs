@@ -142,7 +142,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let signed = signed_transaction();
     let wire = signed.wire();
     let message = |payload| NotarisationMessage::new(payload, &key(2)).encode();
-    let full = NotarisationPayload::Full { tx: signed.clone(), dependencies: vec![signed.clone()] };
+    let full = NotarisationPayload::Full { tx: signed.clone(), reference_salts: vec![[7; 32]] };
     let signature = sign_transaction(&key(4), &wire.id());
     let refusal = NotaryError::TransactionInvalid("reason".to_owned());
 

@@ -28,7 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::host::FlowHost;
 use super::node_flows::NodeFlows;
-use super::notary_status::{NotaryStatus, ask_notary};
+use super::notary_status::{NotaryStatus, ask_notary, missing_signatures};
 use super::system::run_flow;
 
 /// The interval between rounds. Each round reads one page of transaction ids.
@@ -280,6 +280,9 @@ impl InFlightResolver {
             Verdict::Void => (stored.transaction, Finality::Void),
             Verdict::Committed(signature) => {
                 let signed = stored.transaction.with_signatures(signature)?;
+                let network = Arc::clone(&self.network.borrow());
+                let withheld = missing_signatures(&self.peers, &network, &signed).await;
+                let signed = signed.with_signatures(withheld)?;
                 if signed.verify_required_signatures().is_ok() {
                     (signed, Finality::Final)
                 } else if signed.missing_signers() == stored.transaction.missing_signers() {

@@ -2,22 +2,27 @@
 //!
 //! The query spends nothing and uses no message queue, so it also works in a dry run and on a
 //! database that was rolled back. [`ask_notary`] is the client and [`NotaryStatusServer`]
-//! the server.
+//! the server. [`missing_signatures`] completes a transaction that the notary has committed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use quorate_flow::{FlowError, HostError, SideEffect};
 use quorate_identity::{Party, SigningKey, X500Name};
 pub use quorate_ledger::NotaryStatus;
 use quorate_ledger::{
-    HashedTxId, NotarisationRequest, NotaryStatusRequest, SignedNotaryStatus, StateRef, TxId,
-    try_sign_batch,
+    HashedTxId, NotarisationRequest, NotaryStatusRequest, SignedNotaryStatus, SignedTransaction,
+    StateRef, TransactionSignature, TxId, try_sign_batch,
 };
+use quorate_node_network::ledger_queries::FetchSignatures;
 use quorate_node_network::notary_queries::StatusQuery;
 use quorate_notary::cluster::Worker;
 use quorate_storage::{NotaryCommit, Store, UnitOfWork, Writer};
+use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use quorate_node_network::map::NetworkSnapshot;
@@ -111,13 +116,73 @@ async fn final_status(
     Ok(status)
 }
 
-/// The reason why one worker gave no usable status.
+/// Returns the verified signatures of the parties that are missing from a committed transaction. The
+/// result is empty unless its notary is validating, and a worker returns all of them.
+pub async fn missing_signatures(
+    client: &PeerClient,
+    network: &NetworkSnapshot,
+    transaction: &SignedTransaction,
+) -> Vec<TransactionSignature> {
+    let wire = transaction.wire();
+    let listed = network.notaries().iter().find(|it| Some(&it.identity) == wire.notary());
+    // A non-validating notary must not learn the salt.
+    let Some(notary) = listed.filter(|it| it.validating).map(|it| &it.identity) else {
+        return Vec::new();
+    };
+    let mut missing = transaction.missing_signers();
+    missing.remove(&notary.owning_key);
+    if missing.is_empty() {
+        return Vec::new();
+    }
+    let missing = &missing;
+    let tx = wire.id();
+    let salt = *wire.privacy_salt();
+    let ask = |worker: X500Name| async move {
+        let mut signatures =
+            client.ask(&worker, FetchSignatures { tx, salt }, QUERY_TIMEOUT).await?;
+        let mut wanted = missing.clone();
+        signatures.retain(|it| wanted.remove(&it.by) && it.verify(&tx).is_ok());
+        (signatures.len() == missing.len()).then_some(signatures).ok_or(WorkerFailure::Incomplete)
+    };
+    let mut workers = network.serving_nodes(&notary.name);
+    let result = ask_any_worker(&notary.name, &mut workers, ask).await;
+    result.unwrap_or_else(|error| {
+        tracing::warn!(transaction = %tx, failures = error.failures.join("; "),
+            "no worker of the notary returned the missing signatures");
+        Vec::new()
+    })
+}
+
+/// The side effect through which a flow calls [`missing_signatures`].
+pub struct MissingSignatures {
+    pub peers: PeerClient,
+    pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+}
+
+impl SideEffect for MissingSignatures {
+    fn perform(&self, _: String, arguments: Value) -> BoxFuture<'static, Result<Value, HostError>> {
+        let peers = self.peers.clone();
+        let network = Arc::clone(&self.network.borrow());
+        Box::pin(async move {
+            let transaction: SignedTransaction =
+                serde_json::from_value(arguments).map_err(|error| {
+                    FlowError::internal(format!("cannot read the transaction to complete: {error}"))
+                })?;
+            let signatures = missing_signatures(&peers, &network, &transaction).await;
+            Ok(serde_json::json!(signatures))
+        })
+    }
+}
+
+/// The reason why one worker gave no usable response.
 #[derive(Debug, thiserror::Error)]
 enum WorkerFailure {
     #[error(transparent)]
     Query(#[from] QueryError),
     #[error("the response is not signed by the notary")]
     NotSigned,
+    #[error("the worker does not have the transaction, or has archived it")]
+    Incomplete,
 }
 
 /// Tries each worker once. The next worker is asked as soon as a query fails or is slow. The worker

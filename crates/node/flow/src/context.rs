@@ -34,6 +34,7 @@ macro_rules! expect_reply {
     };
 }
 
+mod owners;
 mod stages;
 pub(crate) mod supervisor;
 mod transfers;

@@ -223,9 +223,13 @@ impl HostRequest {
     /// and the operation's sequence number.
     ///
     /// The flow and all its earlier inputs (entropy, time and messages) must be durable first, so
-    /// that a retry with the same key makes the same request.
+    /// that a retry with the same key makes the same request. A validating notary's decision counts
+    /// too, because its flow must survive to record the transaction.
     pub(crate) fn has_side_effect(&self) -> bool {
-        matches!(self, Self::SideEffect { .. } | Self::Lock(_) | Self::Select(_))
+        matches!(
+            self,
+            Self::SideEffect { .. } | Self::Lock(_) | Self::Select(_) | Self::Notarise { .. }
+        )
     }
 }
 

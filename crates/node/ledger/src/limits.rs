@@ -79,8 +79,6 @@ pub const MAX_MERKLE_DEPTH: u8 = 16;
 /// depth (14, plus 32 per level), rounded up.
 pub const MAX_SIGNATURE_BYTES: usize = 160 + 32 * MAX_MERKLE_DEPTH as usize;
 
-/// Maximum number of dependency transactions in a request to a validating notary.
-pub const MAX_NOTARISATION_DEPENDENCIES: usize = 8_192;
 /// Maximum length of the error text in a response from another party, in bytes.
 pub const MAX_REASON_BYTES: usize = 4_096;
 

@@ -1,7 +1,7 @@
 //! The requests and responses of the notarisation protocol.
 //!
 //! The requester sends a [`NotarisationMessage`]. It contains a tear-off for a non-validating
-//! notary, or the transaction and its dependencies for a validating notary, plus a signature with
+//! notary, or the whole transaction for a validating notary, plus a signature with
 //! which the notary can later prove who made the request. The response is either a signature or an
 //! error that indicates whether a retry can succeed.
 
@@ -23,8 +23,8 @@ use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     component::{Component, ComponentGroup},
     limits::{
-        MAX_INPUTS, MAX_NOTARISATION_DEPENDENCIES, MAX_REASON_BYTES, MAX_REFERENCES,
-        MAX_SIGNATURES, MAX_VALUE_BYTES, PLATFORM_VERSION,
+        MAX_INPUTS, MAX_REASON_BYTES, MAX_REFERENCES, MAX_SIGNATURES, MAX_VALUE_BYTES,
+        PLATFORM_VERSION,
     },
     reference::{StateRef, TxId},
     signature::{SignaturePurpose, TransactionSignature},
@@ -154,13 +154,13 @@ impl NotarisationRequest {
 pub enum NotarisationPayload {
     /// A tear-off with only the components that a non-validating notary needs.
     Filtered(FilteredTransaction),
-    /// The whole transaction, for a validating notary, with any dependencies that the notary may
-    /// not have.
+    /// The whole transaction, for a validating notary.
     Full {
         /// The transaction, with all required signatures except the notary's.
         tx: SignedTransaction,
-        /// The transactions that produced the input and reference states, in topological order.
-        dependencies: Vec<SignedTransaction>,
+        /// The salts of the transactions that produced the reference states, in the order of their
+        /// IDs. They prove that the requester has those transactions.
+        reference_salts: Vec<[u8; 32]>,
     },
     /// Asks either kind of notary never to commit a transaction. The response is
     /// [`NotaryError::Cancelled`], or the signature if the transaction is already committed.
@@ -330,12 +330,11 @@ impl NotarisationMessage {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation message";
         let message: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
-        if let NotarisationPayload::Full { dependencies, .. } = &message.payload
-            && dependencies.len() > MAX_NOTARISATION_DEPENDENCIES
+        if let NotarisationPayload::Full { reference_salts, .. } = &message.payload
+            && reference_salts.len() > MAX_REFERENCES
         {
-            let count = dependencies.len();
-            let max = MAX_NOTARISATION_DEPENDENCIES;
-            let reason = format!("{count} dependencies exceed the limit of {max}");
+            let count = reference_salts.len();
+            let reason = format!("{count} salts exceed the limit of {MAX_REFERENCES}");
             return Err(DecodeError::invalid(WHAT, reason));
         }
         Ok(message)

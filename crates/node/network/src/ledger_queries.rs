@@ -4,14 +4,17 @@
 //! An *exchange* is a distribution record as it is sent to the member that it names. A member may
 //! fetch the transactions in its exchanges, their backchains and their attachments. Each delivered
 //! transaction comes with a [`Ticket`] for each of its parents, so the server needs no state.
+//!
+//! A validating notary also has an exchange with each owner of an output that it has notarised.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::{ClientTag, Direction, StatesToRecord};
-use quorate_identity::{HmacKey, SecureHash, X500Name};
-use quorate_ledger::{AttachmentId, SignedTransaction, TxId, canonical};
+use quorate_identity::{HmacKey, PublicKey, SecureHash, X500Name};
+use quorate_ledger::network::NotaryInfo;
+use quorate_ledger::{AttachmentId, SignedTransaction, TransactionSignature, TxId, canonical};
 use quorate_runtime::Entropy;
 use quorate_storage::Store;
 use tokio::sync::watch;
@@ -79,6 +82,17 @@ pub struct Exchange {
     pub client_tag: Option<ClientTag>,
 }
 
+impl Exchange {
+    /// Returns true if the serving node only keeps the transaction for the caller, as its validating
+    /// notary. The caller has no record of such an exchange.
+    pub fn is_notary_copy(&self) -> bool {
+        self.is_final
+            && self.direction == Direction::Received
+            && self.server_states == StatesToRecord::None
+            && self.caller_states == StatesToRecord::OnlyRelevant
+    }
+}
+
 /// Asks which of the given exchanges the serving node has archived. That node cannot deliver them
 /// until its operator imports the archive.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
@@ -131,6 +145,21 @@ impl PeerQuery for FetchAttachment {
     type Response = Option<Vec<u8>>;
 }
 
+/// Asks a worker for the signatures of a final transaction of its notary. The response is empty if
+/// the transaction is unknown or the salt is wrong.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct FetchSignatures {
+    /// The ID of the transaction.
+    pub tx: TxId,
+    /// Its salt, which proves that the caller has the transaction and so knows the signers.
+    pub salt: [u8; 32],
+}
+
+impl PeerQuery for FetchSignatures {
+    const NAME: &'static str = "ledger-signatures";
+    type Response = Vec<TransactionSignature>;
+}
+
 /// Allows one member to fetch one backchain transaction, until the serving node restarts.
 #[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
 pub struct Ticket {
@@ -143,13 +172,14 @@ pub struct Ticket {
 enum Scope {
     /// The caller sent the transaction, so it may fetch only the parents of the inputs, and only if
     /// all required parties have signed. Otherwise it could obtain any transaction by naming one of
-    /// its outputs as an input or a reference state.
+    /// its outputs as an input or a reference state. A validating notary's signature adds the
+    /// referenced transactions, because the submitter has proved that it has them.
     SignedInputs,
     /// This node sent the transaction, and offered the whole backchain at that time.
     All,
 }
 
-/// Registers the handlers of this module's queries.
+/// Registers the handlers of the queries that every node serves.
 pub fn serve(
     router: &mut QueryRouter,
     store: &Store,
@@ -171,6 +201,31 @@ pub fn serve(
     router.register(move |peer, query: FetchTransactions| Arc::clone(&server).fetch(peer, query));
     router
         .register(move |peer, query: FetchAttachment| Arc::clone(&shared).attachment(peer, query));
+}
+
+/// Serves [`FetchSignatures`] on a worker of `notary`. If every node did, a former owner could find
+/// out which members have its transaction in a backchain.
+pub fn serve_signatures(router: &mut QueryRouter, store: Store, notary: PublicKey) {
+    router.register(move |_, query: FetchSignatures| {
+        signatures(store.clone(), notary.clone(), query)
+    });
+}
+
+async fn signatures(
+    store: Store,
+    notary: PublicKey,
+    query: FetchSignatures,
+) -> Result<Vec<TransactionSignature>, QueryFailure> {
+    let stored = store.transactions(&[query.tx]).await?.remove(&query.tx);
+    store.advance_high_water_mark().await?;
+    let permitted = stored.filter(|it| {
+        // The duration of a comparison of hashes does not reveal the salt.
+        let expected = SecureHash::sha256(it.transaction.wire().privacy_salt());
+        it.is_final
+            && it.transaction.is_signed_by(&notary)
+            && expected == SecureHash::sha256(&query.salt)
+    });
+    Ok(permitted.map(|it| it.transaction.signatures().to_vec()).unwrap_or_default())
 }
 
 struct LedgerServer {
@@ -224,7 +279,8 @@ impl LedgerServer {
         query: FetchTransactions,
     ) -> Result<Delivery, QueryFailure> {
         check_count(query.wanted.len())?;
-        let max_message_size = self.network.borrow().parameters().max_message_size;
+        let network = Arc::clone(&self.network.borrow());
+        let max_message_size = network.parameters().max_message_size;
         let max_bytes = MAX_DELIVERY_BYTES.min(max_message_size);
         let mut ancestors = MAX_TRANSACTIONS.min(query.ancestors as usize);
         let mut queue = self.authorise(&peer, &query.wanted).await?;
@@ -239,8 +295,8 @@ impl LedgerServer {
             for (id, scope) in batch {
                 if let Some((scope, stored)) = scope.and_then(|it| Some((it, stored.remove(&id)?)))
                 {
-                    let parents = permitted_parents(&stored.transaction, scope).into_iter();
-                    let tickets = parents.map(|tx| (tx, self.ticket(&peer, tx, scope)));
+                    let parents = permitted_parents(&stored.transaction, scope, network.notaries());
+                    let tickets = parents.into_iter().map(|tx| (tx, self.ticket(&peer, tx, scope)));
                     let item = (stored.transaction, tickets.collect::<Vec<_>>());
                     bytes += canonical::encode(&item).len() as u64;
                     if bytes > max_bytes && !delivery.transactions.is_empty() {
@@ -327,11 +383,19 @@ fn ticket_message(peer: &X500Name, tx: TxId, scope: Scope) -> Vec<u8> {
     canonical::encode(&(peer, tx, scope))
 }
 
-fn permitted_parents(transaction: &SignedTransaction, scope: Scope) -> BTreeSet<TxId> {
+fn permitted_parents(
+    transaction: &SignedTransaction,
+    scope: Scope,
+    notaries: &[NotaryInfo],
+) -> BTreeSet<TxId> {
     let wire = transaction.wire();
     let is_notary = |key| wire.notary().is_some_and(|it| it.owning_key == key);
+    let is_validated =
+        notaries.iter().any(|it| it.validating && Some(&it.identity) == wire.notary())
+            && transaction.missing_signers().is_empty();
     let (inputs, references) = match scope {
         Scope::All => (wire.inputs(), wire.references()),
+        Scope::SignedInputs if is_validated => (wire.inputs(), wire.references()),
         Scope::SignedInputs if transaction.missing_signers().into_iter().all(is_notary) => {
             (wire.inputs(), &[][..])
         }
@@ -357,9 +421,33 @@ mod tests {
             .add_input(quorate_ledger::StateRef::new(parent, 0))
             .add_command(quorate_cash::cash::move_command([owner.public().clone()]));
         let unsigned = SignedTransaction::unsigned(wire.build([7; 32]).unwrap());
-        assert!(permitted_parents(&unsigned, Scope::SignedInputs).is_empty());
+        assert!(permitted_parents(&unsigned, Scope::SignedInputs, &[]).is_empty());
         let signed = unsigned.sign(&owner).unwrap();
-        let parents = permitted_parents(&signed, Scope::SignedInputs);
+        let parents = permitted_parents(&signed, Scope::SignedInputs, &[]);
         assert_eq!(parents, BTreeSet::from([parent]));
+    }
+
+    /// A member can name any reference state under a non-validating notary, and then move the
+    /// output to a validating one.
+    #[test]
+    fn references_need_the_signature_of_a_validating_notary() {
+        let [key, owner] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
+        let name = X500Name::new("Notary", "London", "GB").unwrap();
+        let notary = Party::new(name, key.public().clone());
+        let [spent, referenced] = [1, 2].map(|n| TxId::new(SecureHash::sha256(&[n])));
+        let wire = TransactionBuilder::new(notary.clone())
+            .add_input(quorate_ledger::StateRef::new(spent, 0))
+            .add_reference(quorate_ledger::StateRef::new(referenced, 0))
+            .add_command(quorate_cash::cash::move_command([owner.public().clone()]));
+        let signed =
+            SignedTransaction::unsigned(wire.build([7; 32]).unwrap()).sign(&owner).unwrap();
+        let notarised = signed.sign(&key).unwrap();
+        let discloses = |transaction: &SignedTransaction, validating| {
+            let notaries = [NotaryInfo { identity: notary.clone(), validating }];
+            permitted_parents(transaction, Scope::SignedInputs, &notaries).contains(&referenced)
+        };
+        assert!(discloses(&notarised, true));
+        assert!(!discloses(&notarised, false));
+        assert!(!discloses(&signed, true));
     }
 }

@@ -17,7 +17,8 @@ use quorate_ledger::{
 use quorate_notary::Conflict;
 
 use crate::ledger_queries::{
-    CountExchanges, FetchAttachment, FetchTransactions, FindArchived, ListExchanges,
+    CountExchanges, FetchAttachment, FetchSignatures, FetchTransactions, FindArchived,
+    ListExchanges,
 };
 use crate::module_query::ModuleChunk;
 use crate::notary_evidence::EvidenceQuery;
@@ -94,7 +95,7 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         NotaryStatusRequest { nonce: [3; 16], states: vec![state], transactions: vec![id] };
     let status = NotaryStatus {
         spent: [(state, HashedTxId::of(&id))].into(),
-        signatures: [(id, signature)].into(),
+        signatures: [(id, signature.clone())].into(),
     };
     let signer = key.public().clone();
     let status = SignedNotaryStatus::sign(&key.into(), &request, status).unwrap();
@@ -133,6 +134,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         verified_reply::<StatusQuery>(status, move |status| {
             status.verify(&signer, &request).is_some()
         }),
+        query::<FetchSignatures>((id, [2_u8; 32])),
+        reply::<FetchSignatures>(vec![signature]),
     ]
 });
 

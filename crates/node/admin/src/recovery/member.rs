@@ -295,7 +295,8 @@ impl<'a> MemberRecovery<'a> {
             self.report.unconfirmed_observations += u64::from(is_unconfirmed);
             // A distribution record allows the member to fetch the transaction, so the member must
             // first deliver it, even if this node has it.
-            let lacks_record = holding.is_some_and(|held| held.exchanged.is_none());
+            let lacks_record =
+                holding.is_some_and(|held| held.exchanged.is_none()) && !exchange.is_notary_copy();
             if is_missing || lacks_record || (exchange.is_final && states < visibility) {
                 needed.push(exchange);
             }

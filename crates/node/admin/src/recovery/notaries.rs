@@ -10,7 +10,7 @@ use quorate_ledger::vault::Cursor;
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TxId};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
-use quorate_node_flow_runner::notary_status::{NotaryStatus, ask_notary};
+use quorate_node_flow_runner::notary_status::{NotaryStatus, ask_notary, missing_signatures};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, UnitOfWork};
 
@@ -88,6 +88,7 @@ impl Comparison<'_> {
                     None => NotaryStatus::default(),
                 };
                 for transaction in transactions {
+                    let transaction = complete(self.node, transaction, &status).await;
                     unit.recordings.extend(self.settle(transaction, &status));
                 }
             }
@@ -244,6 +245,20 @@ impl Comparison<'_> {
         }
         Ok(())
     }
+}
+
+/// Adds the signatures of other parties that this node's copy of a committed transaction lacks.
+async fn complete(
+    node: &OfflineNode,
+    transaction: SignedTransaction,
+    status: &NotaryStatus,
+) -> SignedTransaction {
+    if !status.signatures.contains_key(&transaction.id()) {
+        return transaction;
+    }
+    let network = Arc::clone(&node.prepared.network.borrow());
+    let missing = missing_signatures(node.peers(), &network, &transaction).await;
+    transaction.with_signatures(missing).unwrap_or(transaction)
 }
 
 async fn sum(

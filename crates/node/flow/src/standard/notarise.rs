@@ -1,11 +1,12 @@
 //! The client side of notarisation, and the responder flow of a validating notary.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
-    NotaryError, RequestDigest, SignedTransaction, TransactionSignature,
+    NotaryError, RequestDigest, SignedTransaction, TransactionSignature, TxId, WireTransaction,
 };
 
 use crate::api::Responder;
@@ -24,6 +25,13 @@ pub const NOTARISE: &str = "quorate.Notarise";
 /// The flow name used to address a validating notary, which fetches and verifies the transaction's
 /// backchain before it responds.
 pub const VALIDATING_NOTARISE: &str = "quorate.NotariseValidating";
+
+/// The side effect that takes a notarised transaction, and returns the signatures that it lacks, if a
+/// worker of its validating notary has them.
+pub const MISSING_SIGNATURES: &str = "quorate.MissingSignatures";
+
+/// The limit of the backoff with which a validating notary's flow repeats an undecided request.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of timed-out sessions with other notary nodes that stay open during failover. The
 /// first response from any session is used.
@@ -56,8 +64,10 @@ pub async fn notarise(
     result
 }
 
-/// Asks the notary never to commit a transaction. Returns its signatures if it already has. Fails
-/// with [`FlowError::TimedOut`] if it does not respond within `timeout`.
+/// Asks the notary never to commit a transaction. If it already has, returns its signatures, and
+/// those of other parties that a validating notary can supply.
+///
+/// Fails with [`FlowError::TimedOut`] if it does not respond within `timeout`.
 pub(super) async fn request_cancellation(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -69,7 +79,18 @@ pub(super) async fn request_cancellation(
     let message = sign_payload(ctx, payload).await?;
     match request_until_decided(ctx, transaction, &message, timeout).await {
         Err(FlowError::Notary { error: NotaryError::Cancelled, .. }) => Ok(None),
-        result => result.map(Some),
+        Err(error) => Err(error),
+        Ok(mut signatures) => {
+            let notarised = add_signatures(transaction, signatures.clone())?;
+            if !notarised.missing_signers().is_empty()
+                && is_validating(ctx, notary_of(transaction)?).await?
+            {
+                let missing: Vec<TransactionSignature> =
+                    ctx.side_effect(MISSING_SIGNATURES, &notarised).await?;
+                signatures.extend(missing);
+            }
+            Ok(Some(signatures))
+        }
     }
 }
 
@@ -172,7 +193,8 @@ pub(super) async fn notarisation_message(
     validating: bool,
 ) -> Result<NotarisationMessage, FlowError> {
     let payload = if validating {
-        NotarisationPayload::Full { tx: transaction.clone(), dependencies: Vec::new() }
+        let reference_salts = Box::pin(load_salts(ctx, &referenced_by(transaction))).await?;
+        NotarisationPayload::Full { tx: transaction.clone(), reference_salts }
     } else {
         NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
             FlowError::failed(format!(
@@ -182,6 +204,37 @@ pub(super) async fn notarisation_message(
         })?
     };
     sign_payload(ctx, payload).await
+}
+
+fn referenced_by(transaction: &SignedTransaction) -> BTreeSet<TxId> {
+    transaction.wire().references().iter().map(|state| state.tx).collect()
+}
+
+/// Returns the salts of the final transactions among `ids`.
+async fn load_salts(ctx: &Context, ids: &BTreeSet<TxId>) -> Result<Vec<[u8; 32]>, FlowError> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    // The round keeps the transactions out of the journal.
+    let bytes = match ctx.begin_round().await? {
+        Some(bytes) => bytes,
+        None => {
+            let result = concatenate_salts(ctx, ids).await;
+            ctx.end_round(result.clone(), None);
+            result?
+        }
+    };
+    Ok(bytes.as_chunks::<32>().0.to_vec())
+}
+
+async fn concatenate_salts(ctx: &Context, ids: &BTreeSet<TxId>) -> Result<Vec<u8>, FlowError> {
+    let mut bytes = Vec::new();
+    for id in ids {
+        for transaction in ctx.transactions(vec![*id]).await? {
+            bytes.extend_from_slice(transaction.wire().privacy_salt());
+        }
+    }
+    Ok(bytes)
 }
 
 async fn sign_payload(
@@ -292,8 +345,8 @@ pub(super) fn add_signatures(
     })
 }
 
-/// The responder flow of a validating notary. It verifies the transaction and its backchain, and
-/// then records the inputs as spent.
+/// The responder flow of a validating notary. It verifies the transaction and its backchain,
+/// records the inputs as spent, and keeps the transaction for its parties.
 pub(super) struct ValidatingNotarise;
 
 impl Responder for ValidatingNotarise {
@@ -303,11 +356,12 @@ impl Responder for ValidatingNotarise {
         let bytes = session.receive_bytes().await?;
         let message = NotarisationMessage::decode(&bytes)
             .map_err(|error| session.malformed("a notarisation request", error))?;
-        let NotarisationPayload::Full { tx, .. } = &message.payload else {
+        let NotarisationPayload::Full { tx, reference_salts } = &message.payload else {
             let detail = "this notary is validating and needs the whole transaction";
             return Err(session.malformed("a notarisation request", detail));
         };
-        let transaction = tx.clone();
+        // The submitter could have left no space for the notary's signature.
+        let transaction = tx.without_unrequired_signatures();
         // Do not fetch or store the backchain of a transaction that names a different notary.
         let me = ctx.me();
         let notary = transaction.wire().notary();
@@ -333,7 +387,7 @@ impl Responder for ValidatingNotarise {
         let invalid = match verification {
             Ok(()) => {
                 resolved.record_backchain(&ctx, None).await?;
-                None
+                check_reference_salts(&ctx, &transaction, reference_salts).await?
             }
             Err(FlowError::Verification { reason, .. }) => Some(reason),
             Err(error @ FlowError::BackchainTooLarge { .. }) => Some(error.to_string()),
@@ -341,12 +395,59 @@ impl Responder for ValidatingNotarise {
         };
         let is_verified = invalid.is_none();
         let requester = ctx.party(session.counterparty()).await?;
-        let response = ctx.commit_as_notary(requester, message, invalid).await?;
+        let response = match is_verified && has_several_parties(transaction.wire()) {
+            true => commit_until_decided(&ctx, &requester, &message).await?,
+            false => ctx.commit_as_notary(requester, message, invalid).await?,
+        };
         if is_verified && let NotarisationResponse::Signed(signatures) = &response {
             // Record the transaction, so that its successors can be verified later.
             let notarised = add_signatures(&transaction, signatures.clone())?;
+            ctx.record_owners(notarised.wire(), session.counterparty());
             ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await?;
         }
         session.send_bytes(response.encode()).await
+    }
+}
+
+/// Returns the reason to refuse a requester that lacks a referenced transaction. The owners of the
+/// outputs could otherwise recover that transaction for it.
+async fn check_reference_salts(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    claimed: &[[u8; 32]],
+) -> Result<Option<String>, FlowError> {
+    let referenced = referenced_by(transaction);
+    let is_proven =
+        claimed.len() == referenced.len() && load_salts(ctx, &referenced).await? == claimed;
+    let reason = "the requester does not have the transactions of all reference states; record \
+                  them before notarisation";
+    Ok((!is_proven).then(|| reason.to_owned()))
+}
+
+fn has_several_parties(transaction: &WireTransaction) -> bool {
+    let participants = transaction.outputs().iter().flat_map(|output| &output.participants);
+    let signers = transaction.commands().iter().flat_map(|command| &command.signers);
+    let mut keys = participants.chain(signers);
+    let first = keys.next();
+    keys.any(|key| Some(key) != first)
+}
+
+/// Repeats a request while the notary is overloaded. This attempt or one before a crash may be
+/// committed all the same. If the flow ended, only the submitter would have the transaction.
+async fn commit_until_decided(
+    ctx: &Context,
+    requester: &Party,
+    message: &NotarisationMessage,
+) -> Result<NotarisationResponse, FlowError> {
+    let mut waited = Duration::ZERO;
+    loop {
+        let response = ctx.commit_as_notary(requester.clone(), message.clone(), None).await?;
+        let Some(&NotaryError::Overloaded { retry_after_millis }) = response.error() else {
+            return Ok(response);
+        };
+        let requested = Duration::from_millis(retry_after_millis.max(1));
+        let delay = requested.max(waited / 4).min(MAX_RETRY_DELAY);
+        ctx.sleep(delay).await?;
+        waited += delay;
     }
 }

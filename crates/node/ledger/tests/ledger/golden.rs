@@ -94,7 +94,7 @@ fn notarisation() {
         NotarisationMessage::new(NotarisationPayload::filtered(&payment()).unwrap(), &key("Alice"));
     insta::assert_snapshot!("message", dump(&message.encode()));
     let full =
-        NotarisationPayload::Full { tx: signed(payment(), &["Alice"]), dependencies: vec![] };
+        NotarisationPayload::Full { tx: signed(payment(), &["Alice"]), reference_salts: vec![] };
     insta::assert_snapshot!(
         "message_in_full",
         dump(&NotarisationMessage::new(full, &key("Alice")).encode())

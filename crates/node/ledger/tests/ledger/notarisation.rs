@@ -100,7 +100,7 @@ fn a_request_is_signed_by_the_requester() {
     let message = NotarisationMessage::new(
         NotarisationPayload::Full {
             tx: signed(payment(), &["Alice"]),
-            dependencies: vec![signed(issue(100), &["Bank"])],
+            reference_salts: vec![*issue(100).privacy_salt()],
         },
         &key("Alice"),
     );

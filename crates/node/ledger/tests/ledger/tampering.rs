@@ -96,7 +96,7 @@ fn modified_notarisation_message_is_rejected() {
 fn truncated_or_extended_bytes_are_rejected() {
     let signed = signed(full(), &["Alice", "Notary"]);
     let message = NotarisationMessage::new(
-        NotarisationPayload::Full { tx: signed.clone(), dependencies: vec![signed.clone()] },
+        NotarisationPayload::Full { tx: signed.clone(), reference_salts: vec![[7; 32]] },
         &key("Alice"),
     );
     let bytes = message.encode();

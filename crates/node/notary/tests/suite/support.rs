@@ -183,7 +183,7 @@ pub(crate) fn request(wire: &WireTransaction, by: &'static str) -> NotarisationM
 pub(crate) fn full_request(wire: &WireTransaction) -> NotarisationMessage {
     let payload = NotarisationPayload::Full {
         tx: SignedTransaction::unsigned(wire.clone()),
-        dependencies: Vec::new(),
+        reference_salts: Vec::new(),
     };
     NotarisationMessage::new(payload, &key("PartyA"))
 }

@@ -27,6 +27,7 @@ mod forgeries;
 mod hostile_members;
 mod hostile_payee;
 mod hostile_recovery;
+mod hostile_submitter;
 mod hot_notary;
 mod hsm;
 mod in_doubt;

@@ -1,0 +1,189 @@
+//! Tests a submitter that has a payment signed by a validating notary, and informs no other party.
+
+use std::sync::Arc;
+
+use quorate_cash::cash::{self, Cash};
+use quorate_flow::standard::{collect_signatures, notarise, receive_finality, sign_transaction};
+use quorate_flow::{
+    App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
+};
+use quorate_identity::{KeyPair, SecureHash};
+use quorate_ledger::limits::MAX_SIGNATURES;
+use quorate_ledger::{Contract, StateRef, TransactionBuilder, TransactionState};
+use quorate_node::OfflineNode;
+use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_network::ledger_queries::FetchSignatures;
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::app::sign;
+use crate::ledger_recovery::recover;
+use crate::world::*;
+
+/// What the payee's flow does after it has signed.
+#[derive(Serialize, Deserialize)]
+enum Cosigner {
+    AwaitsFinality,
+    Ends,
+}
+
+/// Pays a coin of 1.00 to PartyB, and keeps the notarised transaction to itself.
+#[derive(Serialize, Deserialize)]
+struct PayInSecret {
+    coin: StateRef,
+    reference: Option<StateRef>,
+    /// If absent, the payee never sees the transaction.
+    cosigner: Option<Cosigner>,
+    /// Leaves no space for the notary's signature.
+    #[serde(default)]
+    pad: bool,
+}
+
+fn accomplice(number: usize) -> KeyPair {
+    KeyPair::ed25519_from_seed(SecureHash::sha256(&number.to_le_bytes()).as_bytes())
+}
+
+impl Flow for PayInSecret {
+    const NAME: &'static str = "secret.Pay";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let payee = ctx.party(&name("PartyB")).await?;
+        let coin = ctx.states(vec![self.coin]).await?.remove(0);
+        let notary = coin.state.notary.clone();
+        let paid = coin.read::<Cash>().unwrap().token().held_by(&payee, 100);
+        let mut signers = vec![ctx.me().owning_key, accomplice(0).public().clone()];
+        if self.cosigner.is_some() {
+            signers.push(payee.owning_key.clone());
+        }
+        let mut builder = TransactionBuilder::new(notary.clone())
+            .add_input(&coin)
+            .add_output(TransactionState::new(&paid, coin.state.contract.code, notary))
+            .add_command(cash::move_command(signers));
+        if let Some(reference) = self.reference {
+            builder = builder.add_reference(reference);
+        }
+        let mut signed = sign(&ctx, builder).await?;
+        if let Some(cosigner) = &self.cosigner {
+            let session = ctx.session(&payee.name).await?;
+            session.send(cosigner).await?;
+            signed = collect_signatures(&ctx, &signed, &[session]).await?;
+        }
+        let count = if self.pad { MAX_SIGNATURES - signed.signatures().len() } else { 1 };
+        let withheld: Vec<_> = (0..count)
+            .map(|number| quorate_ledger::sign_transaction(&accomplice(number), &signed.id()))
+            .collect();
+        notarise(&ctx, &signed.with_signatures(withheld).unwrap()).await?;
+        Ok(())
+    }
+}
+
+struct Cosign;
+
+impl Responder for Cosign {
+    const INITIATED_BY: &'static str = PayInSecret::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let cosigner: Cosigner = session.receive().await?;
+        let id = sign_transaction(&ctx, &session, |_| Ok(())).await?.id();
+        if matches!(cosigner, Cosigner::AwaitsFinality) {
+            receive_finality(&ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await?;
+            let _: serde_json::Value = ctx.side_effect("test.Notify", &id).await?;
+        }
+        Ok(())
+    }
+}
+
+struct SecretApp;
+
+impl App for SecretApp {
+    fn name(&self) -> &str {
+        "secret"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        Vec::new()
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow::<PayInSecret>().responder::<Cosign>();
+    }
+}
+
+async fn start_party(world: &TestNetwork, organisation: &'static str) -> ActiveNode {
+    let mut apps = world.apps(organisation);
+    apps.push(Arc::new(SecretApp));
+    let node = world.launch(organisation, &world.directory(organisation), apps).await;
+    node.unwrap().wait_until_active().await.unwrap()
+}
+
+async fn start() -> (TestNetwork, [ActiveNode; 3]) {
+    let notary = node_spec("Notary").with("notary.validating = true");
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB"), notary]).await;
+    let notary = world.start("Notary").await;
+    let a = start_party(&world, "PartyA").await;
+    let b = start_party(&world, "PartyB").await;
+    (world, [a, b, notary])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cosigner_gets_withheld_signatures() {
+    let (world, [a, b, notary]) = start().await;
+    let attacker = a.client().await;
+    let payee = b.client().await;
+    for cosigner in [Cosigner::Ends, Cosigner::AwaitsFinality] {
+        let coin = StateRef::new(issue(&attacker, "1").await, 0);
+        run_ok(&attacker, PayInSecret::NAME, json!({ "coin": coin, "cosigner": cosigner })).await;
+    }
+    until("the waiting flow has succeeded", async || !world.performed("PartyB").is_empty()).await;
+    until("the resolver has recorded the other", async || balance(&payee).await == 200).await;
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uninformed_owner_recovers_from_the_notary() {
+    let (world, [a, b, notary]) = start().await;
+    let attacker = a.client().await;
+    let coin = StateRef::new(issue(&attacker, "1").await, 0);
+    let reference = StateRef::new(issue(&attacker, "2").await, 0);
+    let arguments = json!({ "coin": coin, "reference": reference, "pad": true });
+    run_ok(&attacker, PayInSecret::NAME, arguments).await;
+    b.stop().await;
+
+    let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    let report = recover(&world, "PartyB", options).await;
+    let worker = report.members.iter().find(|it| it.name == name("Notary")).unwrap();
+    assert_eq!(worker.recovered, 3, "{report:?}");
+    let b = start_party(&world, "PartyB").await;
+    assert_eq!(balance(&b.client().await).await, 100);
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_id_reveals_neither_contents_nor_signers() {
+    let (world, [a, b, notary]) = start().await;
+    let attacker = a.client().await;
+    let victim = b.client().await;
+    issue(&victim, "5").await;
+    let tx = pay(&victim, "5", "PartyB").await.unwrap();
+
+    let coin = StateRef::new(issue(&attacker, "1").await, 0);
+    let arguments = json!({ "coin": coin, "reference": StateRef::new(tx, 0) });
+    let error = run_err(&attacker, PayInSecret::NAME, arguments).await;
+    assert_contains(&error, "does not have the transactions of all reference states");
+
+    let spy = OfflineNode::open(world.node_options("PartyA")).await.unwrap();
+    let genuine = *victim.transaction(tx).await.unwrap().signed.wire().privacy_salt();
+    for (salt, count) in [([1; 32], 0), (genuine, 2)] {
+        let query = FetchSignatures { tx, salt };
+        assert_eq!(spy.peers().ask(&name("Notary"), query, TIMEOUT).await.unwrap().len(), count);
+    }
+    spy.close().await;
+    stop_all([a, b, notary]).await;
+}
