@@ -72,6 +72,10 @@ pub(super) fn run_hsm_command(
         let label = &entry.key.label;
         let public = &entry.key.public;
         show!("{token}  {label}  {public}  ({purpose}{suffix})");
+        if entry.generated_deposit_secret {
+            let label = services.aliases.deposit_secret();
+            show!("{token}  {label}  (deposit secret, newly generated; all instances need it)");
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

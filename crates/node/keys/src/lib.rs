@@ -26,8 +26,8 @@ use quorate_identity::node_keys::{
     NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE,
 };
 use quorate_identity::{
-    Certificate, CertificateAuthority, Identity, IssueError, KeyStore, KeyStoreError, NodeKeys,
-    PathError, RemoteError, SignatureScheme, UnixTime, X500Name,
+    Certificate, CertificateAuthority, DepositKey, Identity, IssueError, KeyStore, KeyStoreError,
+    NodeKeys, PathError, RemoteError, SignatureScheme, UnixTime, X500Name,
 };
 use quorate_runtime::Secret;
 
@@ -215,6 +215,16 @@ pub enum NodeKeysError {
         /// The underlying HSM error.
         source: Box<HsmError>,
     },
+    /// The HSM holds the legal identity key, but not the secret that was generated with it.
+    #[error(
+        "the HSM holds the identity key but not the secret key {label:?}, which encrypts the \
+         node's deposits; copy it from the original token or a backup with the HSM's tools. Only \
+         if no copy exists, run `quorate node hsm generate`: earlier deposits then stay unreadable"
+    )]
+    DepositSecretMissing {
+        /// The label of the missing secret key.
+        label: String,
+    },
     /// The workers of a notary service are configured to store the service key in different places,
     /// so one worker cannot access it.
     #[error(
@@ -303,6 +313,27 @@ pub fn load_or_create(options: &KeyOptions<'_>, now: UnixTime) -> Result<NodeKey
         tracing::warn!(directory = %options.directory.display(), "{certificate}");
     }
     Ok(keys)
+}
+
+/// Derives the key of the node's deposits from its legal identity's private key, or from the deposit
+/// secret in its HSM. Blocks the calling thread.
+///
+/// # Errors
+/// Returns an error if the HSM is unavailable or lacks the secret. A missing secret is not
+/// generated, because it would differ from that of the node's other instances and earlier deposits.
+pub fn deposit_key(options: &KeyOptions<'_>, keys: &NodeKeys) -> Result<DepositKey, NodeKeysError> {
+    if let Some(pair) = keys.legal_identity().key().pair() {
+        return Ok(DepositKey::from_key_pair(pair));
+    }
+    let hsm_error = |source: HsmError| NodeKeysError::Hsm {
+        name: options.legal_name.clone(),
+        source: Box::new(source),
+    };
+    let provider = HsmKeyProvider::open(options.crypto_services).map_err(hsm_error)?;
+    let key = provider.deposit_key().map_err(hsm_error)?;
+    key.ok_or_else(|| NodeKeysError::DepositSecretMissing {
+        label: provider.aliases.deposit_secret(),
+    })
 }
 
 /// Renews the node's identity and TLS certificates with its node CA. The TLS certificate also gets

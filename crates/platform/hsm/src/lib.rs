@@ -131,6 +131,35 @@ impl Hsm {
         self.workers.run(false, move |session| session.generate(&label, scheme))
     }
 
+    /// Generates a secret key for [`Hsm::hmac`] that cannot be extracted, unless one has this label.
+    /// Returns whether it was generated. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// Returns an error if the HSM is unavailable or does not support generic secret keys.
+    pub fn ensure_secret(&self, label: &str) -> Result<bool, HsmError> {
+        let name = KeyName::Label(label.to_owned());
+        let found = self
+            .workers
+            .run(true, move |session| session.find_unique(ObjectClass::SECRET_KEY, &name))?;
+        if found.is_some() {
+            return Ok(false);
+        }
+        let label = label.to_owned();
+        self.workers.run(false, move |session| session.generate_secret(&label))?;
+        Ok(true)
+    }
+
+    /// Returns the HMAC-SHA-256 of `message` under the secret key with this label, or `None` if
+    /// there is no such key. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// Returns an error if the HSM is unavailable or several secret keys have this label.
+    pub fn hmac(&self, label: &str, message: &[u8]) -> Result<Option<Vec<u8>>, HsmError> {
+        let name = KeyName::Label(label.to_owned());
+        let message = message.to_vec();
+        self.workers.run(true, move |session| session.hmac(&name, &message))
+    }
+
     /// Returns a signing key backed by the key pair with this label, after checking that its public
     /// key is `public`. Blocks the calling thread.
     ///

@@ -7,6 +7,7 @@ use cryptoki::mechanism::Mechanism;
 use cryptoki::mechanism::eddsa::{EddsaParams, EddsaSignatureScheme};
 use cryptoki::object::{Attribute, AttributeType, ObjectClass, ObjectHandle};
 use cryptoki::session::Session;
+use cryptoki::types::Ulong;
 use quorate_identity::{PublicKey, SecureHash, SignatureScheme};
 
 use crate::{HsmError, StoredKey};
@@ -199,6 +200,29 @@ impl TokenSession {
             None
         };
         Ok(public)
+    }
+
+    /// Returns the HMAC-SHA-256 of `message`, or `None` if no secret key has this name.
+    pub(crate) fn hmac(&self, name: &KeyName, message: &[u8]) -> Result<Option<Vec<u8>>, HsmError> {
+        let Some(key) = self.find_unique(ObjectClass::SECRET_KEY, name)? else {
+            return Ok(None);
+        };
+        Ok(Some(self.session.sign(&Mechanism::Sha256Hmac, key, message)?))
+    }
+
+    /// Generates a 256-bit HMAC key. The caller must have checked that the label is unused.
+    pub(crate) fn generate_secret(&self, label: &str) -> Result<(), HsmError> {
+        let template = [
+            Attribute::Token(true),
+            Attribute::Private(true),
+            Attribute::Sensitive(true),
+            Attribute::Extractable(false),
+            Attribute::Sign(true),
+            Attribute::ValueLen(Ulong::new(32)),
+            Attribute::Label(label.as_bytes().to_vec()),
+        ];
+        self.session.generate_key(&Mechanism::GenericSecretKeyGen, &template)?;
+        Ok(())
     }
 
     /// Generates a key pair in the HSM. The caller must have checked that the key label is unused.

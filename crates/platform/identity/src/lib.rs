@@ -20,6 +20,7 @@ pub mod ca;
 pub mod certificate;
 pub mod crl;
 pub mod csr;
+mod deposit_key;
 mod der;
 mod handshake;
 pub mod hash;
@@ -57,6 +58,7 @@ pub use {
     },
     crl::{Crl, CrlError, Revocation},
     csr::{Csr, CsrError},
+    deposit_key::DepositKey,
     hash::HmacKey,
     identity::{Identity, KeyMismatch},
     key_store::{KeyStore, KeyStoreError},

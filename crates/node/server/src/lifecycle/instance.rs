@@ -15,7 +15,7 @@ use quorate_messaging::Broker;
 use quorate_node_api::{ConsoleHost, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration};
 use quorate_node_flow_runner::http::HttpEffect;
-use quorate_node_keys::load_or_create;
+use quorate_node_keys::{deposit_key, load_or_create};
 use quorate_node_network::agreement::AgreementFollower;
 use quorate_node_network::map::{MapListing, NetworkMap, NetworkMapError};
 use quorate_node_network::map_service::{MapContext, MapFollower};
@@ -128,7 +128,7 @@ impl Node {
         let started_at = Timestamp::from_micros(clock.now_micros());
         let app_loader = AppLoader::new(&configuration, &options.apps)?;
         configuration.check_app_settings(&options.apps)?;
-        let (configuration, keys, bridge_link, (rpc_tls, rpc_tls_expiry), map) = {
+        let (configuration, keys, deposit_key, bridge_link, (rpc_tls, rpc_tls_expiry), map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
                 // In development mode, new keys would take the place of those yet to be restored.
@@ -138,6 +138,7 @@ impl Node {
                 }
                 let now = UnixTime(clock.now_seconds());
                 let keys = load_or_create(&configuration.key_options(), now)?;
+                let deposit_key = deposit_key(&configuration.key_options(), &keys)?;
                 let bridge = configuration.external_bridge.as_ref();
                 let link = bridge.and_then(|bridge| bridge.link.as_ref());
                 let link = link.map(|files| files.load(now)).transpose()?;
@@ -147,7 +148,7 @@ impl Node {
                     Some(_) => None,
                     None => Some(load_map(&configuration, &keys, clock, None)?),
                 };
-                Ok::<_, NodeError>((configuration, keys, link, rpc_tls, map))
+                Ok::<_, NodeError>((configuration, keys, deposit_key, link, rpc_tls, map))
             })
             .await??
         };
@@ -241,6 +242,7 @@ impl Node {
                 stop_when_drained: tokio::sync::watch::Sender::new(false),
                 configuration,
                 keys,
+                deposit_key,
                 bridge_link,
                 broker,
                 rpc_tls,

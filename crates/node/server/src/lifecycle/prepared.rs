@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
-use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime, x509};
+use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, x509};
 use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
@@ -37,6 +37,8 @@ pub const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
 pub struct PreparedNode {
     pub configuration: NodeConfiguration,
     pub keys: NodeKeys,
+    /// Encrypts the node's deposits. It is the same on all instances, and after a restore.
+    pub deposit_key: DepositKey,
     /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
     pub(crate) bridge_link: Option<TlsParty>,
     /// The connections to the external brokers. A standby has them too, so that it takes over only

@@ -1,9 +1,11 @@
 //! Tests payments between nodes whose keys are in an HSM, before, during and after an HSM outage.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_node_keys::hsm;
+use quorate_identity::UnixTime;
+use quorate_identity::node_keys::KeyPurpose;
+use quorate_node_keys::{NodeKeysError, deposit_key, hsm, load_or_create, renew_certificates};
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::assert_contains;
@@ -27,6 +29,15 @@ fn hsm_node(organisation: &'static str, conf: &Path) -> NodeSpec {
     ))
 }
 
+fn write_hsm_conf(dir: &Path) -> PathBuf {
+    let conf = dir.join("hsm.conf");
+    let library = library().unwrap();
+    let text =
+        format!("library = \"{}\"\ntokenLabel = \"{TOKEN}\"\npin = \"{PIN}\"\n", library.display());
+    std::fs::write(&conf, text).unwrap();
+    conf
+}
+
 async fn state(client: &Client, key: FlowKey) -> FlowState {
     let status = client.flow_status(key, Duration::ZERO).await;
     status.unwrap().state
@@ -34,11 +45,7 @@ async fn state(client: &Client, key: FlowKey) -> FlowState {
 
 async fn pay_through_outage(tokens: Tokens) {
     let dir = tempfile::tempdir().unwrap();
-    let conf = dir.path().join("hsm.conf");
-    let library = library().unwrap();
-    let text =
-        format!("library = \"{}\"\ntokenLabel = \"{TOKEN}\"\npin = \"{PIN}\"\n", library.display());
-    std::fs::write(&conf, text).unwrap();
+    let conf = write_hsm_conf(dir.path());
     let world = TestNetwork::new(vec![
         hsm_node("PartyA", &conf).with("cryptoServiceFlowRetryCount = 1"),
         hsm_node("PartyB", &conf).with("cryptoServiceFlowRetryCount = -1"),
@@ -99,5 +106,43 @@ fn payments_survive_hsm_outage() {
     with_token(TOKEN, |tokens| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(pay_through_outage(tokens));
+    });
+}
+
+#[test]
+fn deposit_key_is_stable_and_never_generated_on_load() {
+    with_token(TOKEN, |_| {
+        let dir = tempfile::tempdir().unwrap();
+        let conf = write_hsm_conf(dir.path());
+        let text = format!(
+            r#"myLegalName = "O=PartyA, L=London, C=GB", devMode = true
+            p2pAddress = "localhost:10002", rpcSettings.address = "localhost:10003"
+            cryptoServiceName = PKCS11, cryptoServiceConf = "{}""#,
+            conf.display()
+        );
+        std::fs::write(dir.path().join("node.conf"), text).unwrap();
+        let mut configuration = load_configuration(dir.path());
+        let options = configuration.key_options();
+        let now = UnixTime(quorate_runtime::Clock::system().now_seconds());
+        let keys = load_or_create(&options, now).unwrap();
+        let sealed = deposit_key(&options, &keys).unwrap().seal(b"deposit");
+
+        hsm::generate(&configuration.crypto_services, false).unwrap();
+        renew_certificates(&options, now).unwrap();
+        let keys = load_or_create(&options, now).unwrap();
+        assert_eq!(deposit_key(&options, &keys).unwrap().open(&sealed).unwrap(), b"deposit");
+
+        // The node CA's key stands in for an identity key that was copied without its secret.
+        for (purpose, alias) in &mut configuration.crypto_services.aliases.0 {
+            if *purpose == KeyPurpose::LegalIdentity {
+                *alias = KeyPurpose::NodeCa.alias().to_owned();
+            }
+        }
+        let options = configuration.key_options();
+        let error = deposit_key(&options, &keys).unwrap_err();
+        assert!(matches!(error, NodeKeysError::DepositSecretMissing { .. }), "{error}");
+        let listed = hsm::generate(&configuration.crypto_services, false).unwrap();
+        assert!(listed.iter().any(|key| key.generated_deposit_secret && !key.generated));
+        assert_eq!(deposit_key(&options, &keys).unwrap().open(&sealed), None);
     });
 }

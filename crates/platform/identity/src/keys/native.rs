@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
+use aws_lc_rs::encoding::{AsBigEndian, AsDer, PublicKeyX509Der};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ED25519, EcdsaKeyPair,
@@ -186,6 +186,19 @@ impl KeyPair {
         };
         let document = document.expect("a key pair can be encoded");
         Zeroizing::new(document.as_ref().to_vec())
+    }
+
+    /// Returns the 32 bytes of the Ed25519 seed or of the big-endian P-256 scalar.
+    pub(crate) fn raw_private_key(&self) -> Zeroizing<Vec<u8>> {
+        let bytes = match &self.0.signer {
+            Signer::Ed25519(key) => {
+                key.seed().and_then(|seed| seed.as_be_bytes()).map(|raw| raw.as_ref().to_vec())
+            }
+            Signer::EcdsaP256(key) => {
+                key.private_key().as_be_bytes().map(|raw| raw.as_ref().to_vec())
+            }
+        };
+        Zeroizing::new(bytes.expect("a private key can be encoded"))
     }
 
     /// Returns the public key of the pair.
