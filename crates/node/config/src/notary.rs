@@ -12,6 +12,10 @@ use quorate_runtime::config::Section;
 use super::database::DatabaseConfiguration;
 use super::ordering::OrderingConfiguration;
 
+const DAY: Duration = Duration::from_secs(86_400);
+const DEFAULT_DEPOSIT_RETENTION: Duration = DAY.saturating_mul(35);
+const DEFAULT_DEPOSIT_QUOTA: u64 = 100 << 30;
+
 /// The settings of a node's notary service.
 #[derive(Debug, Clone)]
 pub struct NotaryConfiguration {
@@ -29,6 +33,10 @@ pub struct NotaryConfiguration {
     /// Whether the notary serves although its database has only asynchronous standbys, whose
     /// promotion can lose spent states.
     pub accept_asynchronous_replication: bool,
+    /// How long this worker keeps the deposits of members.
+    pub deposit_retention: Duration,
+    /// The total size of the deposits that this worker keeps for one member, in bytes.
+    pub deposit_quota: u64,
 }
 
 pub(crate) fn decode(
@@ -66,6 +74,14 @@ pub(crate) fn decode(
         ETA_THRESHOLD,
         Duration::ZERO..=Duration::from_secs(86_400),
     );
+    let deposit_retention = section.duration_or(
+        "depositRetention",
+        "milliseconds",
+        DEFAULT_DEPOSIT_RETENTION,
+        DAY..=DAY * 3650,
+    );
+    let deposit_quota =
+        section.bytes_or("maxMemberDepositSize", DEFAULT_DEPOSIT_QUOTA, 1 << 20..=1 << 50);
 
     let jpa = section.section("jpa");
     let number = |key, default: usize, range| jpa.integer_or(key, default as u64, range) as usize;
@@ -126,6 +142,8 @@ pub(crate) fn decode(
         shared_database,
         ordering,
         accept_asynchronous_replication,
+        deposit_retention,
+        deposit_quota,
     })
 }
 

@@ -626,6 +626,21 @@ fn external_broker_is_decoded() {
 }
 
 #[test]
+fn deposit_limits_have_defaults_and_minimums() {
+    let section = |extra: &str| format!("notary.validating = false\nnotary {{ {extra} }}");
+    let limits = |extra: &str| {
+        let notary = parse_valid(&minimal_with(&section(extra))).notary.unwrap();
+        (notary.deposit_retention.as_secs(), notary.deposit_quota)
+    };
+    assert_eq!(limits(""), (35 * 86_400, 100 << 30));
+    assert_eq!(limits("depositRetention = 1d, maxMemberDepositSize = 1MiB"), (86_400, 1 << 20));
+    for (key, value) in [("depositRetention", "23h"), ("maxMemberDepositSize", "1MB")] {
+        let extra = section(&format!("{key} = {value}"));
+        assert_rejected(&extra, &format!("notary.{key}"), "must be from");
+    }
+}
+
+#[test]
 fn all_settings_are_decoded() {
     let config = parse_valid(&minimal_with(
         "additionalP2PAddresses = [\"b.example:10002\", \"[::1]:10002\"], \
