@@ -11,8 +11,8 @@ use quorate_identity::X500Name;
 use quorate_ledger::TxId;
 use quorate_node::NodeOptions;
 use quorate_node_admin::recovery::{
-    Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport, StateTotals,
-    UNDETECTABLE, recover_node,
+    DepositReport, Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport,
+    StateTotals, UNDETECTABLE, recover_node,
 };
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
@@ -98,6 +98,7 @@ pub(super) async fn run(
     for members in &report.unasked {
         show!("NOT ASKED: {members}");
     }
+    print_deposits(&report.deposits, options.dry_run);
     print_notary_failures(&report.notaries);
     if !options.dry_run {
         print_counts(&report);
@@ -152,6 +153,21 @@ fn print_member(member: &MemberReport, dry_run: bool) {
     }
 }
 
+fn print_deposits(deposits: &DepositReport, dry_run: bool) {
+    let verb = if dry_run { "recoverable" } else { "recovered" };
+    show!("Deposits with the notary: {} more {verb}", deposits.recovered);
+    for (worker, reason) in &deposits.failures {
+        show!("  NOT READ from {worker}: {reason}");
+    }
+    if let Some(time) = deposits.expired_before {
+        show!("  EXPIRED: the database is older than the oldest deposit, which is from {time}.");
+    }
+    if deposits.unrecovered.count > 0 {
+        show!("  {} could not be recorded:", deposits.unrecovered.count);
+        print_examples(&deposits.unrecovered, |(tx, reason)| format!("{tx}: {reason}"));
+    }
+}
+
 fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
     for example in &examples.first {
         // The text may come from another member.
@@ -172,7 +188,7 @@ fn print_notary_failures(notaries: &NotaryReport) {
 fn print_counts(report: &RecoveryReport) {
     let notaries = &report.notaries;
     let recovered: u64 = report.members.iter().map(|it| it.recovered).sum();
-    show!("Transactions recovered: {recovered}");
+    show!("Transactions recovered: {}", recovered + report.deposits.recovered);
     show!(
         "In-flight transactions: {} final, {} void, {} still in flight",
         notaries.finalised,

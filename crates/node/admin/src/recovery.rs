@@ -3,14 +3,18 @@
 //! [`recover_node`] resets the node's flows and sessions, fetches what each member has exchanged
 //! with it (`member`), verifies and records that (`recorder`), and then compares the result with
 //! the notaries' records (`notaries`). No member is trusted, so a state enters the vault only with
-//! `consent`. `ledger` hides whether this is a dry run. Serving the other side is left to
+//! `consent`. What no member returns comes from the node's `deposits`.
+//!
+//! `ledger` hides whether this is a dry run. Serving the other side is left to
 //! [`quorate_node_network::ledger_queries`].
 
 mod consent;
+mod deposits;
 mod ledger;
 mod member;
 mod notaries;
 mod recorder;
+mod spool;
 mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +22,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use quorate_identity::X500Name;
-use quorate_ledger::{StateRef, TxId};
+use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::contracts::transfer;
+use quorate_node_flow_runner::deposits::repair;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
 
+use self::deposits::DepositRecovery;
 use self::ledger::Ledger;
 use self::member::MemberRecovery;
 pub use self::totals::StateTotals;
@@ -40,8 +46,8 @@ const MAX_PASSES: usize = 3;
 pub const MAX_EXAMPLES: usize = 10;
 
 /// Describes the losses that no report can show.
-pub const UNDETECTABLE: &str = "a lost transaction leaves no trace if no member returns it and it \
-     spends none of this node's states, such as an issuance to itself";
+pub const UNDETECTABLE: &str =
+    "a lost issuance leaves no trace if the notary has lost its deposit too";
 
 /// The operator's choices for [`recover_node`].
 #[derive(Debug, Clone)]
@@ -89,6 +95,8 @@ pub struct RecoveryReport {
     pub unasked: Vec<String>,
     /// The valid transactions whose states lack consent, each with those states and the reason.
     pub held: BTreeMap<TxId, String>,
+    /// What came from the node's deposits.
+    pub deposits: DepositReport,
     /// What the notaries reported.
     pub notaries: NotaryReport,
 }
@@ -102,7 +110,9 @@ impl RecoveryReport {
 
     /// Returns whether a member or a notary may still supply something to a later run.
     pub fn can_fetch_more(&self) -> bool {
-        !self.members.iter().all(MemberReport::is_complete) || !self.notaries.failures.is_empty()
+        !self.members.iter().all(MemberReport::is_complete)
+            || !self.notaries.failures.is_empty()
+            || !self.deposits.failures.is_empty()
     }
 
     fn problems(&self) -> Vec<String> {
@@ -126,6 +136,15 @@ impl RecoveryReport {
         if let Some((notary, _)) = self.notaries.failures.first() {
             problems.push(format!("the notary {notary} did not check the vault"));
         }
+        if let Some((_, first)) = self.deposits.unrecovered.first.first() {
+            problems.push(format!("deposits could not be recorded, such as: {first}"));
+        }
+        if let Some((worker, _)) = self.deposits.failures.first() {
+            problems.push(format!("the deposits with {worker} were not read"));
+        }
+        if let Some(time) = self.deposits.expired_before {
+            problems.push(format!("the deposits before {time} have expired"));
+        }
         problems
     }
 
@@ -136,6 +155,19 @@ impl RecoveryReport {
             false => self.problems().join("; "),
         }
     }
+}
+
+/// What the notaries' workers returned of the node's deposits.
+#[derive(Debug, Default)]
+pub struct DepositReport {
+    /// The number of transactions that were recorded or became final, and that no member returned.
+    pub recovered: u64,
+    /// The final transactions that could not be recorded, each with its states and the reason.
+    pub unrecovered: Examples<(TxId, String)>,
+    /// The workers whose deposits were not all read, each with the reason.
+    pub failures: Vec<(X500Name, String)>,
+    /// Set if deposits have expired that may be newer than the database.
+    pub expired_before: Option<Timestamp>,
 }
 
 /// What one member returned.
@@ -285,6 +317,9 @@ async fn recover(
             true => 0,
         };
         let mut findings = Findings::load(store).await?;
+        // What only members return has no deposit yet.
+        let unit = repair::request(&node.prepared.network.borrow());
+        writer.commit(unit).await?;
         let ledger = Ledger::new(node, &writer);
         let mut report = Box::pin(fetch(&ledger, &findings, options, on_progress)).await?;
         report.ended_flows = ended_flows;
@@ -318,15 +353,17 @@ async fn fetch(
         members.push(member?);
         on_progress("Contacting members", members.len() as u64, member_count);
     }
+    let mut deposits = DepositRecovery::read(ledger, options.member_timeout, on_progress).await?;
     let recovered = |members: &[MemberRecovery<'_>]| -> u64 {
         members.iter().map(|it| it.report().recovered).sum()
     };
     for _ in 0..MAX_PASSES {
-        let before = recovered(&members);
+        let before = recovered(&members) + deposits.report.recovered;
         for member in members.iter_mut().filter(|member| member.needs_pass()) {
             member.run_pass(on_progress).await?;
         }
-        if recovered(&members) == before {
+        deposits.record(on_progress).await?;
+        if recovered(&members) + deposits.report.recovered == before {
             break;
         }
     }
@@ -334,8 +371,10 @@ async fn fetch(
     let (members, returned): (_, Vec<_>) =
         members.into_iter().map(MemberRecovery::into_report).unzip();
     held.extend(returned.into_iter().flatten());
+    held.retain(|id, _| !deposits.consented.contains(id));
     Ok(RecoveryReport {
         ended_flows: 0,
+        deposits: deposits.report,
         members,
         held,
         unasked,

@@ -122,6 +122,8 @@ impl Host<'_> {
                 };
                 Reply::Selection(store.vault.select(&demand).map_err(internal)?)
             }
+            // The kit's databases are never rolled back.
+            HostRequest::Deposit { .. } => Reply::Done,
             HostRequest::AvoidStates { refs } => {
                 self.avoided.extend(refs);
                 Reply::Done

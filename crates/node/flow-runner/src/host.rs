@@ -35,6 +35,7 @@ use quorate_storage::{
 use tokio::sync::{SemaphorePermit, broadcast, watch};
 
 use super::contracts::Contracts;
+use super::deposits::{DepositError, Depositor};
 use super::load_budget::LoadBudget;
 use super::permits::CategoryPermits;
 
@@ -86,6 +87,7 @@ pub struct FlowHost {
     effects: BTreeMap<String, Arc<dyn SideEffect>>,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
+    depositor: Option<Depositor>,
     initiator_permits: CategoryPermits,
     responder_permits: CategoryPermits,
     system_permits: CategoryPermits,
@@ -170,6 +172,7 @@ impl FlowHost {
             contracts,
             network,
             notary,
+            depositor: None,
             initiator_permits: permits(),
             responder_permits: permits(),
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
@@ -190,6 +193,12 @@ impl FlowHost {
     /// Registers the side effects of the installed applications.
     pub fn with_app_effects(mut self, effects: &BTreeMap<String, Arc<dyn SideEffect>>) -> Self {
         self.effects.extend(effects.clone());
+        self
+    }
+
+    /// Sets the depositor of the flows' transactions. A notary's own nodes have none.
+    pub fn with_depositor(mut self, depositor: Option<Depositor>) -> Self {
+        self.depositor = depositor;
         self
     }
 
@@ -241,7 +250,8 @@ impl FlowHost {
     /// abandons it.
     pub(crate) fn may_wait(&self, request: &HostRequest) -> bool {
         let may_fetch = |(_, tx)| !self.contracts.not_installed(tx).is_empty();
-        matches!(request, HostRequest::Select(_)) || received(request).into_iter().any(may_fetch)
+        matches!(request, HostRequest::Select(_) | HostRequest::Deposit { .. })
+            || received(request).into_iter().any(may_fetch)
     }
 
     /// Serves a request from `flow`, such as signing or a vault query, within the concurrency
@@ -257,6 +267,7 @@ impl FlowHost {
         for (sender, transaction) in received(&request) {
             self.contracts.fetch_missing(transaction, sender).await?;
         }
+        let is_for_peer = category == FlowCategory::Responder;
         let category = match category {
             FlowCategory::Initiator => &self.initiator_permits,
             FlowCategory::Responder => &self.responder_permits,
@@ -311,6 +322,15 @@ impl FlowHost {
                 Ok(Reply::Transactions(found))
             }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
+            HostRequest::Deposit { notary, deposits, attachments, .. } => {
+                let Some(depositor) = &self.depositor else { return Ok(Reply::Done) };
+                match depositor.deposit(notary.as_ref(), deposits, &attachments, is_for_peer).await
+                {
+                    Ok(()) => Ok(Reply::Done),
+                    Err(DepositError::Unavailable(reason)) => Ok(Reply::Unavailable(reason)),
+                    Err(error) => Err(FlowError::failed(error.to_string()).into()),
+                }
+            }
             HostRequest::Staged { transfer, keys } => {
                 let entries = self.store.staged(transfer, keys).await;
                 Ok(Reply::Staged(entries.map_err(store_error)?))

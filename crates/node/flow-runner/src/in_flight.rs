@@ -168,6 +168,7 @@ impl InFlightResolver {
 
         let mut questions: BTreeMap<X500Name, Vec<(Party, Question)>> = BTreeMap::new();
         let mut verdicts = Vec::new();
+        let mut to_cancel = Vec::new();
         let mut states = 0;
         for tx in due {
             let stored = self.store.transactions(&[tx]).await;
@@ -177,7 +178,9 @@ impl InFlightResolver {
             };
             let wire = stored.transaction.wire();
             let Some(notary) = wire.notary().filter(|_| wire.needs_notary()) else {
-                verdicts.push((tx, Some(Verdict::Committed(None))));
+                // It cannot be cancelled, so that flow deposits it and makes it final.
+                to_cancel.extend((!active.contains(&tx)).then_some(tx));
+                verdicts.push((tx, None));
                 continue;
             };
             let until = wire.time_window().and_then(|window| window.until());
@@ -205,7 +208,6 @@ impl InFlightResolver {
             asking.push(async move { ask_notary(peers, network, notary, &states, &ids).await });
         }
         let responses = join_all(asking).await;
-        let mut to_cancel = Vec::new();
         for (group, response) in groups.iter().zip(responses) {
             let notary = &group[0].0.name;
             match response {

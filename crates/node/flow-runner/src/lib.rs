@@ -12,6 +12,7 @@
 //!   [`notary_status`]. [`notary_availability`] detects unavailable notary workers.
 //! * [`scheduler`] is a singleton job that polls the vault for scheduled states that are due.
 //! * [`deliveries`] is a singleton job that sends final transactions to informed parties.
+//! * [`deposits`] stores encrypted copies of transactions with the notary.
 //! * [`http`] makes each configured HTTP endpoint a side effect.
 //! * [`monitor`] reports flows that are stuck.
 //!
@@ -22,6 +23,7 @@ pub mod catalog;
 pub(crate) mod change_log;
 pub mod contracts;
 pub mod deliveries;
+pub mod deposits;
 pub mod dispatch;
 pub mod driver;
 pub mod host;

@@ -153,6 +153,14 @@ pub fn failing_deliveries_gauge(metrics: &Metrics) -> IntGauge {
     )
 }
 
+/// Registers the gauge of notaries that do not store this node's deposits.
+pub fn failing_deposits_gauge(metrics: &Metrics) -> IntGauge {
+    metrics.gauge(
+        "quorate_deposits_failing_notaries",
+        "Notaries of which no worker stored this instance's last deposit.",
+    )
+}
+
 /// Registers the gauge of transactions that have been in flight (not finalised) for too long.
 pub fn overdue_transactions_gauge(metrics: &Metrics) -> IntGauge {
     metrics.gauge(

@@ -82,6 +82,8 @@ impl CategoryPermits {
             // A selection may wait for flows that need a permit to finish. The selector has its own
             // limits.
             HostRequest::Select(_) => None,
+            // A silent notary must not delay the flows that do not need it.
+            HostRequest::Deposit { .. } => None,
             _ => self.requests.acquire().await.ok(),
         };
         (share, permit)

@@ -217,7 +217,18 @@ pub struct Distribution {
 
 /// A transaction that this node owes to an [informed](crate::Session::informed) party once it is
 /// final. As a flow, it makes one attempt to deliver the transaction.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    BorshSerialize,
+    BorshDeserialize,
+)]
 #[serde(deny_unknown_fields)]
 pub struct Delivery {
     /// The ID of the transaction.
@@ -226,6 +237,28 @@ pub struct Delivery {
     pub recipient: PublicKey,
     /// The name of the flow whose responder the party runs.
     pub flow: String,
+}
+
+/// What a node needs to get a transaction back after a rollback of its database. The node encrypts
+/// it, and the notary's workers store it.
+#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+pub struct Deposit {
+    /// The transaction, with the signatures that the node has so far.
+    pub transaction: SignedTransaction,
+    /// The outputs that the node has agreed to keep once it is final. A backchain has none.
+    pub states: StatesToRecord,
+    /// The tag of the client ID whose flow made the transaction.
+    pub client_tag: Option<ClientTag>,
+    /// The deliveries that the node owes once it is final.
+    pub deliveries: Vec<Delivery>,
+}
+
+impl Deposit {
+    /// Creates a deposit without a client tag or deliveries.
+    pub fn new(transaction: &SignedTransaction, states: StatesToRecord) -> Self {
+        let transaction = transaction.without_unrequired_signatures();
+        Self { transaction, states, client_tag: None, deliveries: Vec::new() }
+    }
 }
 
 /// Identifies a message in the inbox by its sender and its sequence number in the sender's queue.

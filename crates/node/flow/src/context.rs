@@ -34,6 +34,7 @@ macro_rules! expect_reply {
     };
 }
 
+pub(crate) mod deposits;
 mod owners;
 mod stages;
 pub(crate) mod supervisor;
@@ -132,7 +133,9 @@ impl Context {
     /// Returns 32 unpredictable bytes. A replay of the flow returns the same bytes.
     pub async fn entropy(&self) -> Result<[u8; 32], FlowError> {
         let reply = self.operation(Request::Entropy).await?;
-        Ok(*expect_reply!(reply, Reply::Entropy, "entropy")?.as_bytes())
+        let entropy = expect_reply!(reply, Reply::Entropy, "entropy")?;
+        *self.state.lock().unshared_entropy() = Some(entropy);
+        Ok(*entropy.as_bytes())
     }
 
     /// Reports the flow's current progress step to clients and operators.
@@ -203,7 +206,25 @@ impl Context {
 
     /// Records transactions, along with the attachments that were received for them. They are
     /// committed atomically with the flow's next checkpoint.
+    ///
+    /// The flow first waits until the notary has stored an encrypted copy.
     pub async fn record(
+        &self,
+        transactions: Vec<SignedTransaction>,
+        states: StatesToRecord,
+        finality: Finality,
+    ) -> Result<(), FlowError> {
+        let kept = match finality {
+            Finality::Void => return self.record_deposited(transactions, states, finality).await,
+            Finality::InFlight => StatesToRecord::OnlyRelevant,
+            Finality::Final => states,
+        };
+        self.deposit(transactions.iter().map(|it| self.deposit_of(it, kept)).collect()).await?;
+        self.record_deposited(transactions, states, finality).await
+    }
+
+    /// Like [`Self::record`], for transactions that need no further deposit.
+    pub(crate) async fn record_deposited(
         &self,
         transactions: Vec<SignedTransaction>,
         states: StatesToRecord,
@@ -476,6 +497,7 @@ impl Session {
     /// Sends raw bytes to the peer. They leave the node once the flow's next checkpoint is durable.
     pub async fn send_bytes(&self, payload: Vec<u8>) -> Result<(), FlowError> {
         let session = self.id;
+        *self.ctx.state.lock().unshared_entropy() = None;
         self.ctx.perform(Request::Send { session, payload }).await
     }
 

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::availability::Backoff;
-use crate::commit::{Finality, Recording, StatesToRecord};
+use crate::commit::{Deposit, Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::SessionId;
 use crate::transfer::{AncestorQuery, StagingUsage, TransferId};
@@ -108,6 +108,18 @@ pub enum HostRequest {
     },
     /// Loads final transactions and their nearest ancestors. The reply is [`Reply::Transactions`].
     Ancestors(AncestorQuery),
+    /// Stores encrypted copies of transactions and their attachments with a notary. Returns
+    /// [`Reply::Done`] once they are durable, or [`Reply::Unavailable`].
+    Deposit {
+        /// The preferred notary.
+        notary: Option<X500Name>,
+        /// The transactions.
+        deposits: Vec<Deposit>,
+        /// Those of their attachments that may not be in the store yet.
+        attachments: Vec<Attachment>,
+        /// Whether the flow's step must be committed first.
+        after_commit: bool,
+    },
     /// Reads the staged data of a backchain transfer. The reply is [`Reply::Staged`].
     Staged {
         /// The transfer that owns the data.
@@ -195,6 +207,7 @@ impl HostRequest {
             Self::MissingTransactions { .. } => "missing",
             Self::Transactions { .. } => "transactions",
             Self::Ancestors(_) => "ancestors",
+            Self::Deposit { .. } => "deposit",
             Self::Staged { .. } => "staged",
             Self::StagingUsage { .. } => "staging-usage",
             Self::InFlight { .. } => "in-flight",
@@ -216,7 +229,13 @@ impl HostRequest {
     /// in which case the flow may have to checkpoint first. [`Self::Ancestors`] is exempt, because
     /// it carries the flow's uncommitted transactions.
     pub(crate) fn reads_store(&self) -> bool {
-        !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. } | Self::Ancestors(_))
+        !matches!(
+            self,
+            Self::Sign { .. }
+                | Self::SignNotarisation { .. }
+                | Self::Ancestors(_)
+                | Self::Deposit { .. }
+        )
     }
 
     /// Returns true if this request to the node has an effect whose idempotency key is the flow ID
@@ -228,7 +247,11 @@ impl HostRequest {
     pub(crate) fn has_side_effect(&self) -> bool {
         matches!(
             self,
-            Self::SideEffect { .. } | Self::Lock(_) | Self::Select(_) | Self::Notarise { .. }
+            Self::SideEffect { .. }
+                | Self::Lock(_)
+                | Self::Select(_)
+                | Self::Deposit { after_commit: true, .. }
+                | Self::Notarise { .. }
         )
     }
 }
@@ -286,6 +309,8 @@ pub enum Reply {
     Groups(Vec<Group>),
     /// The members of the network.
     Parties(Vec<Party>),
+    /// The request cannot be served at present, for this reason. The flow may repeat it.
+    Unavailable(String),
 }
 
 impl Reply {
@@ -316,6 +341,7 @@ impl Reply {
             Self::Staged(_) => "staged data",
             Self::StagingUsage(_) => "the usage of the staging area",
             Self::Failed(_) => "an error",
+            Self::Unavailable(_) => "a temporary failure",
             Self::Selection(_) => "a selection",
         }
     }
@@ -477,6 +503,9 @@ impl HostRequest {
                 fingerprint.texts(ids)
             }
             Self::Ancestors(query) => fingerprint.texts(&query.ids),
+            Self::Deposit { deposits, .. } => {
+                fingerprint.texts(deposits.iter().map(|it| it.transaction.id()))
+            }
             // These occur only in rounds, whose operations are never replayed.
             Self::Staged { .. } | Self::StagingUsage { .. } => fingerprint,
             Self::InFlight { id, before } => fingerprint.texts(id).text(before),

@@ -88,8 +88,8 @@ pub use values::{
 #[cfg(not(target_family = "wasm"))]
 pub use {
     commit::{
-        Checkpoint, Delivery, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus, InboxId,
-        Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit, TimelineEvent,
+        Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus,
+        InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit, TimelineEvent,
         TimelineKind,
     },
     context::supervisor::Supervisor,

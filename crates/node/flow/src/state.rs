@@ -77,6 +77,7 @@ impl SharedState {
             sessions,
             received_attachments: BTreeMap::new(),
             undecided: BTreeMap::new(),
+            unshared_entropy: None,
             pending: None,
             reply: None,
             misuse: None,
@@ -210,6 +211,7 @@ pub(crate) struct FlowState {
     sessions: SessionTable,
     received_attachments: BTreeMap<AttachmentId, Attachment>,
     undecided: BTreeMap<TxId, (SignedTransaction, Stage)>,
+    unshared_entropy: Option<SecureHash>,
     pending: Option<PendingOperation>,
     reply: Option<Reply>,
     /// The error message, if the flow's code broke a rule of flow execution such as determinism.
@@ -252,6 +254,19 @@ impl FlowState {
     /// so a flow may branch on it. The stages in the header are ahead of a replay.
     pub(crate) fn undecided(&mut self) -> &mut BTreeMap<TxId, (SignedTransaction, Stage)> {
         &mut self.undecided
+    }
+
+    /// Returns the flow's last random value, unless the flow has sent or deposited anything since. A
+    /// replay rebuilds it.
+    pub(crate) fn unshared_entropy(&mut self) -> &mut Option<SecureHash> {
+        &mut self.unshared_entropy
+    }
+
+    /// Treats a random value as drawn in the current step.
+    pub(crate) fn note_secret(&mut self, entropy: SecureHash) {
+        if self.replay.is_empty() {
+            self.output.entropy.push(entropy);
+        }
     }
 
     pub(crate) fn network(&self) -> &NetworkView {

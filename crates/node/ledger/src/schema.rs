@@ -554,6 +554,8 @@ pub const NODE_RELATIONS: &[&str] = &[
     "database_state",
     "deliveries",
     "deliveries_due",
+    "deposits",
+    "deposits_stored",
     "distributions",
     "distributions_peer",
     "flow_changes",

@@ -13,10 +13,12 @@
 //! * [`peer_queries`] exchanges requests that bypass the queues. A query implements
 //!   [`PeerQuery`](peer_queries::PeerQuery), and `quorate-node` registers it in `lifecycle/startup`.
 //!   [`ledger_queries`] returns lost transactions to a member, and [`notary_evidence`] to a notary.
+//!   With [`deposit_queries`], a notary's worker keeps encrypted copies for the members.
 //!
 //! Start reading at [`map`] and [`router`].
 
 pub mod agreement;
+pub mod deposit_queries;
 pub mod doorman;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

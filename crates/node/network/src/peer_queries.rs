@@ -1,8 +1,8 @@
 //! Typed queries between members of the network.
 //!
 //! A query is a request and a response on the P2P port. It touches no queue, so it also works on a
-//! database that was rolled back. A query may be executed more than once, and must not change
-//! anything. Connections and concurrency limits are left to `quorate-messaging`.
+//! database that was rolled back. A query may be executed more than once, which must do no
+//! harm. Connections and concurrency limits are left to `quorate-messaging`.
 //!
 //! Declare a query by implementing [`PeerQuery`], serve it with [`QueryRouter::register`], and send
 //! it with [`PeerClient::ask`]. A request is the Borsh encoding of the query's name followed by

@@ -16,6 +16,7 @@ use quorate_ledger::{
 };
 use quorate_notary::Conflict;
 
+use crate::deposit_queries::{ListParcels, StoreParcels};
 use crate::ledger_queries::{
     CountExchanges, FetchAttachment, FetchSignatures, FetchTransactions, FindArchived,
     ListExchanges,
@@ -120,6 +121,10 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         reply::<FetchAttachment>(Some(vec![4_u8; 8])),
         query::<ModuleChunk>((hash, BTreeSet::from([hash, SecureHash::ZERO]), 1_u32)),
         reply::<ModuleChunk>(vec![5_u8; 8]),
+        query::<StoreParcels>(vec![vec![7_u8; 8]]),
+        reply::<StoreParcels>((([8_u8; 16], 1_i64), 2_u64, 3_u64, true)),
+        query::<ListParcels>(1_u64),
+        reply::<ListParcels>((9_u64, vec![(1_u64, at, vec![7_u8; 8])])),
         query::<IsServing>(IsServing),
         reply::<IsServing>(true),
         query::<GetReport>(GetReport),

@@ -130,6 +130,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) abandoned: Vec<TxId>,
     pub(crate) deliveries: Vec<quorate_flow::Delivery>,
     pub(crate) delivery_attempt: Option<(quorate_flow::Delivery, Option<std::time::Duration>)>,
+    pub(crate) parcels: Vec<(X500Name, Vec<u8>)>,
+    pub(crate) parcel_retention: Option<std::time::Duration>,
     pub(crate) distributions: Vec<quorate_flow::Distribution>,
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
     pub(crate) unscheduled: Vec<StateRef>,
@@ -172,6 +174,9 @@ impl PreparedUnit {
             unscheduled: unit.unscheduled,
             rescheduled: unit.rescheduled,
             distributions: unit.distributions,
+            deliveries: unit.deliveries,
+            parcels: unit.parcels,
+            parcel_retention: unit.parcel_retention,
             delivery_attempt: unit.delivery_attempt,
             settled: unit.settled,
             unlocked: unit.unlocked,
@@ -259,6 +264,7 @@ impl PreparedUnit {
         let audit = self.rpc_audit.iter();
         steps
             .chain(recordings)
+            .chain(self.parcels.iter().map(|(_, parcel)| parcel.len()))
             .chain(code.map(|(_, package)| package.len()))
             .chain(self.flow_changes.iter().map(Vec::len))
             .chain(self.received.iter().map(|message| message.envelope.len()))

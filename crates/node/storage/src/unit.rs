@@ -66,6 +66,13 @@ pub struct UnitOfWork {
     pub recordings: Vec<Recording>,
     /// Distribution records to write, other than those that flows write.
     pub distributions: Vec<quorate_flow::Distribution>,
+    /// The deliveries that a recovery has brought back.
+    pub deliveries: Vec<quorate_flow::Delivery>,
+    /// The encrypted parcels that members deposit with this notary worker.
+    pub parcels: Vec<(X500Name, Vec<u8>)>,
+    /// Deletes a limited number of parcels that are older than this, and counts them in
+    /// [`Committed::removed_rows`]. Each member's last parcel is kept.
+    pub parcel_retention: Option<Duration>,
     /// An attempted delivery, with the delay before the next attempt. Without a delay, the recipient
     /// has accepted it, and it is deleted.
     pub delivery_attempt: Option<(quorate_flow::Delivery, Option<Duration>)>,

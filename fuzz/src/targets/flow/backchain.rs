@@ -153,6 +153,7 @@ impl Host {
                 let entry = |key: Vec<u8>| self.staged.get(&key).map(|it| (key, it.clone()));
                 Reply::Staged(keys.into_iter().filter_map(entry).collect())
             }
+            HostRequest::Deposit { .. } => Reply::Done,
             HostRequest::StagingUsage { .. } => Reply::StagingUsage(StagingUsage::default()),
             other => panic!("a transfer made the request {}", other.kind()),
         }

@@ -24,16 +24,20 @@ pub(super) struct Ledger<'a> {
     temporary: Option<&'a Store>,
 }
 
+/// Creates a temporary directory for confidential transactions.
+pub(super) fn private_directory() -> Result<tempfile::TempDir, RecoveryError> {
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let directory =
+        tempfile::Builder::new().prefix("quorate-recover-").permissions(private).tempdir();
+    directory.map_err(RecoveryError::TemporaryDirectory)
+}
+
 /// Runs `work` without writing to the node's database.
 pub(super) async fn dry_run<T>(
     node: &OfflineNode,
     work: impl AsyncFnOnce(&Ledger<'_>) -> Result<T, RecoveryError>,
 ) -> Result<T, RecoveryError> {
-    // The transactions are confidential.
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let directory =
-        tempfile::Builder::new().prefix("quorate-recover-").permissions(private).tempdir();
-    let directory = directory.map_err(RecoveryError::TemporaryDirectory)?;
+    let directory = private_directory()?;
     let url = DatabaseUrl::Sqlite { path: directory.path().join("dry-run.db") };
     let store = Store::connect(Options::new(url), Vec::new()).await?;
     migrate::execute(&store).await?;

@@ -4,6 +4,7 @@ use quorate_ledger::{SignedTransaction, TxId};
 
 use super::Context;
 use crate::commit::{Finality, Recording, StatesToRecord, TimelineKind};
+use crate::error::FlowError;
 use crate::in_doubt::Stage;
 
 impl Context {
@@ -56,6 +57,16 @@ impl Context {
                 _ => {}
             }
         }
+    }
+
+    /// Deposits a transaction, and then [keeps](Self::keep_signed) it.
+    pub(crate) async fn deposit_and_keep(
+        &self,
+        transaction: &SignedTransaction,
+    ) -> Result<(), FlowError> {
+        self.deposit(vec![self.deposit_of(transaction, StatesToRecord::OnlyRelevant)]).await?;
+        self.keep_signed(transaction);
+        Ok(())
     }
 
     /// Records a transaction as in flight, in the commit that sends this node's signature to a

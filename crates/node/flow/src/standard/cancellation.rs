@@ -61,8 +61,14 @@ pub(super) async fn cancel(
         };
         transaction = add_signatures(&transaction, signatures)?;
     }
+    // The flow of an issuance may have ended before its deposit.
+    if !transaction.wire().needs_notary()
+        && !ctx.try_deposit(&transaction, vec![ctx.deposit_of(&transaction, states)]).await?
+    {
+        return Err(FlowError::failed("the notary has not stored the transaction's deposit"));
+    }
     // A signer's copy may lack the signatures of the parties that signed after it.
     ctx.verify(&transaction, SignaturePolicy::All).await?;
-    ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
+    ctx.record_deposited(vec![transaction.clone()], states, Finality::Final).await?;
     Ok(Some(transaction))
 }

@@ -1,8 +1,8 @@
 //! Two-phase finality.
 //!
-//! First, every party receives and verifies the transaction and records it as *in flight*. Only
-//! then is the transaction notarised and the notary's signature sent to all parties. A transaction
-//! therefore cannot be notarised without every party having a copy, whichever process crashes.
+//! First, every party receives and verifies the transaction, deposits it with the notary and records
+//! it as *in flight*. Only then is it notarised and the notary's signature sent to all parties. It
+//! therefore cannot be notarised without every party having a copy, whichever database is lost.
 //!
 //! A transaction that needs no notary is final once all required parties have signed. The initiator
 //! records it before sending it to the other parties.
@@ -17,14 +17,14 @@ use std::time::Duration;
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId, canonical};
 
-use crate::commit::{Delivery, Direction, Finality, StatesToRecord};
+use crate::commit::{Delivery, Deposit, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept_keeping, offer, receive_and_verify};
 use crate::standard::cancellation::settle;
-use crate::standard::notarise::{add_signatures, notarise};
+use crate::standard::notarise::{add_signatures, notarise_deposited};
 
 /// The empty payload that is sent instead of the notary's signatures when finalisation is aborted.
 const ABORT_MESSAGE: &[u8] = &[];
@@ -56,19 +56,24 @@ pub async fn finalise(
 ) -> Result<SignedTransaction, FlowError> {
     let id = transaction.id();
     let states = StatesToRecord::OnlyRelevant;
-    match check_finalisable(ctx, transaction, sessions).await {
-        Ok(deliveries) => ctx.record_deliveries(deliveries),
+    let deposit = match check_finalisable(ctx, transaction, sessions).await {
+        Ok(deliveries) => Deposit { deliveries, ..ctx.deposit_of(transaction, states) },
         Err(error) => return settle(ctx, id, states, error).await,
-    }
+    };
     let accepting: Vec<Session> = sessions.iter().filter(|it| !it.is_informed()).cloned().collect();
     let stage = final_stage(ctx, transaction, sessions);
     let Some(notary) = transaction.wire().notary().filter(|_| transaction.wire().needs_notary())
     else {
+        // A recovery restores whatever is deposited, so a kill must not discard the transaction.
+        record_in_flight(ctx, transaction).await?;
+        ctx.reach_stage(transaction, Stage::InDoubt);
+        ctx.record_deliveries(deposit.deliveries.clone());
+        ctx.deposit(vec![deposit]).await?;
         record_final(ctx, transaction, stage).await?;
         distribute_final(ctx, transaction, &accepting).await?;
         return Ok(transaction.clone());
     };
-    let result = match distribute_and_notarise(ctx, transaction, &accepting).await {
+    let result = match distribute_and_notarise(ctx, transaction, deposit, &accepting).await {
         Ok(notarised) => record_final(ctx, &notarised, stage).await.map(|()| notarised),
         Err(error) => settle(ctx, id, states, error).await,
     };
@@ -126,15 +131,18 @@ async fn check_finalisable(
 async fn distribute_and_notarise(
     ctx: &Context,
     transaction: &SignedTransaction,
+    deposit: Deposit,
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
+    ctx.deposit(vec![deposit.clone()]).await?;
     // Record this even if there are no peers. It is the only trace of the transaction if the flow is
     // killed during notarisation.
     record_in_flight(ctx, transaction).await?;
+    ctx.record_deliveries(deposit.deliveries);
     ctx.note_shared(transaction);
     distribute_in_flight(ctx, transaction, sessions).await?;
     ctx.progress("Requesting the notary's signature.");
-    add_signatures(transaction, notarise(ctx, transaction).await?)
+    add_signatures(transaction, notarise_deposited(ctx, transaction).await?)
 }
 
 async fn check_participants_have_sessions(
@@ -174,7 +182,8 @@ async fn record_final(
     stage: Stage,
 ) -> Result<(), FlowError> {
     ctx.progress("Recording the transaction.");
-    ctx.record(vec![transaction.clone()], StatesToRecord::OnlyRelevant, Finality::Final).await?;
+    ctx.record_deposited(vec![transaction.clone()], StatesToRecord::OnlyRelevant, Finality::Final)
+        .await?;
     ctx.reach_stage(transaction, stage);
     Ok(())
 }
@@ -228,7 +237,7 @@ pub(super) async fn distribute_final(
 /// a peer could otherwise add signatures up to the limit and leave no space for the notary's.
 async fn record_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
     let transactions = vec![transaction.without_unrequired_signatures()];
-    ctx.record(transactions, StatesToRecord::None, Finality::InFlight).await
+    ctx.record_deposited(transactions, StatesToRecord::None, Finality::InFlight).await
 }
 
 /// Sends a transaction to all peers and waits until each has accepted it.
@@ -285,7 +294,7 @@ pub async fn receive_finality(
         None => session.clone(),
     };
     let accept_any = |_| std::future::ready(Ok(()));
-    match (receive_in_flight(ctx, &session, expected, accept_any).await, expected) {
+    match (receive_in_flight(ctx, &session, expected, states, accept_any).await, expected) {
         (Ok(transaction), _) => accept_and_record(ctx, &session, &transaction, states).await,
         (Err(error), Some(id)) => settle(ctx, id, states, error).await,
         (Err(error), None) => Err(error),
@@ -307,7 +316,7 @@ where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
-    let transaction = receive_in_flight(ctx, session, None, check).await?;
+    let transaction = receive_in_flight(ctx, session, None, states, check).await?;
     accept_and_record(ctx, session, &transaction, states).await
 }
 
@@ -316,6 +325,7 @@ async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
     ctx: &Context,
     session: &Session,
     expected: Option<TxId>,
+    states: StatesToRecord,
     check: impl FnOnce(SignedTransaction) -> F,
 ) -> Result<SignedTransaction, FlowError> {
     let received =
@@ -323,7 +333,8 @@ async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
     let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
     super::consent::check_offer(ctx, &transaction).await?;
-    received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
+    let deposit = ctx.deposit_of(&transaction, states.max(StatesToRecord::OnlyRelevant));
+    received.record_receipt(ctx, session, Some(deposit)).await?;
     record_in_flight(ctx, &transaction).await?;
     ctx.reach_stage(&transaction, Stage::InDoubt);
     Ok(transaction)
@@ -338,14 +349,14 @@ async fn accept_and_record(
     if transaction.missing_signers().is_empty() && transaction.verify_required_signatures().is_ok()
     {
         // The sender may forget its delivery once it has the acceptance, so commit both together.
-        ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
+        ctx.record_deposited(vec![transaction.clone()], states, Finality::Final).await?;
         let _ = accept_and_wait(ctx, session, transaction, states).await;
         return Ok(transaction.clone());
     }
     let id = transaction.id();
     match accept_and_wait(ctx, session, transaction, states).await {
         Ok(Some(notarised)) => {
-            ctx.record(vec![notarised.clone()], states, Finality::Final).await?;
+            ctx.record_deposited(vec![notarised.clone()], states, Finality::Final).await?;
             Ok(notarised)
         }
         Ok(None) => {

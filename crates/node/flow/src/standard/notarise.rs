@@ -51,11 +51,19 @@ pub async fn notarise(
     ctx: &Context,
     transaction: &SignedTransaction,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
+    // An unknown notary could never settle a transaction that is kept in flight.
+    is_validating(ctx, notary_of(transaction)?).await?;
+    ctx.deposit_and_keep(transaction).await?;
+    notarise_deposited(ctx, transaction).await
+}
+
+/// Like [`notarise`], for a transaction that is deposited and recorded as in flight.
+pub(super) async fn notarise_deposited(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+) -> Result<Vec<TransactionSignature>, FlowError> {
     let validating = is_validating(ctx, notary_of(transaction)?).await?;
     let message = notarisation_message(ctx, transaction, validating).await?;
-    if ctx.undecided(transaction.id()).is_none() {
-        ctx.keep_signed(transaction);
-    }
     ctx.reach_stage(transaction, Stage::InDoubt);
     let result = request_until_decided(ctx, transaction, &message, None).await;
     if matches!(&result, Err(FlowError::Notary { error, .. }) if error.is_final()) {

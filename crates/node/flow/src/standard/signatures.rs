@@ -39,7 +39,7 @@ pub async fn collect_signatures(
     if !transaction.wire().needs_notary() {
         return Err(FlowError::internal(NO_SUBMITTER));
     }
-    ctx.keep_signed(transaction);
+    ctx.deposit_and_keep(transaction).await?;
     match request_signatures(ctx, transaction, sessions).await {
         Ok(collected) => Ok(collected),
         Err(error) => settle(ctx, transaction.id(), StatesToRecord::OnlyRelevant, error).await,
@@ -128,8 +128,6 @@ where
     }
     check(transaction.clone()).await?;
     super::consent::check_offer(ctx, &transaction).await?;
-    received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
-    accept(session).await?;
     let notary = transaction.wire().notary();
     let signatures = if notary.is_some_and(|notary| notary.owning_key == me.owning_key) {
         // A signature by the notary's key would count as notarisation without a double-spend check.
@@ -139,6 +137,9 @@ where
     };
     let encoded = canonical::encode(&signatures);
     let signed = add_signatures(&transaction, signatures)?;
+    let deposit = ctx.deposit_of(&signed, StatesToRecord::OnlyRelevant);
+    received.record_receipt(ctx, session, Some(deposit)).await?;
+    accept(session).await?;
     ctx.keep_signed(&signed);
     // In a session with this node itself, another flow submits the transaction.
     ctx.reach_stage(&signed, Stage::InDoubt);

@@ -171,7 +171,7 @@ pub(crate) fn handle_request(
             None => return Err(FlowError::unknown(id).into()),
         },
         HostRequest::Select(_) => panic!("the simulated application uses `lock_states`"),
-        HostRequest::AvoidStates { .. } => Reply::Done,
+        HostRequest::AvoidStates { .. } | HostRequest::Deposit { .. } => Reply::Done,
         HostRequest::StoreAttachment { data } => {
             let attachment =
                 Attachment::new(data.as_slice()).expect("the attachment is within the size limit");

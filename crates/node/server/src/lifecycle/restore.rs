@@ -74,8 +74,8 @@ pub enum RecoveryError {
          node recover` without --fetch-only"
     )]
     NotReset,
-    /// A dry run cannot create its temporary database.
-    #[error("cannot create a temporary directory; set TMPDIR to a writable directory")]
+    /// A recovery cannot keep its temporary files.
+    #[error("cannot use temporary files; set TMPDIR to a writable directory with free space")]
     TemporaryDirectory(#[source] std::io::Error),
     /// The node's keys, network map or database cannot be opened.
     #[error(transparent)]

@@ -12,13 +12,14 @@ use quorate_identity::{NodeKeys, SecureHash, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::contracts::transfer;
 use quorate_node_flow_runner::deliveries::DeliveryService;
+use quorate_node_flow_runner::deposits::{DepositContext, Depositor, repair};
 use quorate_node_flow_runner::dispatch::InboxDispatcher;
 use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_node_flow_runner::in_flight::InFlightResolver;
 use quorate_node_flow_runner::metrics::{
     FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, failing_deliveries_gauge,
-    overdue_transactions_gauge, scheduling_delay_gauge,
+    failing_deposits_gauge, overdue_transactions_gauge, scheduling_delay_gauge,
 };
 use quorate_node_flow_runner::monitor::FlowMonitor;
 use quorate_node_flow_runner::node_flows::NodeFlows;
@@ -29,6 +30,7 @@ use quorate_node_flow_runner::scheduler::{self, Scheduler};
 use quorate_node_flow_runner::system::SystemFlows;
 use quorate_node_maintenance::metrics::MaintenanceMetrics;
 use quorate_node_maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
+use quorate_node_network::deposit_queries::DepositServer;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::metrics::RouterMetrics;
@@ -237,6 +239,9 @@ impl<'a> Startup<'a> {
             .iter()
             .fold(host, |host, effect| host.with_effect(&effect.name(), Arc::new(effect.clone())));
         let host = host.with_app_effects(&prepared.applications.effects);
+        let failing = failing_deposits_gauge(&prepared.metrics);
+        let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
+        let host = host.with_depositor(depositor);
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let signatures =
             MissingSignatures { peers: self.peers.clone(), network: prepared.network.clone() };
@@ -358,6 +363,30 @@ impl<'a> Startup<'a> {
         Ok(())
     }
 
+    /// Returns what a member needs to deposit its transactions, or `None` on a notary's node.
+    fn deposit_context(&self) -> Option<DepositContext> {
+        let prepared = self.prepared;
+        prepared.configuration.notary.is_none().then(|| DepositContext {
+            key: prepared.deposit_key.clone(),
+            store: prepared.store.clone(),
+            writer: self.writer.clone(),
+            peers: self.peers.clone(),
+            network: prepared.network.clone(),
+        })
+    }
+
+    /// Returns the server of the members' deposits, if this is a notary's node.
+    fn deposit_server(&self) -> Option<DepositServer> {
+        let prepared = self.prepared;
+        prepared.configuration.notary.as_ref().map(|notary| DepositServer {
+            store: prepared.store.clone(),
+            writer: self.writer.clone(),
+            network: prepared.network.clone(),
+            retention: notary.deposit_retention,
+            quota: notary.deposit_quota,
+        })
+    }
+
     /// Returns the handlers for the queries of peers.
     fn query_router(&self) -> QueryRouter {
         let mut queries = QueryRouter::new();
@@ -366,6 +395,9 @@ impl<'a> Startup<'a> {
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
         transfer::serve(&mut queries, &self.prepared.applications, store);
         notary_evidence::serve(&mut queries, store, network);
+        if let Some(server) = self.deposit_server() {
+            server.register(&mut queries);
+        }
         if let Some(server) = self.notary_status.get() {
             server.clone().register(&mut queries);
             ledger_queries::serve_signatures(
@@ -499,6 +531,7 @@ impl<'a> Startup<'a> {
         self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
         self.start_deliveries(operations, &jobs);
+        self.start_deposit_upkeep(&jobs);
         self.start_scheduler(&operations.flows, &jobs);
         jobs
     }
@@ -596,6 +629,19 @@ impl<'a> Startup<'a> {
         jobs.spawn_essential("scheduler", async move {
             shutdown.run(scheduler.run()).await;
         });
+    }
+
+    fn start_deposit_upkeep(&self, jobs: &Tasks) {
+        let shutdown = jobs.shutdown().clone();
+        if let Some(server) = self.deposit_server() {
+            jobs.spawn_essential("deposit expiry", async move {
+                shutdown.run(server.expire()).await;
+            });
+        } else if let Some(context) = self.deposit_context() {
+            jobs.spawn_essential("deposit repair", async move {
+                shutdown.run(repair::run(context)).await;
+            });
+        }
     }
 
     fn start_deliveries(&self, operations: &ActiveOperations, jobs: &Tasks) {

@@ -16,6 +16,7 @@
 mod archive;
 mod cleanup;
 mod deliveries;
+mod deposits;
 mod distributions;
 mod flows;
 mod instances;
@@ -280,6 +281,7 @@ pub(crate) async fn apply(
     deliveries::apply(batch, units).await?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
+    deposits::apply(batch, units, &mut committed).await?;
     let locked = lock_states(batch, units, requests, &mut committed).await?;
     Ok((committed, locked))
 }

@@ -179,6 +179,18 @@ CREATE TABLE deliveries (
 );
 CREATE INDEX deliveries_due ON deliveries (recipient, due_at);
 
+-- On a notary's worker, the encrypted parcels that members have deposited.
+-- starts_at, ends_at: the bytes that the member had ever deposited before and after the parcel.
+CREATE TABLE deposits (
+    member {text} NOT NULL,
+    starts_at BIGINT NOT NULL,
+    ends_at BIGINT NOT NULL,
+    stored_at BIGINT NOT NULL,
+    parcel {bytes} NOT NULL,
+    PRIMARY KEY (member, starts_at)
+) {uncompressed};
+CREATE INDEX deposits_stored ON deposits (stored_at);
+
 -- Distribution records: the transactions that were exchanged with each peer.
 -- seq: orders a peer's records. sent: 1 if this node sent the transaction, 0 if it received it.
 -- visibility: which outputs the peer's vault keeps, coded as in transactions.

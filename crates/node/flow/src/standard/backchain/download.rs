@@ -19,7 +19,8 @@ use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, PageRequest,
     WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
 };
-use crate::commit::{Direction, StatesToRecord};
+use crate::commit::{Deposit, Direction, StatesToRecord};
+use crate::context::deposits::DepositBackoff;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
@@ -442,8 +443,14 @@ impl Download {
     /// Records the verified transactions. `sender` gets a distribution record for each of them that
     /// produced a reference state.
     pub(super) async fn record(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
+        let mut backoff = DepositBackoff::default();
         while self.state.recorded < self.state.verified {
+            let before = self.state.recorded;
             round!(self, self.record_next(sender));
+            // A round must not commit halfway, so it cannot wait for the notary itself.
+            if self.state.recorded == before {
+                backoff.pause(&self.ctx).await?;
+            }
         }
         Ok(())
     }
@@ -451,6 +458,11 @@ impl Download {
     async fn record_next(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
         let ids = self.staging.chunk(Key::Verified, self.state.recorded).await?;
         let transactions = self.transactions(ids).await?;
+        let deposits =
+            transactions.iter().map(|it| Deposit::new(it, StatesToRecord::None)).collect();
+        if !self.ctx.try_deposit(&self.offered, deposits).await? {
+            return Ok(());
+        }
         self.state.recorded += 1;
         let is_last = self.state.recorded == self.state.verified;
         if is_last {

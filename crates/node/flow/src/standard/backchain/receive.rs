@@ -9,7 +9,7 @@ use super::{
     ExchangeMessage, WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
     topological_sort,
 };
-use crate::commit::{Direction, Finality, StatesToRecord};
+use crate::commit::{Deposit, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
@@ -39,7 +39,7 @@ pub async fn receive_transaction(
 ) -> Result<ReceivedTransaction, FlowError> {
     let received = receive_and_verify(ctx, session, None, |_| signatures).await?;
     let transaction = received.transaction.clone();
-    received.record_receipt(ctx, session, StatesToRecord::None).await?;
+    received.record_receipt(ctx, session, None).await?;
     accept(session).await?;
     Ok(ReceivedTransaction { transaction })
 }
@@ -120,14 +120,26 @@ impl ResolvedOffer {
         }
     }
 
-    /// Records the verified backchain, and writes the distribution records for the transaction.
-    /// `visibility` says which of its outputs the sender keeps in its vault.
+    /// Deposits and records the verified backchain, and writes the distribution records for the
+    /// transaction. `own` is the transaction's deposit, if this node is about to sign or accept it.
     pub(in crate::standard) async fn record_receipt(
         self,
         ctx: &Context,
         session: &Session,
-        visibility: StatesToRecord,
+        own: Option<Deposit>,
     ) -> Result<(), FlowError> {
+        let visibility = match own {
+            Some(_) => StatesToRecord::OnlyRelevant,
+            None => StatesToRecord::None,
+        };
+        let held = match &self.backchain {
+            Backchain::Held(held) => held.as_slice(),
+            // Each page is deposited when it is recorded.
+            Backchain::Staged(_) => &[],
+        };
+        let backchain =
+            Vec::from_iter(held.iter().map(|it| Deposit::new(it, StatesToRecord::None)));
+        ctx.deposit(backchain.into_iter().chain(own).collect()).await?;
         let id = self.transaction.id();
         self.record_backchain(ctx, Some(session)).await?;
         session.record_distribution(id, Direction::Received, visibility);
@@ -157,7 +169,7 @@ impl ResolvedOffer {
                 sender.record_distribution(id, Direction::Received, StatesToRecord::None);
             }
         }
-        ctx.record(held, StatesToRecord::None, Finality::Final).await
+        ctx.record_deposited(held, StatesToRecord::None, Finality::Final).await
     }
 }
 

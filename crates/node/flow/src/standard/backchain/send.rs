@@ -27,7 +27,7 @@ pub async fn send_transaction(
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
     if transaction.is_signed_by(&ctx.me().owning_key) && !transaction.missing_signers().is_empty() {
-        ctx.keep_signed(transaction);
+        ctx.deposit_and_keep(transaction).await?;
     }
     let backchain = offer(ctx, session, transaction).await?;
     backchain.serve_and_record(ctx, session, StatesToRecord::None).await

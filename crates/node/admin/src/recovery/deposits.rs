@@ -1,0 +1,317 @@
+//! Reads the node's deposits from all notary workers, and records the transactions that it has lost.
+//!
+//! The node verified and accepted each transaction before it encrypted it, so no contract runs again.
+//! That also covers a contract whose module only a hostile member could supply.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_flow::standard::dependencies_of;
+use quorate_flow::{ClientTag, Deposit, Finality, Recording, StatesToRecord};
+use quorate_identity::{Party, X500Name};
+use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
+use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
+use quorate_node_flow_runner::deposits::parcel::{self, Item};
+use quorate_node_flow_runner::deposits::repair::all_workers;
+use quorate_node_flow_runner::notary_status::ask_notary;
+use quorate_node_network::deposit_queries::ListParcels;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{Holding, NewAttachment, UnitOfWork};
+
+use super::ledger::{Ledger, private_directory};
+use super::spool::Spool;
+use super::totals::describe_refusal;
+use super::{DepositReport, Examples, OnProgress};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The number of transactions, and their size in bytes, at which a batch is recorded.
+const MAX_BATCH_TRANSACTIONS: usize = 200;
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
+
+pub(super) struct DepositRecovery<'a> {
+    ledger: &'a Ledger<'a>,
+    spool: Spool,
+    /// The transactions whose states the node had agreed to keep, and that are now recorded.
+    pub(super) consented: BTreeSet<TxId>,
+    pub(super) report: DepositReport,
+}
+
+impl<'a> DepositRecovery<'a> {
+    /// Reads what the database lacks. Call it before recording what members return, because they
+    /// may omit a transaction's client tag. A failure of a worker goes into the report.
+    pub(super) async fn read(
+        ledger: &'a Ledger<'a>,
+        worker_timeout: Duration,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Self, RecoveryError> {
+        let spool = Spool::new(private_directory()?);
+        let mut recovery =
+            Self { ledger, spool, consented: BTreeSet::new(), report: DepositReport::default() };
+        let prepared = &ledger.node.prepared;
+        if prepared.configuration.notary.is_some() {
+            return Ok(recovery);
+        }
+        let newest = prepared.store.last_recording_time().await?;
+        let workers = all_workers(&prepared.network.borrow());
+        for worker in workers {
+            let reading = recovery.read_worker(&worker, newest, on_progress);
+            let failure = match tokio::time::timeout(worker_timeout, Box::pin(reading)).await {
+                Ok(failure) => failure?,
+                Err(_) => Some("the time is up; raise --member-timeout".to_owned()),
+            };
+            recovery.report.failures.extend(failure.map(|reason| (worker, reason)));
+        }
+        recovery.complete_and_tag(on_progress).await?;
+        Ok(recovery)
+    }
+
+    /// Returns the reason if some of the worker's parcels could not be read.
+    async fn read_worker(
+        &mut self,
+        worker: &X500Name,
+        newest: Option<Timestamp>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Option<String>, RecoveryError> {
+        let node = self.ledger.node;
+        let stage = format!("Reading deposits from {}", worker.organisation());
+        let mut failure = None;
+        let mut from = 0;
+        loop {
+            let page = match node.peers().ask(worker, ListParcels { from }, QUERY_TIMEOUT).await {
+                Ok(page) => page,
+                Err(error) => return Ok(Some(error_chain(&error))),
+            };
+            if page.parcels.is_empty() {
+                return Ok(failure);
+            }
+            on_progress(&stage, from, page.end);
+            let mut items = Vec::new();
+            for (position, stored_at, sealed) in page.parcels {
+                if position < from || position == u64::MAX {
+                    return Ok(Some("its parcels are not in order".to_owned()));
+                }
+                if from == 0 && position > 0 && Some(stored_at) > newest {
+                    self.report.expired_before = self.report.expired_before.max(Some(stored_at));
+                }
+                from = position + 1;
+                let Some(pieces) = parcel::open(&node.prepared.deposit_key, &sealed) else {
+                    failure = Some(format!(
+                        "a parcel of {stored_at} is damaged, or was encrypted with another key store"
+                    ));
+                    continue;
+                };
+                for piece in pieces {
+                    items.extend(self.spool.assemble(piece).map_err(TemporaryDirectory)?);
+                }
+            }
+            self.keep_missing(items).await?;
+        }
+    }
+
+    async fn keep_missing(&mut self, items: Vec<Item>) -> Result<(), RecoveryError> {
+        let mut deposits = Vec::new();
+        for item in items {
+            match item {
+                Item::Transaction(deposit) => deposits.push(deposit),
+                Item::Attachment(content) => {
+                    if let Ok(attachment) = Attachment::new(content)
+                        && self.ledger.attachment_sizes(&[attachment.id()]).await?.is_empty()
+                    {
+                        self.spool.add_attachment(&attachment).map_err(TemporaryDirectory)?;
+                    }
+                }
+            }
+        }
+        let held = self.holdings(deposits.iter().map(|it| it.transaction.id()).collect()).await?;
+        for deposit in deposits {
+            let is_missing = match held.get(&deposit.transaction.id()) {
+                Some(held) => !held.is_final || held.states < deposit.states,
+                None => !self.is_void(&deposit.transaction).await?,
+            };
+            if is_missing {
+                self.spool.add(deposit).map_err(TemporaryDirectory)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the notaries' signatures, and stores the client tags of the lost flows.
+    async fn complete_and_tag(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
+        let order = self.spool.in_order();
+        let mut rest = order.as_slice();
+        // A tag names its flow's last final transaction, such as a payment and not its merge.
+        let mut tags: BTreeMap<ClientTag, TxId> = BTreeMap::new();
+        let mut silent = BTreeSet::new();
+        while !rest.is_empty() {
+            let done = (order.len() - rest.len()) as u64;
+            on_progress("Checking deposits with the notary", done, order.len() as u64);
+            let mut batch = self.next_batch(&mut rest)?;
+            self.add_signatures(&mut batch, &mut silent).await;
+            let held = self.holdings(batch.iter().map(|it| it.transaction.id()).collect()).await?;
+            for deposit in batch {
+                let id = deposit.transaction.id();
+                let is_final = deposit.transaction.missing_signers().is_empty();
+                if let Some(tag) = deposit.client_tag.filter(|_| !held.contains_key(&id))
+                    && (is_final || !tags.contains_key(&tag))
+                {
+                    tags.insert(tag, id);
+                }
+                self.spool.add(deposit).map_err(TemporaryDirectory)?;
+            }
+        }
+        for tags in Vec::from_iter(tags).chunks(MAX_BATCH_TRANSACTIONS) {
+            let unit = UnitOfWork { recovered_client_tags: tags.to_vec(), ..UnitOfWork::new() };
+            self.ledger.writer.commit(unit).await?;
+        }
+        Ok(())
+    }
+
+    /// A transaction of a `silent` notary is recorded as in flight, and `notaries` reports that.
+    async fn add_signatures(&self, batch: &mut [Deposit], silent: &mut BTreeSet<Party>) {
+        let node = self.ledger.node;
+        let network = Arc::clone(&node.prepared.network.borrow());
+        let mut by_notary: BTreeMap<Party, Vec<&mut SignedTransaction>> = BTreeMap::new();
+        for Deposit { transaction, .. } in batch {
+            if let Some(notary) = transaction.wire().notary()
+                && !transaction.missing_signers().is_empty()
+                && network.parameters().is_or_was_notary(notary)
+                && !silent.contains(notary)
+            {
+                by_notary.entry(notary.clone()).or_default().push(transaction);
+            }
+        }
+        for (notary, transactions) in by_notary {
+            let ids = Vec::from_iter(transactions.iter().map(|it| it.id()));
+            let Ok(mut status) = ask_notary(node.peers(), &network, &notary, &[], &ids).await
+            else {
+                silent.insert(notary);
+                continue;
+            };
+            for transaction in transactions {
+                let signature = status.signatures.remove(&transaction.id());
+                if let Ok(signed) = transaction.with_signatures(signature) {
+                    *transaction = signed;
+                }
+            }
+        }
+    }
+
+    /// Records the transactions whose backchains are complete. A later call tries the others again.
+    pub(super) async fn record(
+        &mut self,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), RecoveryError> {
+        self.report.unrecovered = Examples::default();
+        let order = self.spool.in_order();
+        let mut rest = order.as_slice();
+        while !rest.is_empty() {
+            on_progress(
+                "Recording deposits",
+                (order.len() - rest.len()) as u64,
+                order.len() as u64,
+            );
+            let batch = self.next_batch(&mut rest)?;
+            self.record_batch(batch).await?;
+        }
+        Ok(())
+    }
+
+    async fn record_batch(&mut self, batch: Vec<Deposit>) -> Result<(), RecoveryError> {
+        let mut ids = BTreeSet::new();
+        for Deposit { transaction, .. } in &batch {
+            ids.insert(transaction.id());
+            ids.extend(dependencies_of(transaction));
+        }
+        let held = self.holdings(ids).await?;
+        let mut finals =
+            BTreeSet::from_iter(held.iter().filter_map(|(id, it)| it.is_final.then_some(*id)));
+        let mut unit = UnitOfWork::new();
+        for Deposit { transaction, states, deliveries, .. } in batch {
+            let id = transaction.id();
+            // A backchain must not be in flight, because its outputs would then enter the vault.
+            let is_final = finals.contains(&id)
+                || states == StatesToRecord::None
+                || transaction.verify_required_signatures().is_ok();
+            let parent = dependencies_of(&transaction).into_iter().find(|it| !finals.contains(it));
+            let problem = match parent {
+                Some(parent) => {
+                    Some(format!("transaction {parent} of its backchain is not available"))
+                }
+                None => self.restore_attachments(&transaction).await?,
+            };
+            if let Some(problem) = problem {
+                if is_final && states != StatesToRecord::None {
+                    let reason = describe_refusal(self.ledger.node, transaction.wire(), &problem);
+                    self.report.unrecovered.add((id, reason));
+                }
+                continue;
+            }
+            let is_new = if is_final { finals.insert(id) } else { !held.contains_key(&id) };
+            self.report.recovered += u64::from(is_new);
+            if states != StatesToRecord::None {
+                self.consented.insert(id);
+            }
+            let finality = if is_final { Finality::Final } else { Finality::InFlight };
+            unit.recordings.push(Recording { transaction, states, finality });
+            unit.deliveries.extend(deliveries);
+            self.spool.remove(id);
+        }
+        self.ledger.writer.commit(unit).await?;
+        Ok(())
+    }
+
+    /// Stores the missing attachments of a transaction, or describes one that is not available.
+    async fn restore_attachments(
+        &self,
+        transaction: &SignedTransaction,
+    ) -> Result<Option<String>, RecoveryError> {
+        for &id in transaction.wire().attachments() {
+            if self.ledger.attachment_sizes(&[id]).await?.is_empty() {
+                let Some(content) = self.spool.attachment(id).map_err(TemporaryDirectory)? else {
+                    return Ok(Some(format!("its attachment {id} is not available")));
+                };
+                let uploader = "recovery from a deposit".to_owned();
+                let attachment = NewAttachment { id, bytes: content.into(), uploader };
+                self.ledger.writer.commit(UnitOfWork::attachment(attachment)).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    fn next_batch(&self, rest: &mut &[TxId]) -> Result<Vec<Deposit>, RecoveryError> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while batch.len() < MAX_BATCH_TRANSACTIONS
+            && bytes < MAX_BATCH_BYTES
+            && let Some(id) = rest.split_off_first()
+        {
+            let deposit = self.spool.get(*id).map_err(TemporaryDirectory)?;
+            bytes += deposit.transaction.encoded_len();
+            batch.push(deposit);
+        }
+        Ok(batch)
+    }
+
+    /// Returns how the node holds transactions. An archived one is not lost.
+    async fn holdings(
+        &self,
+        ids: BTreeSet<TxId>,
+    ) -> Result<BTreeMap<TxId, Holding>, RecoveryError> {
+        let prepared = &self.ledger.node.prepared;
+        let ids = Vec::from_iter(ids);
+        let mut held = self.ledger.holdings(&prepared.configuration.my_legal_name, &ids).await?;
+        for (id, states) in prepared.store.tombstones(&ids).await? {
+            held.entry(id).or_insert(Holding { is_final: true, states, exchanged: None });
+        }
+        Ok(held)
+    }
+
+    async fn is_void(&self, transaction: &SignedTransaction) -> Result<bool, RecoveryError> {
+        let id = transaction.id();
+        let Some(notary) = transaction.wire().notary() else { return Ok(false) };
+        let store = &self.ledger.node.prepared.store;
+        Ok(store.void_transactions_from(&notary.name, id.as_bytes(), 1).await? == [id])
+    }
+}

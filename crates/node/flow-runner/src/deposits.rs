@@ -1,0 +1,170 @@
+//! Stores encrypted copies of a node's transactions with a notary's workers (decision 0052).
+//!
+//! [`Depositor`] serves the flows. It passes their deposits to one `sender` per notary, which combines
+//! them into [`parcel`]s. [`repair`] replaces the copies that a worker has lost or missed. Reading
+//! them back is left to `recovery` in `quorate-node-admin`.
+
+pub mod parcel;
+pub mod repair;
+mod sender;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use futures::future::try_join_all;
+use prometheus::IntGauge;
+use quorate_flow::Deposit;
+use quorate_identity::{DepositKey, X500Name};
+use quorate_ledger::{Attachment, AttachmentId};
+use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::peer_queries::PeerClient;
+use quorate_runtime::Tasks;
+use quorate_runtime::tasks::{error_chain, lock};
+use quorate_storage::{Store, Writer};
+use tokio::sync::{Semaphore, watch};
+
+use self::parcel::{Item, Packer};
+use self::sender::SenderHandle;
+
+/// The number of attachments whose deposit is remembered. Any other is deposited again.
+const MAX_KNOWN_ATTACHMENTS: usize = 10_000;
+
+/// The maximum number of attachments that are in memory for deposits.
+const MAX_CONCURRENT_ATTACHMENTS: usize = 4;
+
+/// The reason why a deposit was not stored.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum DepositError {
+    /// A later attempt may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+    #[error(
+        "this node accepts no transactions from peers, because its deposits with the notary are \
+         close to their quota; the notary's operator can raise notary.maxMemberDepositSize"
+    )]
+    Reserved,
+}
+
+/// What all tasks of this module use.
+#[derive(Clone)]
+pub struct DepositContext {
+    pub key: DepositKey,
+    pub store: Store,
+    pub writer: Writer,
+    pub peers: PeerClient,
+    pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+}
+
+impl DepositContext {
+    fn seal(&self, plaintexts: &[Vec<u8>]) -> StoreParcels {
+        StoreParcels(plaintexts.iter().map(|plaintext| self.key.seal(plaintext)).collect())
+    }
+}
+
+/// Deposits the transactions of this instance's flows.
+pub struct Depositor {
+    context: DepositContext,
+    tasks: Tasks,
+    failing_notaries: IntGauge,
+    senders: Mutex<BTreeMap<X500Name, SenderHandle>>,
+    /// Stored attachments that are deposited. If the deposit has expired, every backup has them.
+    known_attachments: Mutex<BTreeSet<AttachmentId>>,
+    attachment_permits: Semaphore,
+}
+
+impl Depositor {
+    /// Creates a depositor that spawns its senders in `tasks`.
+    pub fn new(context: DepositContext, tasks: Tasks, failing_notaries: IntGauge) -> Self {
+        failing_notaries.set(0);
+        Self {
+            context,
+            tasks,
+            failing_notaries,
+            senders: Mutex::default(),
+            known_attachments: Mutex::default(),
+            attachment_permits: Semaphore::new(MAX_CONCURRENT_ATTACHMENTS),
+        }
+    }
+
+    /// Makes one attempt to deposit transactions with their attachments, which are either `held` by
+    /// the flow or stored. Cancellation-safe, but the deposit may still be stored.
+    pub(crate) async fn deposit(
+        &self,
+        notary: Option<&X500Name>,
+        deposits: Vec<Deposit>,
+        held: &[Attachment],
+        is_for_peer: bool,
+    ) -> Result<(), DepositError> {
+        let Some(sender) = self.sender(notary) else {
+            return Ok(());
+        };
+        let mut attachments = BTreeSet::<AttachmentId>::new();
+        let mut packer = Packer::default();
+        for deposit in deposits {
+            attachments.extend(deposit.transaction.wire().attachments());
+            packer.add_item(&Item::Transaction(deposit));
+        }
+        for id in attachments {
+            if lock(&self.known_attachments).contains(&id) {
+                continue;
+            }
+            let _permit = self.attachment_permits.acquire().await;
+            let held = held.iter().find(|it| it.id() == id);
+            let content = match held {
+                Some(held) => held.content().to_vec(),
+                None => match self.context.store.attachment(&id).await {
+                    Ok(Some(stored)) => stored.bytes,
+                    // The flow has deposited it earlier in its current step.
+                    Ok(None) => continue,
+                    Err(error) => return Err(DepositError::Unavailable(error_chain(&error))),
+                },
+            };
+            let mut pieces = Packer::default();
+            pieces.add_item(&Item::Attachment(content));
+            send(&sender, pieces, is_for_peer).await?;
+            if held.is_none() {
+                remember(&mut lock(&self.known_attachments), id);
+            }
+        }
+        send(&sender, packer, is_for_peer).await
+    }
+
+    /// Returns the sender for `preferred` if that is a notary, and otherwise for the first notary.
+    fn sender(&self, preferred: Option<&X500Name>) -> Option<SenderHandle> {
+        let network = Arc::clone(&self.context.network.borrow());
+        let notaries = network.notaries();
+        let listed = notaries.iter().find(|it| Some(&it.identity.name) == preferred);
+        let notary = &listed.or(notaries.first())?.identity.name;
+        let start = || {
+            let gauge = self.failing_notaries.clone();
+            sender::start(self.context.clone(), notary.clone(), gauge, &self.tasks)
+        };
+        Some(lock(&self.senders).entry(notary.clone()).or_insert_with(start).clone())
+    }
+}
+
+/// Queues a few parcels at a time, so that a large deposit does not delay those of other flows.
+async fn send(
+    sender: &SenderHandle,
+    packer: Packer,
+    is_for_peer: bool,
+) -> Result<(), DepositError> {
+    for group in packer.0.chunks(MAX_PARCELS - 1) {
+        // Peers must not use up the space that the node needs to spend its own money.
+        if is_for_peer && sender.is_nearly_full().await? {
+            return Err(DepositError::Reserved);
+        }
+        let sending = try_join_all(group.iter().cloned().map(|pieces| sender.send(pieces)));
+        sending.await?;
+    }
+    Ok(())
+}
+
+/// Adds to a bounded set of attachments, and returns whether `id` is new.
+fn remember(known: &mut BTreeSet<AttachmentId>, id: AttachmentId) -> bool {
+    if known.len() >= MAX_KNOWN_ATTACHMENTS {
+        known.clear();
+    }
+    known.insert(id)
+}

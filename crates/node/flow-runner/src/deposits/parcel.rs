@@ -1,0 +1,106 @@
+//! The content of a parcel. Only the depositing node reads it, and its encryption authenticates it.
+//!
+//! A parcel is a sequence of [`Piece`]s. An [`Item`] that is too large for one parcel has several.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_flow::Deposit;
+use quorate_identity::{DepositKey, SecureHash};
+use quorate_ledger::canonical;
+use quorate_node_network::deposit_queries::MAX_PARCEL_BYTES;
+
+/// The space in a parcel, after the overhead of its encryption.
+const CAPACITY: usize = MAX_PARCEL_BYTES - 128;
+
+/// The space in a piece, after its other fields.
+const PIECE_CAPACITY: usize = CAPACITY - 64;
+
+/// A transaction or an attachment.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub enum Item {
+    Transaction(Deposit),
+    Attachment(Vec<u8>),
+}
+
+/// An encoded [`Item`], or a part of one.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub enum Piece {
+    Whole(Vec<u8>),
+    /// Part `index` of the `count` parts of the item with this `hash`.
+    Part {
+        hash: SecureHash,
+        index: u32,
+        count: u32,
+        bytes: Vec<u8>,
+    },
+}
+
+/// Decrypts and decodes a parcel. Returns `None` if it is damaged or has another key.
+pub fn open(key: &DepositKey, parcel: &[u8]) -> Option<Vec<Piece>> {
+    let plaintext = key.open(parcel)?;
+    let mut rest = plaintext.as_slice();
+    let mut pieces = Vec::new();
+    while !rest.is_empty() {
+        pieces.push(Piece::deserialize(&mut rest).ok()?);
+    }
+    Some(pieces)
+}
+
+/// The plaintexts of parcels that are being filled.
+#[derive(Default)]
+pub(super) struct Packer(pub(super) Vec<Vec<u8>>);
+
+impl Packer {
+    pub(super) fn add_item(&mut self, item: &Item) {
+        let encoded = canonical::encode(item);
+        if encoded.len() <= PIECE_CAPACITY {
+            return self.add_pieces(canonical::encode(&Piece::Whole(encoded)));
+        }
+        let hash = SecureHash::sha256(&encoded);
+        let parts = encoded.chunks(PIECE_CAPACITY);
+        let count = parts.len() as u32;
+        for (part, index) in parts.zip(0..) {
+            let bytes = part.to_vec();
+            self.add_pieces(canonical::encode(&Piece::Part { hash, index, count, bytes }));
+        }
+    }
+
+    /// Adds encoded pieces that fit in one parcel.
+    pub(super) fn add_pieces(&mut self, pieces: Vec<u8>) {
+        match self.0.last_mut() {
+            Some(last) if last.len() + pieces.len() <= CAPACITY => last.extend(pieces),
+            _ if pieces.is_empty() => {}
+            _ => self.0.push(pieces),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_stable() {
+        let mut packer = Packer::default();
+        packer.add_item(&Item::Attachment(vec![7]));
+        assert_eq!(packer.0, [[0, 6, 0, 0, 0, 1, 1, 0, 0, 0, 7]]);
+    }
+
+    #[test]
+    fn items_of_any_size_fit_in_parcels() {
+        let key = DepositKey::from_secret(&[1; 32]);
+        for size in (PIECE_CAPACITY - 8..PIECE_CAPACITY).chain([0, 3 * CAPACITY]) {
+            let item = Item::Attachment(vec![7; size]);
+            let mut packer = Packer::default();
+            packer.add_item(&item);
+            let mut joined = Vec::new();
+            for parcel in packer.0.iter().map(|plaintext| key.seal(plaintext)) {
+                assert!(parcel.len() <= MAX_PARCEL_BYTES);
+                for Piece::Whole(bytes) | Piece::Part { bytes, .. } in open(&key, &parcel).unwrap()
+                {
+                    joined.extend(bytes);
+                }
+            }
+            assert_eq!(joined, canonical::encode(&item));
+        }
+    }
+}

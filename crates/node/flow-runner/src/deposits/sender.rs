@@ -1,0 +1,200 @@
+//! Combines the deposits for one notary into requests, and sends each to two of its workers.
+//!
+//! One request is outstanding at a time, so requests grow with the load, as group commits do.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use prometheus::IntGauge;
+use quorate_identity::X500Name;
+use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Entropy, Tasks};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+use super::parcel::Packer;
+use super::{DepositContext, DepositError, repair};
+
+/// The number of workers that store each parcel, if that many respond.
+const COPIES: usize = 2;
+
+const QUEUE_CAPACITY: usize = 1_024;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a request runs before another worker is asked in parallel, or one copy suffices.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+
+/// How long a worker that has not responded is asked only if no other does.
+const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Encoded pieces that fit in one parcel, and where to report the result.
+type Submission = (Vec<u8>, oneshot::Sender<Result<(), DepositError>>);
+
+#[derive(Clone)]
+pub(super) struct SenderHandle {
+    queue: mpsc::Sender<Submission>,
+    is_nearly_full: Arc<AtomicBool>,
+}
+
+impl SenderHandle {
+    /// Waits until `pieces` are stored, or no worker has stored them. Cancellation-safe.
+    pub(super) async fn send(&self, pieces: Vec<u8>) -> Result<(), DepositError> {
+        let (reply, result) = oneshot::channel();
+        // A failure drops `reply`.
+        let _ = self.queue.send((pieces, reply)).await;
+        result.await.map_err(|_| DepositError::Unavailable("the node is stopping".to_owned()))?
+    }
+
+    /// Returns whether most of the quota is used. If it was, the workers are asked again.
+    pub(super) async fn is_nearly_full(&self) -> Result<bool, DepositError> {
+        if self.is_nearly_full.load(Ordering::Relaxed) {
+            self.send(Vec::new()).await?;
+        }
+        Ok(self.is_nearly_full.load(Ordering::Relaxed))
+    }
+}
+
+/// Spawns the sender for `notary`. It adds one to `failing` while its last request has failed.
+pub(super) fn start(
+    context: DepositContext,
+    notary: X500Name,
+    failing: IntGauge,
+    tasks: &Tasks,
+) -> SenderHandle {
+    let (queue, submissions) = mpsc::channel(QUEUE_CAPACITY);
+    let is_nearly_full = Arc::<AtomicBool>::default();
+    let sender = Sender {
+        context,
+        notary,
+        rotation: usize::from_le_bytes(Entropy::system().bytes()),
+        failed_at: BTreeMap::new(),
+        is_nearly_full: Arc::clone(&is_nearly_full),
+    };
+    let shutdown = tasks.shutdown().clone();
+    tasks.spawn("deposits", async move {
+        shutdown.run(sender.run(submissions, failing)).await;
+    });
+    SenderHandle { queue, is_nearly_full }
+}
+
+struct Sender {
+    context: DepositContext,
+    notary: X500Name,
+    /// Spreads the members over the workers.
+    rotation: usize,
+    /// The workers that did not acknowledge their last request, with the time of that request.
+    failed_at: BTreeMap<X500Name, Instant>,
+    is_nearly_full: Arc<AtomicBool>,
+}
+
+impl Sender {
+    async fn run(mut self, mut submissions: mpsc::Receiver<Submission>, failing: IntGauge) {
+        let mut is_failing = false;
+        while let Some((pieces, reply)) = submissions.recv().await {
+            let mut packer = Packer::default();
+            packer.add_pieces(pieces);
+            let mut replies = vec![reply];
+            while packer.0.len() < MAX_PARCELS
+                && let Ok((pieces, reply)) = submissions.try_recv()
+            {
+                packer.add_pieces(pieces);
+                replies.push(reply);
+            }
+            let request = self.context.seal(&packer.0);
+            let result = self.store(&request).await;
+            let notary = &self.notary;
+            match (&result, is_failing) {
+                (Err(error), false) => {
+                    failing.inc();
+                    tracing::warn!(%notary, %error, "flows wait until the notary stores deposits");
+                }
+                (Ok(()), true) => {
+                    failing.dec();
+                    tracing::info!(%notary, "the notary stores deposits again");
+                }
+                _ => {}
+            }
+            is_failing = result.is_err();
+            // During an outage, flows sleep durably instead of waiting in this queue.
+            while is_failing && let Ok((_, reply)) = submissions.try_recv() {
+                replies.push(reply);
+            }
+            for reply in replies {
+                let _ = reply.send(result.clone());
+            }
+        }
+    }
+
+    async fn store(&mut self, request: &StoreParcels) -> Result<(), DepositError> {
+        let mut workers = self.context.network.borrow().serving_nodes(&self.notary);
+        let Some(first) = self.rotation.checked_rem(workers.len()) else {
+            return Err(DepositError::Unavailable("it is not in the network map".to_owned()));
+        };
+        workers.rotate_left(first);
+        workers.sort_by_key(|worker| self.failed_at.get(worker).copied());
+        let holders = self.ask(&workers, request).await?;
+        if holders.len() < COPIES.min(workers.len()) && !request.0.is_empty() {
+            workers.retain(|worker| !holders.contains(worker));
+            let noted = repair::note_missed(&self.context, &workers).await;
+            noted.map_err(|error| DepositError::Unavailable(error_chain(&error)))?;
+        }
+        Ok(())
+    }
+
+    /// Asks `workers` in order, and returns those that have stored the request: at least one.
+    async fn ask(
+        &mut self,
+        workers: &[X500Name],
+        request: &StoreParcels,
+    ) -> Result<Vec<X500Name>, DepositError> {
+        let peers = &self.context.peers;
+        let mut untried = workers.iter();
+        let mut queries = FuturesUnordered::new();
+        let mut holders = Vec::new();
+        let mut failures = Vec::new();
+        let mut is_nearly_full = true;
+        let mut is_slow = false;
+        while holders.len() < COPIES {
+            let is_stuck = holders.is_empty() && (is_slow || queries.is_empty());
+            let needs_more = is_slow || holders.len() + queries.len() < COPIES;
+            let failed_at = untried.as_slice().first().and_then(|next| self.failed_at.get(next));
+            let is_avoided = failed_at.is_some_and(|at| at.elapsed() < AVOIDANCE_PERIOD);
+            if (is_stuck || (needs_more && !is_avoided))
+                && let Some(worker) = untried.next()
+            {
+                self.failed_at.insert(worker.clone(), Instant::now());
+                let query = peers.ask(worker, request.clone(), QUERY_TIMEOUT);
+                queries.push(async move { (worker, query.await) });
+                is_slow = false;
+                continue;
+            }
+            if is_slow && !holders.is_empty() {
+                break;
+            }
+            let next = timeout(HEDGE_DELAY, queries.next()).await;
+            is_slow = next.is_err();
+            match next {
+                Ok(Some((worker, Ok(receipt)))) => {
+                    self.failed_at.remove(worker);
+                    is_nearly_full &= receipt.is_nearly_full;
+                    holders.push(worker.clone());
+                }
+                Ok(Some((worker, Err(error)))) => {
+                    failures.push(format!("{worker}: {}", error_chain(&error)));
+                }
+                Ok(None) => break,
+                Err(_) => {}
+            }
+        }
+        if holders.is_empty() {
+            return Err(DepositError::Unavailable(failures.join("; ")));
+        }
+        self.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
+        Ok(holders)
+    }
+}

@@ -1,0 +1,89 @@
+//! Deposits a flow's transactions with the notary, so that a rollback cannot lose them. Decision 0052
+//! explains when. Encryption and transport are left to the host.
+
+use std::time::Duration;
+
+use quorate_ledger::SignedTransaction;
+
+use super::{Context, unexpected_reply};
+use crate::commit::{Deposit, StatesToRecord};
+use crate::error::FlowError;
+use crate::journal::{HostRequest, Reply};
+
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// The pauses between the attempts at one deposit. Each is about a fifth of the time so far.
+#[derive(Default)]
+pub(crate) struct DepositBackoff(Duration);
+
+impl DepositBackoff {
+    pub(crate) async fn pause(&mut self, ctx: &Context) -> Result<(), FlowError> {
+        self.0 = (self.0 + self.0 / 5).clamp(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
+        ctx.sleep(self.0).await
+    }
+}
+
+impl Context {
+    /// Returns the deposit of a transaction that this flow makes, signs or accepts.
+    pub(crate) fn deposit_of(
+        &self,
+        transaction: &SignedTransaction,
+        states: StatesToRecord,
+    ) -> Deposit {
+        let tag = self.state.lock().sessions().header().client_tag;
+        let client_tag = tag.filter(|_| states != StatesToRecord::None);
+        Deposit { client_tag, ..Deposit::new(transaction, states) }
+    }
+
+    /// Waits until the notary of the last transaction has stored `deposits`. The flow may be
+    /// committed or killed meanwhile, so call this before any effect that relies on them.
+    pub(crate) async fn deposit(&self, deposits: Vec<Deposit>) -> Result<(), FlowError> {
+        let Some(last) = deposits.last() else {
+            return Ok(());
+        };
+        let wire = last.transaction.wire();
+        let unshared = self.state.lock().unshared_entropy().take();
+        let mut backoff = DepositBackoff::default();
+        while !self.try_deposit(&last.transaction, deposits.clone()).await? {
+            backoff.pause(self).await?;
+        }
+        // A commit for the deposit has put none of the transaction's outputs into the vault.
+        if let Some(salt) = unshared.filter(|it| it.as_bytes() == wire.privacy_salt()) {
+            self.state.lock().note_secret(salt);
+        }
+        Ok(())
+    }
+
+    /// Makes one attempt to deposit with the notary of `tip`, and returns whether it succeeded.
+    pub(crate) async fn try_deposit(
+        &self,
+        tip: &SignedTransaction,
+        deposits: Vec<Deposit>,
+    ) -> Result<bool, FlowError> {
+        let me = self.me().owning_key;
+        // No notary decides whether an issuance has happened. If a crash made the flow build another
+        // one, a later recovery would restore both.
+        let is_own_issuance = |it: &Deposit| {
+            it.states != StatesToRecord::None
+                && !it.transaction.wire().needs_notary()
+                && it.transaction.is_signed_by(&me)
+        };
+        let wire = tip.wire();
+        let notary = wire.notary().or(wire.outputs().first().map(|output| &output.notary));
+        let request = HostRequest::Deposit {
+            notary: notary.map(|notary| notary.name.clone()),
+            attachments: self.held_attachments(deposits.iter().map(|it| &it.transaction)),
+            after_commit: deposits.iter().any(is_own_issuance),
+            deposits,
+        };
+        match self.host_request(request).await? {
+            Reply::Done => Ok(true),
+            Reply::Unavailable(reason) => {
+                self.progress(&format!("Waiting to deposit with the notary: {reason}"));
+                Ok(false)
+            }
+            other => Err(unexpected_reply("the result of a deposit", &other)),
+        }
+    }
+}

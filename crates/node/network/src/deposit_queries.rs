@@ -1,0 +1,147 @@
+//! The peer queries with which a member stores encrypted parcels on a notary's worker, and reads them
+//! back. A member reaches only its own parcels. Their content is left to `deposits` in
+//! `quorate-node-flow-runner`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+use quorate_storage::{Store, UnitOfWork, Writer};
+use tokio::sync::watch;
+
+use crate::map::NetworkSnapshot;
+use crate::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
+
+/// The maximum size of a parcel. It fits in the smallest message size.
+pub const MAX_PARCEL_BYTES: usize = 60 * 1024;
+
+/// The maximum number of parcels in one request.
+pub const MAX_PARCELS: usize = 4;
+
+/// The maximum size of a page that has more than one parcel.
+const MAX_PAGE_BYTES: u64 = 1024 * 1024;
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Stores parcels durably. Without any, it only asks for the [`Receipt`].
+#[derive(Debug, Clone, Default, BorshSerialize, BorshDeserialize)]
+pub struct StoreParcels(pub Vec<Vec<u8>>);
+
+impl PeerQuery for StoreParcels {
+    const NAME: &'static str = "deposit-store";
+    const MAX_RESPONSE_BYTES: usize = 64;
+    type Response = Receipt;
+}
+
+/// The state of the caller's deposits before a request.
+#[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
+pub struct Receipt {
+    /// Changes when the worker's database is replaced or restored.
+    pub database: ([u8; 16], i64),
+    /// The number of bytes that the caller has ever deposited. Only a rollback lowers it.
+    pub end: u64,
+    /// How long the worker keeps a parcel.
+    pub retention_seconds: u64,
+    /// Whether the caller has used seven eighths of its quota.
+    pub is_nearly_full: bool,
+}
+
+/// Asks for a page of the caller's parcels, oldest first. An empty page is the last.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct ListParcels {
+    /// The lowest position to return.
+    pub from: u64,
+}
+
+impl PeerQuery for ListParcels {
+    const NAME: &'static str = "deposit-list";
+    type Response = ParcelPage;
+}
+
+/// The response to [`ListParcels`].
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct ParcelPage {
+    /// The position after the caller's last parcel.
+    pub end: u64,
+    /// Each parcel's position, time of arrival and content. The first ever has position 0.
+    pub parcels: Vec<(u64, Timestamp, Vec<u8>)>,
+}
+
+/// Keeps the members' parcels on a notary's worker.
+#[derive(Clone)]
+pub struct DepositServer {
+    /// The worker's own database.
+    pub store: Store,
+    /// The writer of that database.
+    pub writer: Writer,
+    /// Gives the maximum message size.
+    pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+    /// How long a parcel is kept.
+    pub retention: Duration,
+    /// The number of bytes from which a member's further parcels are refused.
+    pub quota: u64,
+}
+
+impl DepositServer {
+    /// Registers the handlers of this module's queries.
+    pub fn register(self, router: &mut QueryRouter) {
+        let shared = Arc::new(self);
+        let server = Arc::clone(&shared);
+        router.register(move |peer, query: StoreParcels| Arc::clone(&server).store(peer, query));
+        router.register(move |peer, query: ListParcels| Arc::clone(&shared).list(peer, query));
+    }
+
+    /// Deletes expired parcels for ever. Cancellation-safe.
+    pub async fn expire(self) {
+        loop {
+            let unit = UnitOfWork { parcel_retention: Some(self.retention), ..UnitOfWork::new() };
+            // The writer and the health check report a database outage.
+            if !self.writer.commit(unit).await.is_ok_and(|it| it.removed_rows > 0) {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn store(
+        self: Arc<Self>,
+        member: X500Name,
+        StoreParcels(parcels): StoreParcels,
+    ) -> Result<Receipt, QueryFailure> {
+        if parcels.len() > MAX_PARCELS || parcels.iter().any(|it| it.len() > MAX_PARCEL_BYTES) {
+            return Err(QueryFailure::refused(format!(
+                "a request may have at most {MAX_PARCELS} parcels of {MAX_PARCEL_BYTES} bytes"
+            )));
+        }
+        let account = self.store.deposit_account(&member).await?;
+        let used = account.end.saturating_sub(account.start);
+        if !parcels.is_empty() {
+            if used >= self.quota {
+                return Err(QueryFailure::refused(
+                    "the quota is used up; its operator can raise notary.maxMemberDepositSize",
+                ));
+            }
+            let mut unit = UnitOfWork::new();
+            unit.parcels.extend(parcels.into_iter().map(|parcel| (member.clone(), parcel)));
+            self.writer.commit(unit).await.map_err(QueryFailure::internal)?;
+        }
+        Ok(Receipt {
+            database: account.database,
+            end: account.end,
+            retention_seconds: self.retention.as_secs(),
+            is_nearly_full: used >= self.quota - self.quota / 8,
+        })
+    }
+
+    async fn list(
+        self: Arc<Self>,
+        member: X500Name,
+        query: ListParcels,
+    ) -> Result<ParcelPage, QueryFailure> {
+        let max_bytes = MAX_PAGE_BYTES.min(self.network.borrow().parameters().max_message_size);
+        let stored = self.store.parcels(&member, query.from, max_bytes as u32).await?;
+        let parcels = stored.into_iter().map(|it| (it.position, it.stored_at, it.bytes)).collect();
+        Ok(ParcelPage { end: self.store.deposit_account(&member).await?.end, parcels })
+    }
+}

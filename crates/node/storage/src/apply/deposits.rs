@@ -1,0 +1,44 @@
+//! Appends and expires the parcels that members deposit with a notary worker.
+
+use std::sync::Arc;
+
+use super::Batch;
+use crate::error::Error;
+use crate::prepare::PreparedUnit;
+use crate::sql::{int, values};
+use crate::unit::Committed;
+
+const OPERATION: &str = "writing deposits";
+
+/// What a row costs in addition to its parcel, so that the quota also limits empty parcels.
+const ROW_OVERHEAD_BYTES: u64 = 256;
+
+const APPEND: &str = "INSERT INTO deposits (member, starts_at, ends_at, stored_at, parcel)
+    SELECT $1, total, total + $2, $3, $4 FROM (SELECT COALESCE(
+        (SELECT ends_at FROM deposits WHERE member = $1 ORDER BY starts_at DESC LIMIT 1), 0) AS total
+    ) AS account";
+
+/// A member's last parcel stays, because it holds the position of the next one.
+const EXPIRE: &str = "DELETE FROM deposits WHERE (member, starts_at) IN (
+    SELECT d.member, d.starts_at FROM deposits d WHERE d.stored_at < $1 AND EXISTS
+        (SELECT 1 FROM deposits n WHERE n.member = d.member AND n.starts_at > d.starts_at)
+    ORDER BY d.stored_at LIMIT 500)";
+
+pub(super) async fn apply(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    committed: &mut [Committed],
+) -> Result<(), Error> {
+    for (unit, committed) in units.iter().zip(committed) {
+        for (member, parcel) in &unit.parcels {
+            let cost = int(parcel.len() as u64 + ROW_OVERHEAD_BYTES)?;
+            let parameters = values![member, cost, batch.now(), parcel.as_slice()];
+            batch.connection.execute(OPERATION, APPEND, parameters).await?;
+        }
+        if let Some(retention) = unit.parcel_retention {
+            let before = values![(batch.now - retention).as_micros()];
+            committed.removed_rows += batch.connection.execute(OPERATION, EXPIRE, before).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Reads the parcels that a notary worker holds, and what a member needs to deposit or recover.
+
+use quorate_flow::StatesToRecord;
+use quorate_identity::X500Name;
+use quorate_ledger::{Timestamp, TxId};
+
+use crate::Store;
+use crate::error::Error;
+use crate::sql::{Row, Value, values};
+
+const OPERATION: &str = "reading deposits";
+
+/// What a notary worker holds for one member. A position counts the bytes deposited before it.
+#[derive(Debug, Clone, Copy)]
+pub struct DepositAccount {
+    /// The id and the incarnation of the worker's database. A recorded restore changes them.
+    pub database: ([u8; 16], i64),
+    /// The position of the oldest parcel that has not expired.
+    pub start: u64,
+    /// The position of the next parcel.
+    pub end: u64,
+}
+
+/// One of a member's parcels.
+#[derive(Debug, Clone)]
+pub struct StoredParcel {
+    /// The parcel's position, as in [`DepositAccount`].
+    pub position: u64,
+    /// When the worker stored it.
+    pub stored_at: Timestamp,
+    /// The encrypted content.
+    pub bytes: Vec<u8>,
+}
+
+impl Store {
+    /// Returns the range of the parcels that `member` has deposited.
+    pub async fn deposit_account(&self, member: &X500Name) -> Result<DepositAccount, Error> {
+        let sql = "SELECT database_id, incarnation,
+            COALESCE((SELECT starts_at FROM deposits WHERE member = $1
+                      ORDER BY starts_at LIMIT 1), 0),
+            COALESCE((SELECT ends_at FROM deposits WHERE member = $1
+                      ORDER BY starts_at DESC LIMIT 1), 0)
+            FROM database_state";
+        let row = self.only_row(sql, values![member]).await?;
+        let database = (row.epoch(0)?, row.int(1)?);
+        Ok(DepositAccount { database, start: row.count(2)?, end: row.count(3)? })
+    }
+
+    /// Returns the first parcel of `member` at or after position `from`, and as many of the next
+    /// ones as fit with it in `max_bytes`.
+    pub async fn parcels(
+        &self,
+        member: &X500Name,
+        from: u64,
+        max_bytes: u32,
+    ) -> Result<Vec<StoredParcel>, Error> {
+        let sql = "SELECT d.starts_at, d.stored_at, d.parcel FROM
+                (SELECT MIN(starts_at) AS head FROM deposits
+                 WHERE member = $1 AND starts_at >= $2) AS f CROSS JOIN deposits d
+            WHERE d.member = $1 AND d.starts_at >= f.head AND d.starts_at <= f.head + $3
+                AND (d.starts_at = f.head OR d.ends_at <= f.head + $3)
+            ORDER BY d.starts_at";
+        let from = i64::try_from(from).unwrap_or(i64::MAX);
+        let rows = self.fetch_rows(OPERATION, sql, values![member, from, max_bytes]).await?;
+        let decode = |row: &Row| {
+            Ok(StoredParcel {
+                position: row.count(0)?,
+                stored_at: row.timestamp(1)?,
+                bytes: row.bytes(2)?,
+            })
+        };
+        rows.iter().map(decode).collect()
+    }
+
+    /// Returns up to `limit` transactions after `after`, ordered by id. Each comes with the time of
+    /// its last change, and with the outputs that the vault keeps once it is final.
+    pub async fn transactions_to_deposit(
+        &self,
+        after: Option<TxId>,
+        limit: u32,
+    ) -> Result<Vec<(TxId, Timestamp, StatesToRecord)>, Error> {
+        let sql = "SELECT tx_id, recorded_at, CASE WHEN status = 0 THEN 1 ELSE visibility END
+                   FROM transactions WHERE tx_id > $1 ORDER BY tx_id LIMIT $2";
+        let after = after.map(|id| id.as_bytes().to_vec()).unwrap_or_default();
+        let rows = self.fetch_rows(OPERATION, sql, values![after, limit]).await?;
+        rows.iter().map(|row| Ok((row.tx_id(0)?, row.timestamp(1)?, row.visibility(2)?))).collect()
+    }
+
+    /// Returns the time that a transaction would get if it were recorded now.
+    pub async fn recording_time(&self) -> Result<Timestamp, Error> {
+        self.only_row("SELECT {now}", values![]).await?.timestamp(0)
+    }
+
+    /// Returns when a transaction was last recorded. It reads all of them.
+    pub async fn last_recording_time(&self) -> Result<Option<Timestamp>, Error> {
+        let mut last = None;
+        let mut after = None;
+        loop {
+            let page = self.transactions_to_deposit(after, crate::MAX_ROWS).await?;
+            last = last.max(page.iter().map(|(_, recorded_at, _)| *recorded_at).max());
+            let Some((id, ..)) = page.last() else { return Ok(last) };
+            after = Some(*id);
+        }
+    }
+
+    async fn only_row(&self, sql: &'static str, parameters: Vec<Value>) -> Result<Row, Error> {
+        let row = self.fetch_rows(OPERATION, sql, parameters).await?.pop();
+        row.ok_or_else(|| Error::corrupt("database state", "its row is missing"))
+    }
+}
