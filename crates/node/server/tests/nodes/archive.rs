@@ -20,7 +20,7 @@ use quorate_testkit::{assert_contains, hostile};
 use serde_json::json;
 
 use crate::ledger_recovery::{
-    delete_database, recover, rows, wait_until_delivered, wait_until_idle,
+    delete_database, lose_deposits, recover, rows, wait_until_delivered, wait_until_idle,
 };
 use crate::notary_recovery::{self, command, commit};
 use crate::world::*;
@@ -101,6 +101,7 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     let mut options = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     assert!(recover(&world, "PartyB", options.clone()).await.is_complete());
     delete_database(&world, "PartyB");
+    lose_deposits(&world, "PartyB").await;
     let report = recover(&world, "PartyB", RecoveryOptions::default()).await;
     let archived: u64 = report.members.iter().map(|member| member.archived).sum();
     assert!(archived == 1 && !report.is_complete(), "{report:?}");
@@ -128,6 +129,7 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     let report = recover(&world, "PartyA", options).await;
     assert!(report.is_complete(), "{report:?}");
     assert!(report.members.iter().all(|member| member.recovered == 0));
+    assert_eq!(report.deposits.recovered, 0);
 
     // The archived history arrives by itself, and then as a backchain.
     let a = world.start("PartyA").await;

@@ -64,7 +64,7 @@ async fn running_node_is_backed_up_and_restored_on_a_new_host() {
     let base = world.directory("PartyA");
     fs::create_dir(base.join("extra")).unwrap();
     fs::write(base.join("extra/logging.conf"), "logging.json = true").unwrap();
-    let a = world.start("PartyA").await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = a.client().await;
     let kept = issue(&client, "1").await;
     let backup = backup_of(&world, "PartyA").await;
@@ -73,7 +73,7 @@ async fn running_node_is_backed_up_and_restored_on_a_new_host() {
     assert!(!format!("{files:?}").contains("high-water"), "{files:?}");
 
     assert_refused(&backup, &base, OVERWRITE, "is using the database").await;
-    a.stop().await;
+    stop_all([a, notary]).await;
     assert_refused(&backup, &base, RestoreOptions::default(), "--overwrite").await;
     let notary = world.directory("Notary");
     assert_refused(&backup, &notary, OVERWRITE, "the backup belongs to").await;

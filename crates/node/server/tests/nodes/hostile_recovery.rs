@@ -22,7 +22,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
-use crate::ledger_recovery::{delete_database, recover, rows};
+use crate::ledger_recovery::{delete_database, lose_deposits, recover, rows};
 use crate::map_service::keys_in;
 use crate::notary_recovery::command;
 use crate::world::*;
@@ -307,6 +307,8 @@ async fn recovery_holds_states_under_an_unlisted_notary() {
     run_ok(&a.client().await, "cash.IssueAndPay", payment("5", "PartyB")).await;
     b.stop().await;
     delete_database(&world, "PartyB");
+    // A deposit would prove that the node has consented.
+    lose_deposits(&world, "PartyB").await;
 
     for (listed, held, states) in [("Other", 1, 0), ("Notary", 0, 1)] {
         let mut node = world.node_options("PartyB");

@@ -1,4 +1,5 @@
 //! Tests that a node gets its lost transactions back from honest members.
+//! The notary usually loses the deposits too, because they would hide a fault in that.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +8,14 @@ use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_node::control::RECOVERY_WARNING_KEY;
 use quorate_node::{RecoveryError, acknowledge};
 use quorate_node_admin::recovery::{RecoveryOptions, RecoveryReport, recover_node};
-use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
+use quorate_rpc::{Client, RunningFlow};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
+use rstest::rstest;
 use serde_json::json;
+use sqlx::sqlite::SqliteConnectOptions;
+use sqlx::{ConnectOptions, Connection, Executor};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
@@ -20,13 +24,13 @@ use crate::notary_recovery::command;
 use crate::world::*;
 
 /// Copies the directory of a stopped node.
-fn back_up(world: &TestNetwork, organisation: &str) -> TempDir {
+pub(crate) fn back_up(world: &TestNetwork, organisation: &str) -> TempDir {
     let backup = tempfile::tempdir().unwrap();
     directory::copy(&world.directory(organisation), backup.path()).unwrap();
     backup
 }
 
-fn put_back(world: &TestNetwork, organisation: &str, backup: &TempDir) {
+pub(crate) fn put_back(world: &TestNetwork, organisation: &str, backup: &TempDir) {
     let directory = world.directory(organisation);
     std::fs::remove_dir_all(&directory).unwrap();
     directory::copy(backup.path(), &directory).unwrap();
@@ -41,6 +45,37 @@ pub(crate) fn delete_database(world: &TestNetwork, organisation: &str) {
             std::fs::remove_file(entry.path()).unwrap();
         }
     }
+}
+
+/// Changes the SQLite database of the node Notary, which may be running.
+pub(crate) async fn edit_notary(world: &TestNetwork, sql: &str) {
+    let file = world.directory("Notary").join("persistence.db");
+    let options = SqliteConnectOptions::new().filename(file).busy_timeout(TIMEOUT);
+    let mut connection = options.connect().await.unwrap();
+    connection.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(sql.to_owned()))).await.unwrap();
+    connection.close().await.unwrap();
+}
+
+/// Deletes the deposits of `member`. It must be stopped, or it would repair them.
+pub(crate) async fn lose_deposits(world: &TestNetwork, member: &str) {
+    edit_notary(world, &format!("DELETE FROM deposits WHERE member LIKE '%{member}%'")).await;
+}
+
+/// Pays 10.00 GBP to PartyB, which must be stopped, and starts PartyB. Returns once PartyB has
+/// accepted the payment. The payer's flow is then paused before its request to the notary.
+pub(crate) async fn pause_accepted_payment(
+    world: &TestNetwork,
+    payer: &Client,
+) -> (RunningFlow, ActiveNode) {
+    let paying = start_flow(payer, "cash.Payment", payment("10", "PartyB")).await;
+    wait_until_queued(payer, "PartyB", 1).await;
+    assert!(payer.pause_flow(paying.id().clone()).await.unwrap());
+    let b = world.start("PartyB").await;
+    let sql = "SELECT 1 FROM flows
+        WHERE finished_at IS NULL AND progress LIKE 'Waiting for the notarised%'";
+    until("PartyB has accepted", async || rows(world, "PartyB", sql).await.len() == 1).await;
+    wait_until_delivered(&b.client().await).await;
+    (paying, b)
 }
 
 pub(crate) async fn recover(
@@ -94,8 +129,11 @@ pub(crate) async fn rows(world: &TestNetwork, organisation: &str, sql: &str) -> 
     rows
 }
 
+#[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
+async fn payer_recovers_payments_and_ends_the_flow_in_its_backup(
+    #[values(false, true)] has_deposits: bool,
+) {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = a.client().await;
@@ -131,6 +169,9 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
     wait_until_delivered(&client_b).await;
     a.stop().await;
     put_back(&world, "PartyA", &backup);
+    if !has_deposits {
+        lose_deposits(&world, "PartyA").await;
+    }
 
     let dump = async || {
         let mut all = Vec::new();
@@ -203,6 +244,7 @@ async fn loss_is_predicted_with_its_amount_and_shown_until_it_is_acknowledged() 
     wait_until_idle([&client, &b.client().await]).await;
     a.stop().await;
     put_back(&world, "PartyA", &backup);
+    lose_deposits(&world, "PartyA").await;
 
     let lost =
         format!("1 state(s) of type cash.Cash.State: 900.00 GBP issued by {}", name("PartyA"));
@@ -252,6 +294,7 @@ async fn payer_and_payee_recover_empty_databases_in_turn() {
     for (node, organisation) in [(a, "PartyA"), (b, "PartyB")] {
         node.stop().await;
         delete_database(&world, organisation);
+        lose_deposits(&world, organisation).await;
         let node = world.node_options(organisation);
         let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
         let refused = recover_node(node, &options, &|_, _, _| {}).await;
@@ -287,6 +330,7 @@ async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_d
     wait_until_idle([&client_a, &client_b]).await;
     stop_all([a, b]).await;
     put_back(&world, "PartyA", &backup);
+    lose_deposits(&world, "PartyA").await;
 
     // The command is dropped without any cleanup once it has reset the database.
     let node = world.node_options("PartyA");
@@ -336,15 +380,15 @@ async fn in_flight_transaction_is_settled_with_the_notary() {
     let mut specs = two_parties_and_notary();
     specs[1] = node_spec("PartyB").on_postgres();
     let world = TestNetwork::new(specs).await;
-    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client_a = a.client().await;
     issue(&client_a, "100").await;
-    let paying = start_flow(&client_a, "cash.Payment", payment("10", "PartyB")).await;
-    wait_until_queued(&client_a, "Notary", 1).await;
+    let (paying, b) = pause_accepted_payment(&world, &client_a).await;
     b.stop().await;
-    let notary = world.start("Notary").await;
+    assert!(client_a.retry_flow(paying.id().clone()).await.unwrap());
     paying.result(TIMEOUT).await.unwrap();
     a.stop().await;
+    lose_deposits(&world, "PartyB").await;
 
     let report = recover(&world, "PartyB", RecoveryOptions::default()).await;
     assert_eq!((report.notaries.finalised, report.ended_flows), (1, 1));
@@ -378,6 +422,7 @@ async fn transaction_is_recovered_while_its_initiator_waits_for_another_peer() {
     wait_until_delivered(&client_b).await;
     b.stop().await;
     delete_database(&world, "PartyB");
+    lose_deposits(&world, "PartyB").await;
 
     recover(&world, "PartyB", RecoveryOptions::default()).await;
     let slow = world.start("Slow").await;
@@ -406,6 +451,7 @@ async fn observer_recovers_other_states_only_from_a_named_member() {
     wait_until_idle([&client_a, &client_b]).await;
     b.stop().await;
     delete_database(&world, "PartyB");
+    lose_deposits(&world, "PartyB").await;
 
     for (observed, states) in [(vec![], 0), (vec![name("PartyA")], 1)] {
         let options = RecoveryOptions { observed, ..RecoveryOptions::default() };

@@ -35,7 +35,7 @@ async fn restore(world: &TestNetwork, backup: &TempDir) -> ActiveNode {
 #[tokio::test(flavor = "multi_thread")]
 async fn cursor_from_before_a_restore_is_rejected() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
-    let mut a = world.start("PartyA").await;
+    let [mut a, notary] = world.start_all(["PartyA", "Notary"]).await;
     issue(&a.client().await, "1").await;
     a.stop().await;
     let backup = back_up(&world);
@@ -79,7 +79,7 @@ async fn cursor_from_before_a_restore_is_rejected() {
             assert_contains(&body, "after this node's latest vault update");
         }
     }
-    a.stop().await;
+    stop_all([a, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
