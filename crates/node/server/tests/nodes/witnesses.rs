@@ -8,6 +8,7 @@ use quorate_testkit::poll::{until, within};
 use quorate_testkit::{assert_contains, directory};
 use serde_json::{Value, json};
 
+use crate::ledger_recovery::{pause_accepted_payment, wait_until_idle};
 use crate::world::*;
 
 /// Copies the base directory of a stopped node, including its database.
@@ -145,11 +146,15 @@ async fn restored_notary_does_not_serve_a_member_without_witness() {
     let client_c = c.client().await;
     issue(&client_a, "10").await;
     pay(&client_a, "10", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &b.client().await]).await;
+    b.stop().await;
+    // Deposits are queries, which give PartyC no witness.
+    issue(&client_c, "10").await;
+    let (paying, b) = pause_accepted_payment(&world, &client_c).await;
     notary.stop().await;
 
     restore(&world, "Notary", backup.path());
-    issue(&client_c, "10").await;
-    start_flow(&client_c, "cash.Payment", payment("10", "PartyB")).await;
+    assert!(client_c.retry_flow(paying.id().clone()).await.unwrap());
     wait_until_queued(&client_c, "Notary", 1).await;
     let notary = launch(&world, "Notary").await;
     let store = wait_for_quarantine_by_witness(&world, "Notary").await;
