@@ -22,6 +22,7 @@ mod consent;
 mod contract_trust;
 mod control_socket;
 mod database_outages;
+mod deposits;
 mod diagnostics;
 mod forgeries;
 mod hostile_members;

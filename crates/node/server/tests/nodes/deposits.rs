@@ -1,0 +1,515 @@
+//! Tests that a node deposits its transactions with the notary, and recovers them from there.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_cash::Payment;
+use quorate_cash::cash::{self, Cash};
+use quorate_flow::standard::finalise;
+use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
+use quorate_identity::DepositKey;
+use quorate_ledger::{
+    AttachmentId, Contract, StateRef, TransactionBuilder, TransactionState, TxId,
+};
+use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_flow_runner::deposits::parcel::{self, Item, Piece};
+use quorate_rpc::api::{ClientId, FlowKey};
+use quorate_rpc::{Client, ErrorCode};
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+use rstest::rstest;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::app::sign;
+use crate::backup::{OVERWRITE, backup_of, restore};
+use crate::ledger_recovery::{
+    back_up, delete_database, edit_notary, lose_deposits, put_back, recover, rows, wait_until_idle,
+};
+use crate::map_service::keys_in;
+use crate::metrics::metric_value;
+use crate::rollback::replace_database;
+use crate::world::*;
+
+/// Gives a coin of 10.00 GBP to PartyB.
+#[derive(Serialize, Deserialize)]
+struct Give {
+    coin: StateRef,
+    attachment: Option<AttachmentId>,
+    is_informed: bool,
+}
+
+impl Flow for Give {
+    const NAME: &'static str = "gift.Give";
+    type Output = TxId;
+
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let payee = ctx.party(&name("PartyB")).await?;
+        let coin = ctx.states(vec![self.coin]).await?.remove(0);
+        let gift = coin.read::<Cash>().unwrap().token().held_by(&payee, 1_000);
+        let notary = coin.state.notary.clone();
+        let mut builder = TransactionBuilder::new(notary.clone())
+            .add_input(&coin)
+            .add_output(TransactionState::new(&gift, coin.state.contract.code, notary))
+            .add_command(cash::move_command([ctx.me().owning_key]));
+        if let Some(attachment) = self.attachment {
+            builder = builder.add_attachment(attachment);
+        }
+        let signed = sign(&ctx, builder).await?;
+        let session = ctx.session_for(&payee.name, Payment::NAME).await?;
+        let session = if self.is_informed { session.informed() } else { session };
+        Ok(finalise(&ctx, &signed, &[session]).await?.id())
+    }
+}
+
+struct GiftApp;
+
+impl App for GiftApp {
+    fn name(&self) -> &str {
+        "gift"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        Vec::new()
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow::<Give>();
+    }
+}
+
+/// Starts PartyA with [`GiftApp`].
+async fn start_giver(world: &TestNetwork) -> ActiveNode {
+    let mut apps = world.apps("PartyA");
+    apps.push(Arc::new(GiftApp));
+    let started = world.launch("PartyA", &world.directory("PartyA"), apps).await;
+    started.unwrap().wait_until_active().await.unwrap()
+}
+
+async fn party_and_notary() -> TestNetwork {
+    TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await
+}
+
+fn dry_run() -> RecoveryOptions {
+    RecoveryOptions { dry_run: true, ..RecoveryOptions::default() }
+}
+
+fn five_pounds() -> Value {
+    json!({ "amount": "5", "currency": "GBP" })
+}
+
+fn deposit_key(world: &TestNetwork, organisation: &str) -> DepositKey {
+    let directory = world.directory(organisation);
+    let configuration = load_configuration(&directory);
+    quorate_node_keys::deposit_key(&configuration.key_options(), &keys_in(&directory)).unwrap()
+}
+
+async fn parcels(world: &TestNetwork, worker: &str, member: &str) -> Vec<Vec<u8>> {
+    let store = connect_store(&world.directory(worker)).await;
+    let stored = store.parcels(&name(member), 0, 1 << 20).await.unwrap();
+    store.close().await;
+    stored.into_iter().map(|parcel| parcel.bytes).collect()
+}
+
+/// Waits until `worker` holds PartyA's deposit of the small transaction `tx`.
+async fn wait_until_deposited(world: &TestNetwork, worker: &str, tx: TxId) {
+    let key = deposit_key(world, "PartyA");
+    until("the worker holds the deposit", async || {
+        let sealed = parcels(world, worker, "PartyA").await;
+        let mut ids = BTreeSet::new();
+        for piece in sealed.iter().flat_map(|it| parcel::open(&key, it).unwrap()) {
+            if let Piece::Whole(bytes) = piece
+                && let Item::Transaction(deposit) = borsh::from_slice::<Item>(&bytes).unwrap()
+            {
+                ids.insert(deposit.transaction.id());
+            }
+        }
+        ids.contains(&tx)
+    })
+    .await;
+}
+
+/// Selects one row for each worker that the node's repair job has checked.
+const CHECKED_WORKERS: &str = "SELECT 1 FROM settings WHERE name LIKE 'depositsConfirmed %'";
+
+/// Starts PartyA, and waits for its first repair, which could otherwise make the deposits that a
+/// test expects from a flow.
+async fn start_repaired(world: &TestNetwork, workers: usize) -> ActiveNode {
+    let a = world.start("PartyA").await;
+    until("all workers are checked", async || {
+        rows(world, "PartyA", CHECKED_WORKERS).await.len() == workers
+    })
+    .await;
+    a
+}
+
+async fn wait_until_deposit_fails(client: &Client) {
+    until("a flow waits for its deposit", async || {
+        let flows = client.flows().await.unwrap();
+        let mut steps = flows.into_iter().filter_map(|flow| flow.progress);
+        steps.any(|step| step.starts_with("Waiting to deposit"))
+    })
+    .await;
+}
+
+enum Rollback {
+    Restore,
+    /// An old copy replaces the database file.
+    Copy,
+}
+
+/// PartyA has one large coin, and perhaps 20 small ones, in pounds. No other member has the merge
+/// that follows its payment, or its payment to itself.
+#[rstest]
+#[case::merge(1_000_000, Some(500), "100000", "PartyB", 91_000_000, Rollback::Restore)]
+#[case::own_payment(1_000_000, None, "0.01", "PartyA", 100_000_000, Rollback::Restore)]
+#[case::merge_after_copy(1_000, Some(1), "500", "PartyB", 52_000, Rollback::Copy)]
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_without_counterparty_is_recovered(
+    #[case] large: i64,
+    #[case] small: Option<i64>,
+    #[case] amount: &str,
+    #[case] recipient: &str,
+    #[case] pence_left: i64,
+    #[case] rollback: Rollback,
+) {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    let a = start_repaired(&world, 1).await;
+    let client = a.client().await;
+    let mut total = 0;
+    for pounds in [large].into_iter().chain([small; 20].into_iter().flatten()) {
+        issue(&client, &pounds.to_string()).await;
+        total += pounds;
+    }
+    a.stop().await;
+    let backup = backup_of(&world, "PartyA").await;
+    let copy = back_up(&world, "PartyA");
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    let client_b = b.client().await;
+    pay(&client, amount, recipient).await.unwrap();
+    wait_until_idle([&client, &client_b]).await;
+    a.stop().await;
+    let base = world.directory("PartyA");
+    match rollback {
+        Rollback::Restore => {
+            restore(&backup, &base, OVERWRITE).await.unwrap();
+        }
+        Rollback::Copy => replace_database(copy.path(), &base),
+    }
+
+    let predicted = recover(&world, "PartyA", dry_run()).await;
+    assert_contains(&predicted.notaries.recoverable, &format!(": {total}.00 GBP"));
+    let actual = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    for report in [predicted, actual] {
+        assert!(report.is_complete() && report.deposits.recovered == 1, "{report:?}");
+    }
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    assert_eq!(balance(&client).await, pence_left);
+    assert_eq!(balance(&client_b).await, total * 100 - pence_left);
+    pay(&client, &(pence_left / 100).to_string(), "PartyB").await.unwrap();
+    wait_until_idle([&client, &client_b]).await;
+    assert_eq!(balance(&client_b).await, total * 100);
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_issuance_is_recovered_with_its_client_id() {
+    let world = party_and_notary().await;
+    let notary = world.start("Notary").await;
+    start_repaired(&world, 1).await.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let issue_once = async |client: &Client| {
+        let id = ClientId::new("once").unwrap();
+        let started = client.start_flow_with_client_id(id, "cash.Issue", five_pounds());
+        started.await?.result(TIMEOUT).await
+    };
+    let a = world.start("PartyA").await;
+    let issued = issue_once(&a.client().await).await.unwrap();
+    a.stop().await;
+    put_back(&world, "PartyA", &backup);
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.is_complete() && report.deposits.recovered == 1, "{report:?}");
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    assert_contains(&issue_once(&client).await.unwrap_err(), issued["tx"].as_str().unwrap());
+    assert_eq!(balance(&client).await, 500);
+    stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payee_recovers_backchain_and_attachment_without_the_payer() {
+    // An offer carries 16 ancestors, so the payee stages this backchain.
+    const MOVES: u64 = 18;
+    let mut specs = two_parties_and_notary();
+    specs.push(node_spec("PartyC"));
+    let world = TestNetwork::new(specs).await;
+    let notary = world.start("Notary").await;
+    let [b, c] = world.start_all(["PartyB", "PartyC"]).await;
+    let a = start_giver(&world).await;
+    let payer = a.client().await;
+    let mut tx = issue(&payer, "10").await;
+    for _ in 0..MOVES {
+        tx = pay(&payer, "10", "PartyA").await.unwrap();
+    }
+    let content = Vec::from_iter((0..50_000_u32).flat_map(u32::to_be_bytes));
+    let id = payer.upload_attachment(&content).await.unwrap();
+    let give = Give { coin: StateRef::new(tx, 0), attachment: Some(id), is_informed: false };
+    run_ok(&payer, Give::NAME, json!(give)).await;
+    wait_until_idle([&payer, &b.client().await]).await;
+    stop_all([a, b]).await;
+    delete_database(&world, "PartyB");
+
+    let report = recover(&world, "PartyB", RecoveryOptions::default()).await;
+    assert_eq!(report.deposits.recovered, MOVES + 2, "{report:?}");
+    let b = world.start("PartyB").await;
+    let payee = b.client().await;
+    let next = c.client().await;
+    assert_eq!(balance(&payee).await, 1_000);
+    pay(&payee, "10", "PartyC").await.unwrap();
+    wait_until_idle([&payee, &next]).await;
+    assert_eq!(balance(&next).await, 1_000);
+    assert_eq!(next.open_attachment(id).await.unwrap(), content);
+    stop_all([b, c, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parcels_contain_no_plaintext() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    let a = start_giver(&world).await;
+    let client = a.client().await;
+    let issued = issue(&client, "10").await;
+    let attachment = Some(client.upload_attachment(b"secret terms").await.unwrap());
+    let give = Give { coin: StateRef::new(issued, 0), attachment, is_informed: false };
+    run_ok(&client, Give::NAME, json!(give)).await;
+    stop_all([a, b, notary]).await;
+
+    let secrets: [&[u8]; 3] = [b"secret terms", b"cash.Cash.State", issued.as_bytes()];
+    let notary_key = deposit_key(&world, "Notary");
+    for member in ["PartyA", "PartyB"] {
+        let key = deposit_key(&world, member);
+        let sealed = parcels(&world, "Notary", member).await;
+        assert!(sealed.iter().all(|it| notary_key.open(it).is_none()));
+        let opened = Vec::from_iter(sealed.iter().flat_map(|it| key.open(it).unwrap()));
+        for secret in secrets {
+            let is_in = |bytes: &[u8]| bytes.windows(secret.len()).any(|it| it == secret);
+            assert!(is_in(&opened) && !is_in(&sealed.concat()), "{member}: {secret:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn issuance_and_acceptance_wait_for_the_notary() {
+    const FAILING: &str = "quorate_deposits_failing_notaries";
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let payer = a.client().await;
+    issue(&payer, "10").await;
+    let paying = start_flow(&payer, "cash.Payment", payment("4", "PartyB")).await;
+    wait_until_queued(&payer, "PartyB", 1).await;
+    notary.stop().await;
+
+    let b = world.start("PartyB").await;
+    let payee = b.client().await;
+    let issuing = start_flow(&payer, "cash.Issue", five_pounds()).await;
+    wait_until_deposit_fails(&payer).await;
+    wait_until_deposit_fails(&payee).await;
+    assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.len(), 1);
+    assert!(rows(&world, "PartyB", "SELECT 1 FROM transactions").await.is_empty());
+    let requests = "SELECT 1 FROM outbox WHERE peer LIKE '%Notary%'";
+    assert!(rows(&world, "PartyA", requests).await.is_empty());
+    assert_eq!(metric_value(&b, FAILING).await, Some(1.0));
+
+    let notary = world.start("Notary").await;
+    issuing.result(TIMEOUT).await.unwrap();
+    paying.result(TIMEOUT).await.unwrap();
+    wait_until_idle([&payer, &payee]).await;
+    assert_eq!((balance(&payer).await, balance(&payee).await), (1_100, 400));
+    assert_eq!(metric_value(&b, FAILING).await, Some(0.0));
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_killed_issuance_is_deposited_and_completed() {
+    let world = party_and_notary().await;
+    let notary = world.start("Notary").await;
+    let a = start_repaired(&world, 1).await;
+    notary.stop().await;
+    let client = a.client().await;
+    let id = ClientId::new("killed").unwrap();
+    let started = client.start_flow_with_client_id(id.clone(), "cash.Issue", five_pounds());
+    let flow = started.await.unwrap().id().clone();
+    wait_until_deposit_fails(&client).await;
+
+    let refusal = client.kill_flow(flow.clone()).await.unwrap_err();
+    assert_eq!(refusal.code(), Some(ErrorCode::Conflict));
+    let refusal = refusal.to_string();
+    let tx: TxId = refusal.split(' ').find_map(|word| word.parse().ok()).expect(&refusal);
+    assert!(client.force_kill_flow(flow).await.unwrap());
+    let status = client.flow_status(FlowKey::Client(id), TIMEOUT).await.unwrap();
+    assert_contains(&status.error.unwrap(), "outcome unknown");
+    assert_eq!(balance(&client).await, 0);
+
+    let notary = world.start("Notary").await;
+    until("the issuance is final", async || balance(&client).await == 500).await;
+    a.stop().await;
+    wait_until_deposited(&world, "Notary", tx).await;
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_parcels_are_repaired() {
+    let world = party_and_notary().await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let tx = issue(&a.client().await, "5").await;
+    // The repair job runs at each start, so a restart saves the wait for its next poll.
+    a.stop().await;
+    let a = world.start("PartyA").await;
+    let sql = format!(r#"{CHECKED_WORKERS} AND value NOT LIKE '%"end":0,%'"#);
+    until("the job has seen the parcel", async || rows(&world, "PartyA", &sql).await.len() == 1)
+        .await;
+    a.stop().await;
+    lose_deposits(&world, "PartyA").await;
+    assert!(parcels(&world, "Notary", "PartyA").await.is_empty());
+
+    let a = world.start("PartyA").await;
+    wait_until_deposited(&world, "Notary", tx).await;
+    a.stop().await;
+    delete_database(&world, "PartyA");
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.is_complete(), "{report:?}");
+    assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.len(), 1);
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_workers_hold_copies_and_a_missed_copy_is_repaired() {
+    let shared = tempfile::tempdir().unwrap();
+    let section = format!(
+        r#"notary {{ validating = false, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
+        name("Service"),
+        shared.path().display()
+    );
+    let workers = ["First", "Second"].map(|worker| node_spec(worker).with(&section));
+    let world = TestNetwork::new(workers.into_iter().chain([node_spec("PartyA")]).collect()).await;
+    let first = world.start("First").await;
+    let second = world.start("Second").await;
+    let a = start_repaired(&world, 2).await;
+    let copied = issue(&a.client().await, "1").await;
+    // A stopped node cannot supply the second copy by a repair.
+    a.stop().await;
+    for worker in ["First", "Second"] {
+        wait_until_deposited(&world, worker, copied).await;
+    }
+
+    second.stop().await;
+    let a = world.start("PartyA").await;
+    let missed = issue(&a.client().await, "2").await;
+    let second = world.start("Second").await;
+    wait_until_deposited(&world, "Second", missed).await;
+
+    stop_all([a, first]).await;
+    delete_database(&world, "PartyA");
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_eq!(report.deposits.recovered, 2, "{report:?}");
+    let unread = Vec::from_iter(report.deposits.failures.iter().map(|(worker, _)| worker));
+    assert_eq!(unread, [&name("First")]);
+    second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_eighth_of_the_quota_is_reserved_for_own_transactions() {
+    let mut specs = two_parties_and_notary();
+    specs[2] = node_spec("Notary").notary().with("notary.maxMemberDepositSize = 1MiB");
+    let world = TestNetwork::new(specs).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client_a = a.client().await;
+    let client_b = b.client().await;
+    let use_quota = async |bytes: u64| {
+        let sql = format!("UPDATE deposits SET ends_at = {bytes} WHERE member LIKE '%PartyB%'");
+        edit_notary(&world, &sql).await;
+    };
+    issue(&client_b, "10").await;
+
+    use_quota(7 << 17).await;
+    pay(&client_b, "4", "PartyA").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    assert_contains(&pay(&client_a, "1", "PartyB").await.unwrap_err(), "close to their quota");
+    pay(&client_b, "2", "PartyA").await.unwrap();
+
+    use_quota(8 << 17).await;
+    let issuing = start_flow(&client_b, "cash.Issue", five_pounds()).await;
+    wait_until_deposit_fails(&client_b).await;
+
+    // This frees the space, as an expiry does.
+    edit_notary(&world, "DELETE FROM deposits").await;
+    issuing.result(TIMEOUT).await.unwrap();
+    pay(&client_a, "1", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    assert_eq!((balance(&client_a).await, balance(&client_b).await), (500, 1_000));
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_deposits_make_the_recovery_of_an_older_database_incomplete() {
+    let world = party_and_notary().await;
+    let notary = world.start("Notary").await;
+    let a = start_repaired(&world, 1).await;
+    issue(&a.client().await, "1").await;
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    issue(&client, "2").await;
+    edit_notary(&world, "UPDATE deposits SET stored_at = 0").await;
+    issue(&client, "4").await;
+    issue(&client, "8").await;
+    // A worker deletes expired parcels when it starts.
+    stop_all([a, notary]).await;
+    let notary = world.start("Notary").await;
+    let sql = "SELECT 1 FROM deposits WHERE stored_at = 0";
+    until("the parcels have expired", async || rows(&world, "Notary", sql).await.is_empty()).await;
+    let report = recover(&world, "PartyA", dry_run()).await;
+    assert!(report.is_complete(), "{report:?}");
+
+    put_back(&world, "PartyA", &backup);
+    for options in [dry_run(), RecoveryOptions::default()] {
+        let report = recover(&world, "PartyA", options).await;
+        assert!(report.deposits.expired_before.is_some(), "{report:?}");
+        assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
+        assert_eq!(report.deposits.recovered, 2);
+    }
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delivery_to_an_informed_party_survives_a_rollback() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let coin = StateRef::new(issue(&a.client().await, "10").await, 0);
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let a = start_giver(&world).await;
+    let give = Give { coin, attachment: None, is_informed: true };
+    run_ok(&a.client().await, Give::NAME, json!(give)).await;
+    a.stop().await;
+    put_back(&world, "PartyA", &backup);
+
+    let b = world.start("PartyB").await;
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.is_complete() && report.deposits.recovered == 1, "{report:?}");
+    let a = world.start("PartyA").await;
+    let payee = b.client().await;
+    until("PartyB has the coin", async || balance(&payee).await == 1_000).await;
+    assert_eq!(balance(&a.client().await).await, 0);
+    stop_all([a, b, notary]).await;
+}
