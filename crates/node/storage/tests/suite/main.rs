@@ -11,6 +11,7 @@
 mod archive;
 mod cleanup;
 mod commits;
+mod deposits;
 mod dumps;
 mod epochs;
 mod failover;
