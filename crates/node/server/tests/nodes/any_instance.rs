@@ -138,6 +138,7 @@ async fn client_id_sent_to_two_instances_starts_one_flow() {
 async fn subscriptions_resume_on_another_instance(mode: Mode) {
     let specs = vec![node_spec("PartyA").in_mode(mode), node_spec("Notary").notary()];
     let world = TestNetwork::new(specs).await;
+    let notary = world.start("Notary").await;
     let [one, two] = world.start_instances("PartyA").await;
     let subscriber = client_of(&[&one, &two]).await;
     let mut flows = subscriber.watch_flows().await.unwrap();
@@ -184,6 +185,7 @@ async fn subscriptions_resume_on_another_instance(mode: Mode) {
         assert_eq!(update.tx, *tx);
     }
     surviving.stop().await;
+    notary.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

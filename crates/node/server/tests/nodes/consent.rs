@@ -92,7 +92,7 @@ async fn debtor_cannot_choose_the_notary_of_a_debt() {
         node_spec("Weak").notary(),
     ])
     .await;
-    let nodes = world.start_all(["Mallory", "Lender", "Old"]).await;
+    let nodes = world.start_all(["Mallory", "Lender", "Old", "Unlisted"]).await;
     let mallory = nodes[0].client().await;
     let lender = nodes[1].client().await;
     let debt = |notary: &str| {

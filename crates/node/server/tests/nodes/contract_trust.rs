@@ -328,6 +328,7 @@ impl App for HostileApp {
 #[tokio::test(flavor = "multi_thread")]
 async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let notary = world.start("Notary").await;
     let mut apps = world.apps("PartyA");
     let directory = world.directory("PartyA");
     apps.push(Arc::new(HostileApp));
@@ -340,7 +341,7 @@ async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
         let error = run_err(&client, ForgeCash::NAME, arguments).await;
         assert_contains(&error, "of another application");
     }
-    node.stop().await;
+    stop_all([node, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -411,14 +412,15 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
 /// Starts PartyA and PartyB with the cash package, and a notary. PartyA has built-in coins of the
 /// given amounts.
 async fn start_with_old_coins(world: &TestNetwork, amounts: &[&str]) -> [ActiveNode; 3] {
-    let a = world.start("PartyA").await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = a.client().await;
     for amount in amounts {
         issue(&client, amount).await;
     }
     a.stop().await;
     world.copy_package(&cash_package(), &["PartyA", "PartyB"]);
-    world.start_all(["PartyA", "PartyB", "Notary"]).await
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    [a, b, notary]
 }
 
 async fn two_members() -> TestNetwork {

@@ -126,9 +126,11 @@ async fn notary_worker_retries_its_lease_on_the_shared_database() {
 /// Fills the `disk` that holds the database of an idle node, and later enlarges it.
 async fn survive_full_disk(spec: NodeSpec, disk: &SmallDisk) {
     let world = TestNetwork::new(vec![spec, node_spec("Notary").notary()]).await;
-    let node = world.start("PartyA").await;
+    let [node, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = node.client().await;
     issue(&client, "1").await;
+    // The node would otherwise write the notary's next receipt, and not be idle.
+    notary.stop().await;
     disk.fill();
     wait_for_status(&node, 503, DETECTION_LIMIT).await;
     let cash = json!({ "amount": "1", "currency": "GBP" });
@@ -140,8 +142,9 @@ async fn survive_full_disk(spec: NodeSpec, disk: &SmallDisk) {
     assert!(ready.await.is_err(), "the node is ready on a full disk");
     disk.grow(128);
     wait_for_status(&node, 200, TIMEOUT).await;
+    let notary = world.start("Notary").await;
     issue(&node.client().await, "1").await;
-    node.stop().await;
+    stop_all([node, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

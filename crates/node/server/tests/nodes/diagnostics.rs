@@ -98,7 +98,7 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
         .with("flowMonitorPeriodMillis = 100, flowMonitorSuspensionLoggingThresholdMillis = 100")
         .with("enterpriseConfiguration.mutualExclusionConfiguration.on = true");
     let world = TestNetwork::new(specs).await;
-    let a = world.start("PartyA").await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let base = world.directory("PartyA");
     let tasks = Tasks::new("");
     a.control.listen(&base, &name("PartyA"), "1.2.3", &tasks).unwrap();
@@ -144,7 +144,7 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
     let refusal = a.socket.ping(None, false).await.unwrap_err().to_string();
     assert!(refusal.contains("this instance is standby"), "{refusal}");
     tasks.stop(Duration::from_secs(5)).await;
-    a.stop().await;
+    stop_all([a, notary]).await;
 }
 
 /// PartyB is offline.

@@ -26,7 +26,7 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
         node_spec("Notary").notary(),
     ];
     let world = TestNetwork::new(specs).await;
-    let [attacker, victim] = world.start_all(["Attacker", "Victim"]).await;
+    let nodes = world.start_all(["Attacker", "Victim", "Notary"]).await;
     let hashes: Vec<SecureHash> = (0..12).map(|n| SecureHash::sha256(&[n])).collect();
     let ids: Vec<String> = hashes.iter().map(|hash| format!("('{hash}')")).collect();
     let rows = format!(
@@ -42,7 +42,7 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     );
     world.sql("Victim", &plant).await;
 
-    let client = attacker.client().await;
+    let client = nodes[0].client().await;
     let notary = client.notary_identities().await.unwrap().remove(0);
     let key = KeyPair::generate(SignatureScheme::Ed25519);
     let token = Token {
@@ -77,7 +77,7 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
             assert_contains(&error, reason);
         }
     }
-    stop_all([attacker, victim]).await;
+    stop_all(nodes).await;
 }
 
 struct AvoidApp;

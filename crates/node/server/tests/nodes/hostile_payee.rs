@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::notary_recovery::{delete, recover, resume};
+use crate::stand_in::NotaryStandIn;
 use crate::world::*;
 
 /// Stores the offered payment as an attachment, and names that in its rejection. It stalls instead
@@ -106,8 +107,9 @@ async fn assert_cannot_submit(attacker: &Client, report: &str) -> TxId {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_payment_cannot_be_notarised(#[values(true, false)] validating: bool) {
     let (world, [a, b, notary]) = start(validating).await;
-    // The rejection must not wait for the notary.
+    // The rejection must not wait for a decision of the notary.
     notary.stop().await;
+    let stand_in = NotaryStandIn::start(world.node_options("Notary")).await;
     let payer = a.client().await;
     let id = ClientId::new("rent").unwrap();
     payer
@@ -117,6 +119,7 @@ async fn rejected_payment_cannot_be_notarised(#[values(true, false)] validating:
     let status = payer.flow_status(FlowKey::Client(id), TIMEOUT).await.unwrap();
     assert_eq!(status.state, FlowState::Failed);
 
+    stand_in.stop().await;
     let notary = world.start("Notary").await;
     assert_cannot_submit(&b.client().await, &status.error.unwrap()).await;
     pay(&payer, "1000", "PartyA").await.unwrap();

@@ -22,11 +22,13 @@ use quorate_testkit::poll::until;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::stand_in::NotaryStandIn;
 use crate::world::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_payment_is_resolved_when_the_notary_returns() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
+    let stand_in = NotaryStandIn::start(world.node_options("Notary")).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let payer = a.client().await;
     let payee = b.client().await;
@@ -36,6 +38,7 @@ async fn killed_payment_is_resolved_when_the_notary_returns() {
         payer.start_flow_with_client_id(id.clone(), "cash.Payment", payment("20", "PartyB"));
     let flow = started.await.unwrap().id().clone();
     wait_until_queued(&payer, "Notary", 1).await;
+    stand_in.stop().await;
 
     let store = connect_store(&world.directory("PartyA")).await;
     let queued = store.outbox(&name("Notary"), 0, 10).await.unwrap().messages;

@@ -109,7 +109,7 @@ async fn absent_and_refusing_parties_block_nothing_and_are_informed_later(
     })
     .await;
 
-    stop_all([a, c, notary]).await;
+    stop_all([a, c]).await;
     let b = world.start("PartyB").await;
     let c = start_with_app(&world, "PartyC").await;
     let a = start_with_app(&world, "PartyA").await;
@@ -118,5 +118,5 @@ async fn absent_and_refusing_parties_block_nothing_and_are_informed_later(
     assert_eq!(balance(&b.client().await).await, 1_000);
     assert!(c.client().await.transaction(tx).await.unwrap().is_final);
     store.close().await;
-    stop_all([a, b, c]).await;
+    stop_all([a, b, c, notary]).await;
 }

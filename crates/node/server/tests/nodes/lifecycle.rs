@@ -319,7 +319,7 @@ fn alive_tasks() -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_accepts_proposed_parameters() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
-    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client_a = a.client().await;
     let client_b = b.client().await;
     let before = client_a.network_parameters().await.unwrap();
@@ -359,7 +359,7 @@ async fn operator_accepts_proposed_parameters() {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
     .await;
-    stop_all([a, b]).await;
+    stop_all([a, b, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -66,6 +66,7 @@ mod routing;
 mod rpc;
 mod schedules;
 mod selection;
+mod stand_in;
 mod storage_size;
 mod takeover;
 mod traces;

@@ -116,7 +116,8 @@ async fn payments_take_few_steps() {
         balance(&payee).await == 200 && steps(&b).await >= Some(2.0)
     })
     .await;
-    assert_eq!((steps(&a).await, steps(&b).await), (Some(3.0), Some(2.0)));
+    // The first step commits the issuance as in flight, before its deposit.
+    assert_eq!((steps(&a).await, steps(&b).await), (Some(4.0), Some(2.0)));
 
     // The commit of the first of four steps locks the coin. Only a selection that also searches for
     // dust, as the first one does, is a request of its own.
@@ -124,7 +125,7 @@ async fn payments_take_few_steps() {
     for _ in 0..2 {
         pay(&client, "1", "PartyB").await.unwrap();
     }
-    assert_eq!(steps(&a).await, Some(3.0 + 1.0 + 2.0 * 4.0));
+    assert_eq!(steps(&a).await, Some(4.0 + 2.0 + 2.0 * 4.0));
     let selections = "quorate_flows_request_seconds_count{request=\"select\"}";
     assert_eq!(metric_value(&a, selections).await, Some(1.0));
     stop_all([a, b, notary]).await;

@@ -60,6 +60,7 @@ async fn hot_hot_network() -> TestNetwork {
 #[tokio::test(flavor = "multi_thread")]
 async fn mismatched_instances_are_refused_without_disturbing_the_node() {
     let world = hot_hot_network().await;
+    let notary = world.start("Notary").await;
     let apps = world.apps("PartyA");
     let running = start(&world, 0, &apps, "1.2.3").await.unwrap();
     let client = running.client().await;
@@ -93,7 +94,7 @@ async fn mismatched_instances_are_refused_without_disturbing_the_node() {
     assert_eq!(Vec::from_iter(terms), [(1, false)]);
     assert_eq!(balance(&client).await, 400);
     store.close().await;
-    running.stop().await;
+    stop_all([running, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,6 +159,7 @@ async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
 #[tokio::test(flavor = "multi_thread")]
 async fn running_instance_refills_table_after_instance_without_it_has_left() {
     let world = hot_hot_network().await;
+    let notary = world.start("Notary").await;
     let old_apps = world.apps("PartyA");
     let mut new_apps = old_apps.clone();
     new_apps.push(Arc::new(Coins));
@@ -175,5 +177,5 @@ async fn running_instance_refills_table_after_instance_without_it_has_left() {
     let query = VaultQuery::new(Criteria::column("coins", "amount", Cmp::Greater, 0i64));
     assert_eq!(store.vault_query(&query).await.unwrap().total, Some(1));
     store.close().await;
-    new.stop().await;
+    stop_all([new, notary]).await;
 }

@@ -11,9 +11,11 @@ use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::{assert_contains, directory};
 
+use crate::ledger_recovery::wait_until_delivered;
 use crate::notary_cluster::{assert_spent, memory_log};
 use crate::notary_recovery::command;
 use crate::rollback::replace_database;
+use crate::stand_in::NotaryStandIn;
 use crate::world::*;
 
 const WORKERS: [&str; 2] = ["One", "Two"];
@@ -57,6 +59,7 @@ async fn try_bootstrap(world: &TestNetwork) -> Result<(), BootstrapError> {
 
 /// Follows the runbook while the `old` nodes of `notary` and PartyA are running.
 async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]) {
+    let unsealed = world.copy("Notary", ".unsealed", |text| text);
     let mut running = Vec::new();
     for node in old {
         running.push(world.start(node).await);
@@ -65,6 +68,7 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
     let client = a.client().await;
     let coin = StateRef::new(issue(&client, "10").await, 0);
     pay(&client, "1", "PartyA").await.unwrap();
+    wait_until_delivered(&client).await;
     let parameters = || std::fs::read(world.directory("PartyA").join("network-parameters"));
     let old_parameters = parameters().unwrap();
 
@@ -77,7 +81,18 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
         assert!(matches!(*failure, NodeError::NotarySealed), "{failure}");
     }
     assert_eq!(migrate(world, "second").await.unwrap(), digest);
+
+    // This request is queued for an old worker, and must move to the cluster.
+    let mut options = world.node_options("Notary");
+    options.configuration = load_configuration(&unsealed);
+    options.configuration.notary.as_mut().unwrap().shared_database = None;
+    let stand_in = NotaryStandIn::start(options).await;
     let waiting = start_flow(&client, "cash.Payment", payment("2", "PartyA")).await;
+    until("the request is queued", async || {
+        client.diagnostics().await.unwrap().queues.iter().any(|queue| queue.queued > 0)
+    })
+    .await;
+    stand_in.stop().await;
 
     let setting = format!("notary.ordering.initialDigest = \"{digest}\"");
     let file = world.directory("Two").join("node.conf");

@@ -139,11 +139,12 @@ async fn start(world: &TestNetwork) -> ActiveNode {
     started.unwrap().wait_until_active().await.unwrap()
 }
 
-async fn node_with_alarm(action: Action) -> (TestNetwork, ActiveNode) {
+async fn node_with_alarm(action: Action) -> (TestNetwork, [ActiveNode; 2]) {
     let world = TestNetwork::new(vec![node_spec(NODE), node_spec("Notary").notary()]).await;
+    let notary = world.start("Notary").await;
     let node = start(&world).await;
     run_ok(&node.client().await, Set::NAME, json!({ "action": action })).await;
-    (world, node)
+    (world, [node, notary])
 }
 
 /// Returns the number of different flows that have performed their side effect.
@@ -155,18 +156,18 @@ fn attempts(world: &TestNetwork) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_flow_is_retried_across_a_restart() {
-    let (world, node) = node_with_alarm(Action::Fail).await;
+    let (world, [node, notary]) = node_with_alarm(Action::Fail).await;
     until("the flow has run", async || attempts(&world) > 0).await;
     node.stop().await;
     let before = attempts(&world);
     let node = start(&world).await;
     until("the flow has run again", async || attempts(&world) > before).await;
-    node.stop().await;
+    stop_all([node, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_after_an_unknown_outcome_waits_for_the_operator() {
-    let (world, node) = node_with_alarm(Action::TransactAndWait).await;
+    let (world, [node, notary]) = node_with_alarm(Action::TransactAndWait).await;
     let flow_in = async |node: &ActiveNode, state: FlowState| {
         let client = node.client().await;
         let find = async || {
@@ -190,7 +191,7 @@ async fn retry_after_an_unknown_outcome_waits_for_the_operator() {
     assert_eq!(attempts(&world), 1);
     node.client().await.retry_flow(second).await.unwrap();
     until("the flow has run again", async || attempts(&world) == 2).await;
-    node.stop().await;
+    stop_all([node, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

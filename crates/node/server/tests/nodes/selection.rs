@@ -199,7 +199,7 @@ async fn parallel_payments_of_split_cash_all_succeed() {
     let mut specs = with_timeout("1h");
     specs.push(node_spec("OtherNotary").notary());
     let world = TestNetwork::new(specs).await;
-    let a = world.start("PartyA").await;
+    let [a, first, second] = world.start_all(["PartyA", "Notary", "OtherNotary"]).await;
     let client = a.client().await;
     let mut payments = Vec::new();
     for notary in ["Notary", "OtherNotary"] {
@@ -220,7 +220,7 @@ async fn parallel_payments_of_split_cash_all_succeed() {
         payments.push(start_flow(&client, "cash.Payment", payment(amount, "PartyB")).await);
     }
     until_waiting(&a, 3).await;
-    let [b, first, second] = world.start_all(["PartyB", "Notary", "OtherNotary"]).await;
+    let b = world.start("PartyB").await;
     for flow in payments {
         flow.result(TIMEOUT).await.unwrap();
     }
@@ -232,6 +232,7 @@ async fn parallel_payments_of_split_cash_all_succeed() {
 #[ignore = "full tier: issues more currencies than an aggregate query can group"]
 async fn balance_has_more_currencies_than_an_aggregate_has_groups() {
     let world = TestNetwork::new(with_timeout("0s")).await;
+    let notary = world.start("Notary").await;
     let a = start_with_dust_app(&world).await;
     let client = a.client().await;
     let code = |number: usize| {
@@ -248,5 +249,5 @@ async fn balance_has_more_currencies_than_an_aggregate_has_groups() {
     let listed = balances.as_array().unwrap().iter();
     let listed = Vec::from_iter(listed.map(|it| it["currency"].as_str().unwrap()));
     assert_eq!(listed, codes);
-    a.stop().await;
+    stop_all([a, notary]).await;
 }

@@ -15,6 +15,7 @@ use quorate_rpc::Client;
 use serde_json::{Value, json};
 
 use self::shared::{Cases, MAX_TRANSACTION_SIZE, MOCK_NODE, Parties, contract_policy};
+use crate::stand_in::NotaryStandIn;
 use crate::world::*;
 
 fn identity_key(world: &TestNetwork, organisation: &str) -> SigningKey {
@@ -36,7 +37,7 @@ async fn run_flow<F: Flow>(client: &Client, flow: &F) -> Value {
 }
 
 /// Both verify the same bytes under the same network parameters, so the reasons must be identical.
-/// Verification contacts no notary, so none is started.
+/// The notaries only take deposits, so that the stored in-flight transactions stay undecided.
 #[tokio::test(flavor = "multi_thread")]
 async fn kit_and_node_give_the_same_verdicts() {
     let notaries = ["Notary", "OtherNotary", "FormerNotary"].map(|it| node_spec(it).notary());
@@ -60,6 +61,8 @@ async fn kit_and_node_give_the_same_verdicts() {
         ..BootstrapOptions::default()
     };
     world.bootstrap(options).await;
+    let notary = NotaryStandIn::start(world.node_options("Notary")).await;
+    let other_notary = NotaryStandIn::start(world.node_options("OtherNotary")).await;
     let started = world.launch("PartyA", &world.directory("PartyA"), shared::apps()).await;
     let node = started.unwrap().wait_until_active().await.unwrap();
     let client = node.client().await;
@@ -75,4 +78,6 @@ async fn kit_and_node_give_the_same_verdicts() {
         assert_eq!(verdict, json!(kit_verdict), "{}", case.name);
     }
     node.stop().await;
+    notary.stop().await;
+    other_notary.stop().await;
 }
