@@ -370,8 +370,11 @@ async fn node_recovery_continues_after_crashes() -> Result<()> {
     let recover = ["node", "recover"];
     scenario.roll_back().await?;
     scenario.interrupt(recover, RESET).await?;
-    // Without the recipient, only the notary knows which states are spent.
+    // Without the recipient and the deposits, only the notary knows which states are spent.
     scenario.network.node("PartyB").kill()?;
+    let mut notary = NodeDatabase::open(&scenario.network.node("Notary").database).await?;
+    ensure!(notary.execute("DELETE FROM deposits").await? > 0);
+    notary.close().await?;
     scenario.interrupt(recover, NOTARY_STATUS).await?;
     scenario.network.node("PartyB").start().await?;
     scenario.interrupt(recover, FETCH).await?;

@@ -272,15 +272,21 @@ fn run_shell(network: &mut Network, tls: &[&str], command: &str) -> Result<Strin
 async fn forced_kill_names_the_transaction_in_doubt() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &with_peers(NodeSpec::single("PartyB")))?;
-    for party in ["PartyA", "PartyB"] {
-        network.node(party).start().await?;
-    }
+    // The notary must store both parties' deposits, but receive no request. The recipient therefore
+    // crashes between its deposit and sending its acceptance.
+    let recipient = network.node("PartyA");
+    let mut command = recipient.command(&[]);
+    recipient.spawn_command(command.env("TEST_FAILPOINT", "commit::after_in_flight_recording"))?;
+    network.start().await?;
     let payer = Payer::new(&network, "PartyB", "PartyA", 1).await?;
     let arguments = json!({ "amount": "1", "currency": CURRENCY, "recipient": payer.recipient });
     payer.client.start_flow(Payment::NAME, arguments).await?;
+    network.node("PartyA").wait_for_exit().await?;
+    network.node("Notary").kill()?;
+    network.node("PartyA").start().await?;
     let flow = within(TIMEOUT, "the payment waits for the notary", async || {
         let flow = payer.client.flows().await.ok()?.pop()?;
-        flow.progress?.contains("notary").then_some(flow.flow_id)
+        flow.progress?.contains("notary's signature").then_some(flow.flow_id)
     });
     let command = format!("flow kill --force {}", flow.await?);
     let output = run_shell(&mut network, &[], &command)?;
