@@ -269,7 +269,7 @@ impl Scenario {
         self.victim().start().await?;
         let load = self.start_load().await?;
         self.restart(load).await?;
-        audit_after_losses(&self.network, &[(&self.payer, &self.settled)]).await?;
+        audit_after_losses(&self.network, &[(&self.payer, &self.settled)], &[]).await?;
         self.network.finish().await
     }
 }

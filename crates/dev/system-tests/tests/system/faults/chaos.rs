@@ -1,12 +1,13 @@
 //! Payments run while nodes and database primaries are killed, and synchronous and lagging replicas
 //! are promoted. After each rollback, the test recovers the node as an operator would.
 //!
-//! A payment may fail during a rollback, but must not hang. In the end no state is spent twice,
-//! every payment that a client saw complete is in both vaults, and no flow or soft lock remains.
+//! A payment may fail during a rollback, but must not hang. In the end the ledgers pass the same
+//! checks as without a rollback, and no client id has paid twice.
 
+use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec};
 use quorate_testkit::postgres::ReplicationMode::{Asynchronous, Synchronous};
 use quorate_testkit::{machine, tier};
@@ -15,12 +16,22 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
-use crate::faults::support::consistency::{audit, audit_after_losses};
+use crate::command::CommandOutput;
+use crate::faults::support::consistency::{NodeDatabase, audit, audit_after_losses};
 use crate::faults::support::millis;
 use crate::faults::support::network::Network;
-use crate::faults::support::payments::{Load, Payer};
+use crate::faults::support::payments::{Load, Payer, Settled, issue_coin};
 
-const REPLICATED: [&str; 3] = ["Notary", "PartyA", "PartyB"];
+static REPLICATED: [&str; 3] = ["Notary", "PartyA", "PartyB"];
+/// The nodes that are lost together, in the order of their recovery. The notary has one worker, so
+/// a site with the notary and a payer would hold the only copies of that payer's merges.
+const SITES: [&[&str]; 3] = [&["PartyA", "PartyB"], &["PartyB", "PartyA"], &["PartyC", "Notary"]];
+/// The smallest number of states that a payment merges.
+const DUST_STATES: i64 = 16;
+/// The amount of a payment that is large enough to merge the dust, in minor units.
+const MERGING_QUANTITY: i64 = 5_000;
+/// Only some payments search for dust, and those of the loads may be too small to merge it.
+const MAX_MERGING_PAYMENTS: u64 = 200;
 const COINS: usize = 12;
 const IN_FLIGHT: usize = 3;
 /// How soon payments must resume after the promotion of a synchronous replica.
@@ -37,13 +48,16 @@ enum Fault {
     FailOver,
     /// The primary is killed and a replica that lacks completed payments is promoted.
     RollBack,
+    /// Like [`Self::RollBack`], and the nodes also lose their high-water marks. They are recovered
+    /// before they start again.
+    LoseSite,
 }
 
 /// One fault of a schedule.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     fault: Fault,
-    victim: &'static str,
+    victims: &'static [&'static str],
     /// Whether the node is down during the failover, so that its memory is no evidence of a
     /// rollback.
     restart: bool,
@@ -62,10 +76,23 @@ async fn launch(replicated: &[&str]) -> Result<Network> {
 #[tokio::test(flavor = "multi_thread")]
 async fn ledgers_survive_rollbacks_of_payer_and_notary() -> Result<()> {
     let schedule = [
-        Step { fault: Fault::RollBack, victim: "PartyA", restart: false },
-        Step { fault: Fault::RollBack, victim: "Notary", restart: true },
+        Step { fault: Fault::RollBack, victims: &["PartyA"], restart: false },
+        Step { fault: Fault::RollBack, victims: &["Notary"], restart: true },
     ];
     run_schedule(&schedule, tier::rng()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledgers_survive_loss_of_site_with_payer_and_recipient() -> Result<()> {
+    let step = Step { fault: Fault::LoseSite, victims: SITES[0], restart: true };
+    run_schedule(&[step], tier::rng()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `ledgers_survive_loss_of_site_with_payer_and_recipient`"]
+async fn ledgers_survive_loss_of_site_with_notary_and_recipient() -> Result<()> {
+    let step = Step { fault: Fault::LoseSite, victims: SITES[2], restart: true };
+    run_schedule(&[step], tier::rng()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,87 +102,144 @@ async fn ledgers_survive_database_failovers() -> Result<()> {
     let mut schedule = Vec::new();
     let mut failovers = 0;
     while failovers < tier::scale(4, 30) {
-        let fault = match rng.random_range(0..5) {
+        let fault = match rng.random_range(0..6) {
             0 => Fault::KillNode,
             1 | 2 => Fault::FailOver,
-            _ => Fault::RollBack,
+            3 | 4 => Fault::RollBack,
+            _ => Fault::LoseSite,
         };
-        let victim = REPLICATED[rng.random_range(0..REPLICATED.len())];
-        let restart = fault == Fault::KillNode || rng.random_ratio(1, 3);
-        schedule.push(Step { fault, victim, restart });
-        failovers += usize::from(fault != Fault::KillNode);
+        let victims = match fault {
+            Fault::LoseSite => SITES[rng.random_range(0..SITES.len())],
+            _ => std::slice::from_ref(&REPLICATED[rng.random_range(0..REPLICATED.len())]),
+        };
+        let restart = matches!(fault, Fault::KillNode | Fault::LoseSite) || rng.random_ratio(1, 3);
+        schedule.push(Step { fault, victims, restart });
+        if fault != Fault::KillNode {
+            failovers += victims.len();
+        }
     }
     run_schedule(&schedule, rng).await
 }
 
-/// Injects the faults while three payers pay, and then checks the ledgers.
+/// Injects the faults while the parties pay each other and themselves, and then checks the ledgers.
 async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<()> {
     let _machine = machine::shared();
-    let victims = Vec::from_iter(schedule.iter().map(|step| step.victim));
+    let victims = Vec::from_iter(schedule.iter().flat_map(|step| step.victims).copied());
     let mut network = launch(&victims).await?;
     let a_to_b = Payer::new(&network, "PartyA", "PartyB", COINS).await?;
-    let a_to_c = Payer {
-        recipient: network.node("PartyC").name.clone(),
-        prefix: "PartyA to PartyC",
-        ..a_to_b.clone()
-    };
+    let a_to_a = a_to_b.paying(&network.node("PartyA").name, "PartyA to itself");
+    let a_to_c = a_to_b.paying(&network.node("PartyC").name, "PartyA to PartyC");
     let b_to_a = Payer::new(&network, "PartyB", "PartyA", COINS).await?;
-    let payers = [a_to_b, a_to_c, b_to_a];
+    let payers = [a_to_b, a_to_a, a_to_c, b_to_a];
     let loads = payers.clone().map(|payer| Load::tolerant(payer, IN_FLIGHT, payment_interval()));
 
-    for step in schedule {
+    let mut results = Vec::new();
+    for (round, step) in schedule.iter().enumerate() {
         println!("{step:?}");
-        let injected = inject(network.node(step.victim), *step, &loads, &mut rng).await;
-        injected.with_context(|| format!("{step:?}"))?;
+        if matches!(step.fault, Fault::RollBack | Fault::LoseSite) {
+            for victim in step.victims {
+                let node = network.node(victim);
+                block_in_place(|| node.rebuild_replica(Asynchronous))?;
+                let (_, replica) = node.servers()?;
+                replica.cut_replication();
+                if let Some(payer) = payers.iter().find(|payer| payer.organisation == *victim) {
+                    results.push(merge_dust(node, payer, round).await?);
+                }
+            }
+            wait_for_payments(&loads).await?;
+        }
+        sleep(Duration::from_millis(rng.random_range(0..500))).await;
+        inject(&mut network, *step).await.with_context(|| format!("{step:?}"))?;
+        wait_for_payments(&loads).await?;
     }
 
-    let mut settled = Vec::new();
-    for load in loads {
-        settled.push(load.stop().await?);
+    let mut in_doubt = Vec::new();
+    for (payer, load) in payers.into_iter().zip(loads) {
+        let (settled, unknown) = load.stop_tolerant().await?;
+        results.push((payer, settled));
+        in_doubt.extend(unknown);
     }
-    let payments: Vec<_> = payers.iter().zip(settled.iter().map(Vec::as_slice)).collect();
-    let count: usize = settled.iter().map(Vec::len).sum();
+    let payments = Vec::from_iter(results.iter().map(|(payer, paid)| (payer, paid.as_slice())));
+    let count: usize = payments.iter().map(|(_, settled)| settled.len()).sum();
     println!("{count} payments completed during {} faults", schedule.len());
-    audit_after_losses(&network, &payments).await?;
+    audit_after_losses(&network, &payments, &in_doubt).await?;
     network.finish().await
 }
 
-/// Injects one fault, repairs its effects, and waits until payments succeed again.
-async fn inject(
-    node: &mut LocalNode,
-    Step { fault, restart, .. }: Step,
-    loads: &[Load],
-    rng: &mut Xoshiro256PlusPlus,
-) -> Result<()> {
-    if fault == Fault::RollBack {
-        block_in_place(|| node.rebuild_replica(Asynchronous))?;
-        let (_, replica) = node.servers()?;
-        replica.cut_replication();
-        wait_for_payments(loads).await?;
+/// Makes a node issue dust, and pay itself until it has merged the dust. No other member takes part
+/// in these transactions. Returns them in the form that the audit needs.
+async fn merge_dust(
+    node: &LocalNode,
+    payer: &Payer,
+    round: usize,
+) -> Result<(Payer, Vec<Settled>)> {
+    let prefix: &str = format!("merging {round}:").leak();
+    let payer = Payer { issued: DUST_STATES, ..payer.paying(&node.name, prefix) };
+    let issue = |number| issue_coin(&payer.client, format!("dust {round}: {number}"), 1);
+    let dust = futures::future::try_join_all((0..DUST_STATES).map(issue)).await?;
+    let mut database = NodeDatabase::open(&node.database).await?;
+    let mut settled = Vec::new();
+    for number in 0..MAX_MERGING_PAYMENTS {
+        settled.push(payer.pay(number, MERGING_QUANTITY).await?);
+        if database.has_consumed_output(&dust).await? {
+            return Ok((payer, settled));
+        }
     }
-    sleep(Duration::from_millis(rng.random_range(0..500))).await;
+    bail!("{} has not merged its dust", node.label)
+}
+
+/// Injects one fault and repairs its effects.
+async fn inject(network: &mut Network, Step { fault, victims, restart }: Step) -> Result<()> {
     if restart {
-        node.kill()?;
+        victims.iter().try_for_each(|victim| network.node(victim).kill())?;
+    }
+    for victim in victims {
+        let node = network.node(victim);
+        if fault != Fault::KillNode {
+            block_in_place(|| node.fail_over_database())?;
+        }
+        if fault == Fault::LoseSite {
+            fs::remove_file(node.directory.join("high-water-mark"))?;
+            let is_last = victims.last() == Some(victim);
+            block_in_place(|| if is_last { recover(node) } else { recover_partly(node) })?;
+        }
+        if restart {
+            node.spawn()?;
+        }
+        if fault == Fault::RollBack {
+            node.wait_for_quarantine().await?;
+            block_in_place(|| recover(node))?;
+        }
+        node.wait_until_active().await?;
     }
     if fault != Fault::KillNode {
-        block_in_place(|| node.fail_over_database())?;
+        for victim in victims {
+            block_in_place(|| network.node(victim).rebuild_replica(Synchronous))?;
+        }
     }
-    if restart {
-        node.spawn()?;
-    }
-    if fault == Fault::RollBack {
-        node.wait_for_quarantine().await?;
-        let report = block_in_place(|| match node.organisation {
-            "Notary" => node.run_notary(&["recover"]).and_then(|_| node.run_notary(&["resume"])),
-            _ => node.run(&["recover"]),
-        });
-        println!("{}", report?);
-    }
-    node.wait_until_active().await?;
-    if fault != Fault::KillNode {
-        block_in_place(|| node.rebuild_replica(Synchronous))?;
-    }
-    wait_for_payments(loads).await
+    Ok(())
+}
+
+/// Runs a recovery, which must be complete.
+fn recover(node: &LocalNode) -> Result<()> {
+    let report = match node.organisation {
+        "Notary" => node.run_notary(&["recover"]).and_then(|_| node.run_notary(&["resume"])),
+        _ => node.run(&["recover"]),
+    };
+    println!("{}", report?);
+    Ok(())
+}
+
+/// Recovers a member while another node of its site is down. The recovery must report that, and
+/// still lose nothing.
+fn recover_partly(node: &LocalNode) -> Result<()> {
+    let output = CommandOutput::from(node.command(&["recover"]).output()?);
+    let report = output.text();
+    println!("{report}");
+    ensure!(output.code == 3 && report.contains("DID NOT RESPOND"), "{report}");
+    let losses = ["LOST", "HELD", "could not be recorded"];
+    ensure!(!losses.iter().any(|loss| report.contains(loss)), "{report}");
+    Ok(())
 }
 
 /// Waits until each load has completed a payment that it started after this call.

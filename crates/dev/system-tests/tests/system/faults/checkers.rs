@@ -7,10 +7,11 @@ use quorate_devtools::local_network::{DatabaseLocation, Engine, NodeSpec};
 use quorate_testkit::machine;
 
 use crate::faults::support::consistency::{
-    NodeDatabase, check_ledgers, reconcile, wait_until_idle,
+    NodeDatabase, audit_after_losses, check_ledgers, reconcile, wait_until_idle,
 };
+use crate::faults::support::ensure_contains;
 use crate::faults::support::network::Network;
-use crate::faults::support::payments::{Load, Payer};
+use crate::faults::support::payments::{InDoubt, Load, Payer};
 
 const COINS: usize = 3;
 
@@ -111,5 +112,27 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
     database.plant_double_spend(settled[0].tx).await?;
     let error = check_ledgers(&network).await.unwrap_err().to_string();
     ensure!(error.contains("was consumed by"), "{error}");
+    network.finish().await
+}
+
+/// A payment to the payer itself changes no balance, so only its client id can reveal a duplicate.
+#[tokio::test(flavor = "multi_thread")]
+async fn checker_after_losses_allows_one_transaction_per_client_id() -> Result<()> {
+    let _machine = machine::shared();
+    let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
+    let network = Network::launch(Engine::Sqlite, &nodes).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyA", 1).await?;
+    let settled = [payer.pay(1, 100).await?];
+    let second = payer.pay(2, 100).await?.client_id;
+    let check = async |client_id: &str, quantity: i64| {
+        let in_doubt = InDoubt { payer: payer.clone(), client_id: client_id.to_owned(), quantity };
+        audit_after_losses(&network, &[(&payer, &settled)], &[in_doubt]).await
+    };
+    check(&second, 100).await?;
+    let first = settled[0].client_id.as_str();
+    for (client_id, quantity) in [(first, 100), ("unused", 100), (second.as_str(), 101)] {
+        let error = check(client_id, quantity).await.unwrap_err();
+        ensure_contains(&error.to_string(), &["for no client id"])?;
+    }
     network.finish().await
 }

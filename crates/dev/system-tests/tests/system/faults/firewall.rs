@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::recovery::lose_database;
-use crate::faults::support::consistency::{audit, audit_after_losses, wait_until_idle};
+use crate::faults::support::consistency::{audit, reconcile, wait_until_idle};
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer};
 use crate::faults::support::{TIMEOUT, choose_victim, ensure_contains, millis};
@@ -366,7 +366,9 @@ async fn ping_witness_survey_and_recovery_pass_through_firewalls() -> Result<()>
         payer.client = node.client().await?;
         settled.push(payer.pay(1, 100).await?);
     }
-    audit_after_losses(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
+    // An empty database has another key for client tags, so the lost client ids are not checked.
+    wait_until_idle(&network).await?;
+    reconcile(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
     firewalls.clear();
     network.finish().await
 }

@@ -18,7 +18,7 @@ use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
 
 use super::network::Network;
-use super::payments::{Payer, Settled};
+use super::payments::{ClientIdStatus, InDoubt, Payer, Settled};
 
 /// How long the nodes may take to become idle after the last payment.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -43,6 +43,15 @@ pub(crate) struct Term {
     pub(crate) instance: String,
     /// When the lease was acquired, by the database's clock, in microseconds since 1970.
     pub(crate) acquired_at: i64,
+}
+
+impl Term {
+    /// Returns whether this term's rows have `generation`. A recovery adds the time in seconds to
+    /// its generation in the lease history, but keeps writing with the original one.
+    fn writes_as(&self, generation: i64) -> bool {
+        self.generation == generation
+            || self.generation - generation >= self.acquired_at / 1_000_000
+    }
 }
 
 /// The transactions and vault states that a node has recorded.
@@ -105,6 +114,16 @@ impl NodeDatabase {
     pub(crate) async fn execute(&mut self, sql: &'static str) -> Result<u64> {
         let done = sqlx::query(sql).execute(&mut self.connection).await?;
         Ok(done.rows_affected())
+    }
+
+    /// Returns whether the vault has a consumed output of one of `transactions`.
+    pub(crate) async fn has_consumed_output(&mut self, transactions: &[TxId]) -> Result<bool> {
+        for row in self.rows("SELECT tx_id FROM vault_states WHERE status <> 0").await? {
+            if transactions.contains(&TxId::from(hash(&row, 0)?)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Stores a second final transaction that consumes the same state as `payment`.
@@ -213,7 +232,8 @@ impl NodeDatabase {
             ensure!(valid, "generations out of order: {pair:?}");
         }
         for (generation, (rows, first, last)) in self.writes().await? {
-            let position = terms.iter().position(|term| term.generation == generation);
+            let position = terms.iter().position(|term| term.generation >= generation);
+            let position = position.filter(|position| terms[*position].writes_as(generation));
             let position =
                 position.with_context(|| format!("no instance held generation {generation}"))?;
             let from = terms[position].acquired_at;
@@ -332,13 +352,24 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
     let ledgers = check_ledgers(network).await?;
     let owned = check_vaults(&ledgers)?;
     check_balances(&ledgers, &owned, payments)?;
-    let settled = check_payments(&ledgers, payments)?;
-    let moves = all_transactions(&ledgers)
-        .values()
-        .filter(|transaction| !transaction.wire().inputs().is_empty() && !is_merge(transaction))
-        .count();
-    ensure!(moves == settled, "{moves} transactions moved cash, for {settled} payments");
+    check_payments(&ledgers, payments)?;
+    let extra = unexplained_moves(&ledgers, payments);
+    ensure!(extra.is_empty(), "these transactions moved cash for no payment: {extra:?}");
     Ok(())
+}
+
+/// Returns the transactions that spend cash, other than merges and those of `payments`.
+fn unexplained_moves(ledgers: &[Ledger], payments: &Payments<'_>) -> BTreeSet<TxId> {
+    let mut moves = BTreeSet::new();
+    for (id, transaction) in all_transactions(ledgers) {
+        if !transaction.wire().inputs().is_empty() && !is_merge(transaction) {
+            moves.insert(*id);
+        }
+    }
+    for payment in payments.iter().flat_map(|(_, settled)| *settled) {
+        moves.remove(&payment.tx);
+    }
+    moves
 }
 
 /// Returns true if a party has merged its own small coins. Parties that pay each other spend the
@@ -350,23 +381,84 @@ fn is_merge(transaction: &SignedTransaction) -> bool {
     outputs.len() < inputs.len() && owners.all(|key| transaction.is_signed_by(key))
 }
 
-/// Like [`audit`], for a network whose databases have lost commits. A payment that its client saw
-/// fail may have been made, and a transaction that was never notarised may stay in flight.
-pub(crate) async fn audit_after_losses(network: &Network, payments: &Payments<'_>) -> Result<()> {
-    let consistent = within(IDLE_TIMEOUT, "the ledgers agree", async || {
-        for node in &network.nodes {
-            let mut database = NodeDatabase::open(&node.database).await?;
-            let work = database.pending_work().await?;
-            let flows = database.unfinished_flows().await?;
-            let is_idle = work.split_terminator(", ").all(|item| item.ends_with("in flight"));
-            ensure!(is_idle, "{} has {work} {flows:?}", node.organisation);
+/// Like [`audit`], for a network whose databases have lost commits. A flow's result may be lost, but
+/// the client id of a payment that was made must stay in use. Each payment `in_doubt` may have been
+/// made once.
+pub(crate) async fn audit_after_losses(
+    network: &Network,
+    payments: &Payments<'_>,
+    in_doubt: &[InDoubt],
+) -> Result<()> {
+    wait_until_idle(network).await?;
+    let ledgers = check_ledgers(network).await?;
+    let moves = unexplained_moves(&ledgers, &[]);
+    for (payer, settled) in payments {
+        for Settled { client_id, tx, .. } in *settled {
+            let status = payer.status(client_id).await?;
+            ensure!(
+                may_have_made(status, *tx, &moves),
+                "'{client_id}' returned transaction {tx} first and {status:?} later"
+            );
         }
-        let ledgers = check_ledgers(network).await?;
-        check_vaults(&ledgers)?;
-        check_payments(&ledgers, payments)
-    });
-    consistent.await?;
-    Ok(())
+    }
+
+    let mut candidates = Vec::new();
+    for payment in in_doubt {
+        candidates.push((payment, payment.payer.status(&payment.client_id).await?));
+    }
+    let all = all_transactions(&ledgers);
+    let mut made = Vec::new();
+    for tx in unexplained_moves(&ledgers, payments) {
+        let mut matching = Vec::new();
+        for (index, (payment, status)) in candidates.iter().enumerate() {
+            if may_have_made(*status, tx, &moves) && pays(&all, tx, payment)? {
+                matching.push(index);
+            }
+        }
+        // Amounts repeat, so prefer the client id that names the transaction.
+        let best = matching.into_iter().max_by_key(|index| names(candidates[*index].1, tx));
+        let index = best.with_context(|| format!("{tx} moved cash for no client id"))?;
+        let (InDoubt { payer, client_id, quantity }, _) = candidates.swap_remove(index);
+        let client_id = client_id.clone();
+        let settled = Settled { client_id, tx, quantity: *quantity, elapsed: Duration::ZERO };
+        made.push((Payer { issued: 0, ..payer.clone() }, [settled]));
+    }
+    let mut payments = payments.to_vec();
+    payments.extend(made.iter().map(|(payer, settled)| (payer, settled.as_slice())));
+    reconcile(network, &payments).await
+}
+
+fn names(status: ClientIdStatus, tx: TxId) -> bool {
+    matches!(status, ClientIdStatus::Completed(id) | ClientIdStatus::Recovered(id) if id == tx)
+}
+
+/// Returns whether a client id with `status` can belong to `tx`. `moves` are all payments.
+fn may_have_made(status: ClientIdStatus, tx: TxId, moves: &BTreeSet<TxId>) -> bool {
+    match status {
+        ClientIdStatus::Completed(id) => id == tx,
+        // A recovered client id may name its flow's merge, or an attempt that was cancelled.
+        ClientIdStatus::Recovered(id) => id == tx || !moves.contains(&id),
+        ClientIdStatus::OutcomeUnknown => true,
+        ClientIdStatus::Unpaid => false,
+    }
+}
+
+/// Returns whether `tx` has the payer, the recipient and the amount of `payment`.
+fn pays(all: &BTreeMap<&TxId, &SignedTransaction>, tx: TxId, payment: &InDoubt) -> Result<bool> {
+    let wire = all[&tx].wire();
+    let input = wire.inputs()[0];
+    let parent = all.get(&input.tx).with_context(|| format!("no party has {input}"))?;
+    let spent = parent.wire().outputs_of::<Cash>()?;
+    let payer = spent[input.index as usize].owner.name.organisation();
+    // The recipient's outputs precede the change, which may have the same owner.
+    let mut paid = 0;
+    for cash in wire.outputs_of::<Cash>()? {
+        if paid >= payment.quantity || cash.owner.name != payment.payer.recipient {
+            break;
+        }
+        paid += cash.amount.quantity;
+    }
+    Ok(payer == payment.payer.organisation && paid == payment.quantity)
 }
 
 fn all_transactions(ledgers: &[Ledger]) -> BTreeMap<&TxId, &SignedTransaction> {
@@ -429,8 +521,8 @@ pub(crate) async fn check_ledgers(network: &Network) -> Result<Vec<Ledger>> {
     Ok(ledgers)
 }
 
-/// Checks that both parties have recorded each payment. Returns the number of payments.
-fn check_payments(ledgers: &[Ledger], payments: &Payments<'_>) -> Result<usize> {
+/// Checks that both parties have recorded each payment.
+fn check_payments(ledgers: &[Ledger], payments: &Payments<'_>) -> Result<()> {
     let mut seen = BTreeSet::new();
     for (payer, settled) in payments {
         for Settled { tx, client_id, .. } in *settled {
@@ -443,7 +535,7 @@ fn check_payments(ledgers: &[Ledger], payments: &Payments<'_>) -> Result<usize> 
             }
         }
     }
-    Ok(seen.len())
+    Ok(())
 }
 
 /// Checks that each party's vault holds all of its cash. Returns each party's balance.

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use quorate_cash::{Issue, Payment, PaymentResult};
+use anyhow::{Context as _, Result, ensure};
+use quorate_cash::{Issue, IssueResult, Payment, PaymentResult};
 use quorate_devtools::local_network::LocalNetwork;
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
 use quorate_rpc::api::ClientId;
-use quorate_rpc::{Client, ClientError, RunningFlow};
+use quorate_rpc::{Client, ClientError, ErrorCode, RunningFlow};
 use quorate_testkit::poll::within;
 use serde_json::json;
 use tokio::task::{JoinHandle, JoinSet};
@@ -43,6 +43,38 @@ pub(crate) struct Settled {
     pub(crate) elapsed: Duration,
 }
 
+/// A payment whose client does not know whether it was made.
+#[derive(Debug)]
+pub(crate) struct InDoubt {
+    pub(crate) payer: Payer,
+    pub(crate) client_id: String,
+    pub(crate) quantity: i64,
+}
+
+/// What the client saw of a payment.
+enum Outcome {
+    Settled(Settled),
+    InDoubt(Box<InDoubt>),
+    Failed,
+}
+
+/// What a node reports for a client id.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ClientIdStatus {
+    /// The flow has returned this transaction.
+    Completed(TxId),
+    /// The flow is lost, and a recovery has found this transaction of it.
+    Recovered(TxId),
+    OutcomeUnknown,
+    /// The flow has failed or the id is unused, so a client may repeat the payment.
+    Unpaid,
+}
+
+/// Returns whether the node promises that a flow's payment will never be made.
+fn is_definite_failure(error: &ClientError) -> bool {
+    matches!(error, ClientError::FlowFailed { reason, .. } if !reason.starts_with("outcome unknown"))
+}
+
 /// A paying client and its recipient.
 #[derive(Debug, Clone)]
 pub(crate) struct Payer {
@@ -63,18 +95,22 @@ pub(crate) async fn issue(client: &Client, coins: usize) -> Result<()> {
             issues.join_next().await.transpose()?.transpose()?;
         }
         let client = client.clone();
-        let arguments = json!({ "amount": decimal(COIN_VALUE), "currency": CURRENCY });
-        issues.spawn(async move {
-            let id = ClientId::new(format!("issue {number}"))?;
-            let started = client.start_flow_with_client_id(id, Issue::NAME, arguments);
-            started.await?.result(PAYMENT_TIMEOUT).await?;
-            anyhow::Ok(())
-        });
+        issues
+            .spawn(async move { issue_coin(&client, format!("issue {number}"), COIN_VALUE).await });
     }
     while let Some(issued) = issues.join_next().await {
         issued??;
     }
     Ok(())
+}
+
+/// Issues one state of `quantity` minor units, and returns its transaction.
+pub(crate) async fn issue_coin(client: &Client, client_id: String, quantity: i64) -> Result<TxId> {
+    let arguments = json!({ "amount": decimal(quantity), "currency": CURRENCY });
+    let id = ClientId::new(client_id)?;
+    let flow = client.start_flow_with_client_id(id, Issue::NAME, arguments).await?;
+    let issued: IssueResult = serde_json::from_value(flow.result(PAYMENT_TIMEOUT).await?)?;
+    Ok(issued.tx)
 }
 
 fn decimal(quantity: i64) -> String {
@@ -111,10 +147,19 @@ impl Payer {
         })
     }
 
+    /// Returns a payer that uses the same node and the same cash to pay `recipient`.
+    pub(crate) fn paying(&self, recipient: &X500Name, prefix: &'static str) -> Self {
+        Self { recipient: recipient.clone(), prefix, issued: 0, ..self.clone() }
+    }
+
+    fn client_id(&self, number: u64) -> String {
+        format!("{} {number}", self.prefix)
+    }
+
     /// Makes a payment whose client id is derived from `number`.
     pub(crate) async fn pay(&self, number: u64, quantity: i64) -> Result<Settled> {
         let started_at = Instant::now();
-        let client_id = format!("{} {number}", self.prefix);
+        let client_id = self.client_id(number);
         let payment = async {
             let flow = self.start(&client_id, quantity, started_at).await?;
             loop {
@@ -141,16 +186,19 @@ impl Payer {
         Ok(Settled { client_id, tx: paid.tx, quantity, elapsed: started_at.elapsed() })
     }
 
-    /// Like [`Self::pay`], but returns `None` if the payment `may_fail` and does so in time.
-    async fn attempt(&self, number: u64, quantity: i64, may_fail: bool) -> Result<Option<Settled>> {
+    /// Like [`Self::pay`], but returns no error if the payment `may_fail` and does so in time.
+    async fn attempt(&self, number: u64, quantity: i64, may_fail: bool) -> Result<Outcome> {
         let started_at = Instant::now();
-        match self.pay(number, quantity).await {
-            Err(error) if may_fail && started_at.elapsed() < PAYMENT_TIMEOUT => {
-                println!("'{} {number}' failed: {}", self.prefix, error.root_cause());
-                Ok(None)
-            }
-            result => result.map(Some),
+        let error = match self.pay(number, quantity).await {
+            Err(error) if may_fail && started_at.elapsed() < PAYMENT_TIMEOUT => error,
+            result => return result.map(Outcome::Settled),
+        };
+        let client_id = self.client_id(number);
+        println!("'{client_id}' failed: {}", error.root_cause());
+        if is_definite_failure(&error.downcast::<ClientError>()?) {
+            return Ok(Outcome::Failed);
         }
+        Ok(Outcome::InDoubt(Box::new(InDoubt { payer: self.clone(), client_id, quantity })))
     }
 
     async fn start(&self, id: &str, quantity: i64, started_at: Instant) -> Result<RunningFlow> {
@@ -168,19 +216,36 @@ impl Payer {
         }
     }
 
+    /// Asks the node about a payment, without starting one.
+    pub(crate) async fn status(&self, client_id: &str) -> Result<ClientIdStatus> {
+        let id = ClientId::new(client_id)?;
+        let result = match self.client.reattach_flow_with_client_id(id).await {
+            Ok(flow) => flow.result(PAYMENT_TIMEOUT).await,
+            Err(error) => Err(error),
+        };
+        Ok(match result {
+            Ok(json) => {
+                ClientIdStatus::Completed(serde_json::from_value::<PaymentResult>(json)?.tx)
+            }
+            Err(error) if is_definite_failure(&error) => ClientIdStatus::Unpaid,
+            Err(ClientError::FlowFailed { .. }) => ClientIdStatus::OutcomeUnknown,
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => ClientIdStatus::Unpaid,
+            Err(error) if error.code() == Some(ErrorCode::Conflict) => {
+                let text = error.to_string();
+                let mut words = text.split(|c: char| !c.is_alphanumeric());
+                let tx = words.find_map(|word| word.parse::<TxId>().ok());
+                ClientIdStatus::Recovered(tx.with_context(|| format!("no transaction in: {text}"))?)
+            }
+            Err(error) => return Err(error.into()),
+        })
+    }
+
     /// Reattaches to every payment and checks that it returns the same transaction.
     pub(crate) async fn verify_results(&self, settled: &[Settled]) -> Result<()> {
-        for payment in settled {
-            let id = ClientId::new(payment.client_id.clone())?;
-            let flow = self.client.reattach_flow_with_client_id(id).await?;
-            let paid: PaymentResult = serde_json::from_value(flow.result(PAYMENT_TIMEOUT).await?)?;
-            ensure!(
-                paid.tx == payment.tx,
-                "'{}' returned transaction {} first and {} later",
-                payment.client_id,
-                payment.tx,
-                paid.tx
-            );
+        for Settled { client_id, tx, .. } in settled {
+            let status = self.status(client_id).await?;
+            let is_same = matches!(status, ClientIdStatus::Completed(later) if later == *tx);
+            ensure!(is_same, "'{client_id}' returned transaction {tx} first and {status:?} later");
         }
         Ok(())
     }
@@ -209,7 +274,7 @@ struct Progress {
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     progress: Arc<Mutex<Progress>>,
-    task: JoinHandle<Result<Vec<Settled>>>,
+    task: JoinHandle<Result<(Vec<Settled>, Vec<InDoubt>)>>,
 }
 
 impl Drop for Load {
@@ -241,15 +306,16 @@ impl Load {
         let stopped = Arc::clone(&stop);
         let reported = Arc::clone(&progress);
         let task = tokio::spawn(async move {
-            let mut payments: JoinSet<(u64, Result<Option<Settled>>)> = JoinSet::new();
+            let mut payments: JoinSet<(u64, Result<Outcome>)> = JoinSet::new();
             let mut settled = Vec::new();
+            let mut in_doubt = Vec::new();
             let mut tick = interval(delay);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let mut number = 0;
             loop {
                 let more = !stopped.load(Ordering::Relaxed) && number < total;
                 if !more && payments.is_empty() {
-                    return Ok(settled);
+                    return Ok((settled, in_doubt));
                 }
                 tokio::select! {
                     Some(payment) = payments.join_next() => {
@@ -257,10 +323,14 @@ impl Load {
                         let payment = payment.inspect_err(|error| println!("{error:#}"))?;
                         let mut progress = reported.lock().unwrap();
                         progress.running.remove(&number);
-                        if let Some(payment) = payment {
-                            progress.settled += 1;
-                            progress.slowest = progress.slowest.max(payment.elapsed);
-                            settled.push(payment);
+                        match payment {
+                            Outcome::Settled(payment) => {
+                                progress.settled += 1;
+                                progress.slowest = progress.slowest.max(payment.elapsed);
+                                settled.push(payment);
+                            }
+                            Outcome::InDoubt(payment) => in_doubt.push(*payment),
+                            Outcome::Failed => {}
                         }
                     }
                     _ = tick.tick(), if more && payments.len() < in_flight => {
@@ -270,10 +340,8 @@ impl Load {
                         progress.running.insert(number);
                         let payer = payer.clone();
                         // Vary the amounts, so that a lost and a duplicated payment do not cancel
-                        // out, and so that payments produce change. From 160 on, a payment can merge
-                        // dust in a transaction that no member sees, which a rollback loses.
-                        let amounts = if may_fail { 59 } else { 97 };
-                        let quantity = 100 + (number % amounts) as i64;
+                        // out, and so that payments produce change.
+                        let quantity = 100 + (number % 97) as i64;
                         payments.spawn(async move {
                             (number, payer.attempt(number, quantity, may_fail).await)
                         });
@@ -334,8 +402,14 @@ impl Load {
         self.join().await
     }
 
+    /// Like [`Self::stop`], for a [`Self::tolerant`] load.
+    pub(crate) async fn stop_tolerant(mut self) -> Result<(Vec<Settled>, Vec<InDoubt>)> {
+        self.stop.store(true, Ordering::Relaxed);
+        (&mut self.task).await?
+    }
+
     /// Waits until all payments have settled.
     pub(crate) async fn join(mut self) -> Result<Vec<Settled>> {
-        (&mut self.task).await?
+        Ok((&mut self.task).await??.0)
     }
 }
