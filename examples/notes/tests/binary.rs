@@ -44,18 +44,10 @@ devMode = true
     format!("127.0.0.1:{rpc}")
 }
 
-#[test]
-fn note_is_written_through_the_shell() {
-    let dir = TestDir::new().unwrap();
-    let dir = dir.path();
-    let address = configure(dir, "Author", "");
-    // The notary need not run, because a transaction without inputs is not notarised.
-    configure(dir, "Notary", "notary.validating = false");
-    let bootstrap = notes(dir, &["network", "bootstrap"]).output().unwrap();
-    assert!(bootstrap.status.success(), "{bootstrap:?}");
-
-    let log = dir.join("console.log");
-    let mut command = notes(dir, &["node", "-b", "Author"]);
+/// Starts a node and waits until it is ready.
+fn start(dir: &Path, organisation: &str) -> Node {
+    let log = dir.join(format!("{organisation}.log"));
+    let mut command = notes(dir, &["node", "-b", organisation]);
     let mut node = Node(command.stdout(create_log(&log).unwrap()).spawn().unwrap());
     let started_at = Instant::now();
     while !fs::read_to_string(&log).unwrap().contains("started up") {
@@ -63,6 +55,19 @@ fn note_is_written_through_the_shell() {
         assert!(started_at.elapsed() < START_TIMEOUT, "the node is not ready");
         std::thread::sleep(Duration::from_millis(20));
     }
+    node
+}
+
+#[test]
+fn note_is_written_through_the_shell() {
+    let dir = TestDir::new().unwrap();
+    let dir = dir.path();
+    let address = configure(dir, "Author", "");
+    configure(dir, "Notary", "notary.validating = false");
+    let bootstrap = notes(dir, &["network", "bootstrap"]).output().unwrap();
+    assert!(bootstrap.status.success(), "{bootstrap:?}");
+
+    let _nodes = ["Notary", "Author"].map(|organisation| start(dir, organisation));
 
     let check = |line: &str, success: bool, expected: &str| {
         let mut shell = notes(dir, &["shell", "-a", &address, "-u", "me", line]);

@@ -111,7 +111,7 @@ struct NodeArguments {
 /// The flow that PartyA runs during a benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
-    /// PartyA issues cash to itself, without a notary or a peer
+    /// PartyA issues cash to itself (not notarised)
     Issue,
     /// PartyA issues cash and pays it to PartyB (notarised)
     IssueAndPay,

@@ -81,6 +81,7 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
     let bank = NodeSpec::single("PartyA");
     let mut network =
         network_of(Engine::Postgres, bank.with_config("cordapps.replaceBuiltIn = [cash]"))?;
+    network.node("Notary").start().await?;
     let node = network.node("PartyA");
     node.start().await?;
     let client = node.client().await?;
@@ -154,6 +155,7 @@ async fn graceful_shutdown_outlasts_a_retirement() -> Result<()> {
 #[ignore = "full tier: compiles the notes application"]
 async fn node_starts_with_settings_for_later_versions() -> Result<()> {
     let mut network = network_of(Engine::Sqlite, NodeSpec::single("PartyA"))?;
+    network.node("Notary").start().await?;
     let node = network.node("PartyA");
     notes(1).write_to(node.directory.join("cordapps"));
     node.start().await?;
@@ -249,6 +251,7 @@ async fn bad_packages_never_stop_the_node() -> Result<()> {
     notes(2).write_to(network.path());
     local_network::bootstrap(crate::quorate, network.path())?;
     let postgres = network.postgres.clone().context("this is on PostgreSQL")?;
+    network.node("Notary").start().await?;
     let node = network.node("PartyA");
     let directory = node.directory.join("cordapps");
     node.configure(&format!("{}\napps.notes.size = 1", node.configuration))?;
@@ -296,6 +299,7 @@ async fn bad_packages_never_stop_the_node() -> Result<()> {
 #[ignore = "full tier: compiles the notes application"]
 async fn manual_migration_precedes_the_installation() -> Result<()> {
     let mut network = network_of(Engine::Postgres, NodeSpec::single("PartyA"))?;
+    network.node("Notary").start().await?;
     let node = network.node("PartyA");
     node.configure(&format!("{}\ndatabase.runMigration = false", node.configuration))?;
     let directory = node.directory.join("cordapps");
@@ -371,6 +375,7 @@ async fn retirement_is_audited_and_survives_a_restore() -> Result<()> {
 async fn read_only_instance_follows_an_installation() -> Result<()> {
     let app = notes(2);
     let mut network = network_of(Engine::Postgres, NodeSpec::hot_cold("PartyB", &["", ""]))?;
+    network.node("Notary").start().await?;
     network.node("PartyB-1").start().await?;
     let reader = network.node("PartyB-2");
     reader.configure(&format!(
@@ -392,6 +397,7 @@ async fn read_only_instance_follows_an_installation() -> Result<()> {
 #[ignore = "full tier: compiles the notes application"]
 async fn misbehaving_app_fails_only_its_own_work() -> Result<()> {
     let mut network = network_of(Engine::Postgres, NodeSpec::single("PartyA"))?;
+    network.node("Notary").start().await?;
     let node = network.node("PartyA");
     notes(1).write_to(node.directory.join("cordapps"));
     node.start().await?;
