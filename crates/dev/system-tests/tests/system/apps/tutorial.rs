@@ -35,7 +35,7 @@ fn new_app_is_notarised_and_upgraded_while_flows_run() {
 
     assert_contains(install, "PartyA: installed\n");
     assert_contains(install, "PartyB: installed\n");
-    // The flow is unfinished after the upgrade, which also shows that it needs the notary.
+    // The flow is unfinished after the upgrade.
     assert_contains(install, "promise.Make");
     assert_contains(old, "message: Promise recorded");
     assert_contains(new, "message: Promise notarised");

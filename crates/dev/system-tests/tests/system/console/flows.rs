@@ -115,11 +115,11 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: starts many flows"]
 async fn list_and_action_cover_all_pages() -> Result<()> {
-    let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
+    let nodes = with_peers(NodeSpec::single("PartyB"));
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
-    network.node("Notary").kill()?;
+    network.node("PartyB").kill()?;
     let client = network.client("PartyA")?;
-    let payee = client.notary_identities().await?.remove(0).name;
+    let payee = network.node("PartyB").name.clone();
     let arguments = json!({ "amount": 1, "currency": "GBP", "recipient": payee });
     for _ in 0..140 {
         client.start_flow("cash.IssueAndPay", arguments.clone()).await?;
@@ -138,7 +138,12 @@ async fn list_and_action_cover_all_pages() -> Result<()> {
 #[ignore = "full tier: the console's variant of `flows_are_controlled_from_another_instance_on_postgres`"]
 async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Result<()> {
     let nodes = with_peers(NodeSpec::in_mode("PartyB", Mode::HotHot, 2));
-    let mut network = Network::launch(Engine::Postgres, &nodes).await?;
+    let mut network = Network::new(Engine::Postgres, &nodes)?;
+    // The notary stores the first payment's deposits, and then crashes before it decides.
+    let failpoint = "TEST_FAILPOINT=commit::before_notary_decision";
+    network.node("Notary").launcher = vec!["env".into(), failpoint.into()];
+    network.start().await?;
+    network.node("Notary").launcher.clear();
     let first = log_in(network.node("PartyB-1").ports.web).await?;
     let second = log_in(network.node("PartyB-2").ports.web).await?;
     let form = first.page("start?flow=cash.Payment").await?;
@@ -147,19 +152,18 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
         wait_for(&second, &start(&first, "cash.Issue", "").await?, "Completed").await?;
     }
 
-    network.node("Notary").kill()?;
     let started = submit(&first, &form, "5", &payee).await?;
     let in_doubt = started.header("location");
     wait_for(&second, in_doubt, "<strong>Waiting for a message from O=Notary").await?;
-    network.node("PartyA").kill()?;
-    let waiting = "<strong>Waiting for a message from O=PartyA";
+    network.node("Notary").wait_for_exit().await?;
+    let waiting = "Waiting to deposit with the notary";
     let early = start(&first, "cash.Payment", &payee).await?;
     wait_for(&second, &early, waiting).await?;
     let kill = confirm(&second, "action=kill&type=cash.Payment", "Kill 2 flows?").await?;
     let late = start(&first, "cash.Payment", &payee).await?;
     wait_for(&second, &late, waiting).await?;
     second.post(&kill.replace("count=2", "count=1"), &[]).await?;
-    assert_contains(&second.page(&early).await?, waiting);
+    assert!(!second.page(&early).await?.contains("Killed"));
     let report = second.post(&kill, &[]).await?.body;
     for expected in ["Killed 1 flow.", in_doubt, "may have been notarised"] {
         assert_contains(&report, expected);
@@ -170,7 +174,6 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
 
     network.node("PartyB-1").kill()?;
     network.node("Notary").start().await?;
-    network.node("PartyA").start().await?;
     let repeated = submit(&second, &form, "5", &payee).await?;
     assert_eq!(repeated.header("location"), in_doubt);
     let retry = in_doubt.replace("flow?", "flow-action?action=retry&");

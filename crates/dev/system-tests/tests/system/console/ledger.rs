@@ -85,7 +85,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
         assert_eq!(teller.get(page).await?.status, 403, "{page}");
     }
 
-    network.node("Notary").signal(Signal::STOP)?;
+    network.node("PartyB").signal(Signal::STOP)?;
     let flow = client.start_flow_with_client_id("rent".parse()?, "cash.Payment", payment);
     let flow = flow.await?;
     let in_flight = within(TIMEOUT, "the payment is in flight", async || {
@@ -96,7 +96,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
     let page = format!("transaction?id={}", in_flight.await?);
     shows(&console, &page, &["not final", ">Missing<"]).await?;
     shows(&console, "vault?status=locked", &["Locked by"]).await?;
-    network.node("Notary").signal(Signal::CONT)?;
+    network.node("PartyB").signal(Signal::CONT)?;
     for (text, target) in [
         (format!("+{issue}"), format!("transaction?id={issue}")),
         (format!("{issue}(0)"), format!("transaction?id={issue}#output-0")),

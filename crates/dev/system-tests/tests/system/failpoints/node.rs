@@ -198,7 +198,7 @@ impl Scenario {
         let load = self.start_load().await?;
         if is_at(RENEWAL) {
             // Commits serve as heartbeats, so a node renews its lease only while its flows wait.
-            self.network.node("Notary").signal(Signal::STOP)?;
+            self.network.node("PartyB").signal(Signal::STOP)?;
         }
         // The first hits of a frequent write belong to the startup. Only a peer's first message is
         // certain to use the inbox.
@@ -211,7 +211,7 @@ impl Scenario {
         }
         armed.wait_for_crash(victim).await?;
         if is_at(RENEWAL) {
-            self.network.node("Notary").signal(Signal::CONT)?;
+            self.network.node("PartyB").signal(Signal::CONT)?;
         }
         self.restart(load).await?;
         audit(&self.network, &[(&self.payer, &self.settled)]).await
