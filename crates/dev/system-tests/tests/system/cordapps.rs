@@ -12,6 +12,7 @@ use quorate_testkit::poll::within;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL};
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
@@ -446,6 +447,7 @@ async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
         wait_for_version(&node.client().await?, 7).await?;
     }
     let payer = network.client("PartyA")?;
+    let mut notary = NodeDatabase::open(&network.node("Notary").database).await?;
     let node = network.node("PartyB");
     run(&payer, "cash.Issue", json!({ "amount": "5", "currency": "GBP" })).await?;
     run(
@@ -456,6 +458,9 @@ async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
     .await?;
 
     node.kill()?;
+    // A deposit would be recorded without running the package's contract.
+    notary.execute("DELETE FROM deposits").await?;
+    notary.close().await?;
     node.run(&["restore", "--from", &backup, "--overwrite"])?;
     node.run(&["recover"])?;
     node.start().await?;
