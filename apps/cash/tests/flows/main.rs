@@ -134,11 +134,11 @@ fn payment_with_change() {
 }
 
 #[test]
-fn issue_and_pay_takes_three_steps_at_the_payer() {
+fn issue_and_pay_takes_four_steps_at_the_payer() {
     for mut net in [net(), crashing_net()] {
         net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob"))).unwrap();
-        // The offer, the notarisation request and the result.
-        assert_eq!(net.node("Alice").statistics().commits, 3);
+        // The issuance before its deposit, the offer, the notarisation request and the result.
+        assert_eq!(net.node("Alice").statistics().commits, 4);
         assert_eq!(balance(&net, "Bob"), "5.00 GBP");
     }
 }

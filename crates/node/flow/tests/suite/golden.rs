@@ -114,6 +114,7 @@ fn replies() -> Vec<Reply> {
         Reply::Attachments(vec![AttachmentId::of(b"file")]),
         Reply::Page(page),
         Reply::Json("{\"any\":[1,2]}".into()),
+        Reply::Unavailable("no worker responds".into()),
     ];
     replies.extend(failures.map(Reply::Failed));
     replies

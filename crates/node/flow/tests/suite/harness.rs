@@ -52,6 +52,8 @@ pub(crate) enum Op {
     Record,
     /// Records a transaction, whose salt is entropy if the flag is set, and locks its output.
     RecordAndLock(bool, StatesToRecord),
+    /// Finalises an issuance, and locks its output.
+    IssueAndLock,
     VerifySuccessor,
     Progress(String),
     Fail(String),
@@ -222,6 +224,12 @@ async fn perform(
                 ctx.record(vec![transaction], states, Finality::Final).await?;
                 count(ctx.lock_states(Criteria::unconsumed(), target, 1).await)
             }
+            Op::IssueAndLock => {
+                let issuance = salted_transaction(ctx.entropy().await?).sign(&key("Me")).unwrap();
+                let id = standard::finalise(ctx, &issuance, &[]).await?.id();
+                let target = LockTarget::References(vec![StateRef::new(id, 0)]);
+                count(ctx.lock_states(Criteria::unconsumed(), target, 1).await)
+            }
             Op::VerifySuccessor => {
                 let transaction = successor();
                 let verdict = ctx.verify(&transaction, SignaturePolicy::AllButNotary);
@@ -322,6 +330,8 @@ pub(crate) struct Harness {
     pub(crate) steps: Vec<StepCommit>,
     /// Whether the harness serves `Action::Fetch` automatically. If false, the test must do so.
     pub(crate) auto_fetch: bool,
+    /// Whether every deposit succeeds at once. If false, the test must reply.
+    pub(crate) auto_deposit: bool,
     inbox_sequence: u64,
     inbox_messages: BTreeMap<InboxId, Envelope>,
 }
@@ -373,6 +383,7 @@ impl Harness {
             stored: BTreeMap::new(),
             steps: Vec::new(),
             auto_fetch: true,
+            auto_deposit: true,
             inbox_sequence: 0,
             inbox_messages: BTreeMap::new(),
         }
@@ -388,6 +399,7 @@ impl Harness {
             stored: self.stored,
             now: self.now,
             auto_fetch: self.auto_fetch,
+            auto_deposit: self.auto_deposit,
             inbox_sequence: self.inbox_sequence,
             inbox_messages: self.inbox_messages,
             ..Self::with_limits(registry, LIMITS)
@@ -396,15 +408,13 @@ impl Harness {
 
     pub(crate) fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut actions = self.machine.handle(self.now, event);
-        let fetches = |action: &Action| matches!(action, Action::Fetch { .. });
-        while self.auto_fetch
-            && let Some(at) = actions.iter().position(fetches)
-        {
-            let Action::Fetch { flow, inbox } = actions.remove(at) else {
-                unreachable!("the action at this position is a fetch");
-            };
-            let event = self.fetched(flow, inbox);
-            actions.splice(at..at, self.machine.handle(self.now, event));
+        let mut at = 0;
+        while at < actions.len() {
+            if let Some(event) = self.serve(&actions[at]) {
+                actions.splice(at..=at, self.machine.handle(self.now, event));
+            } else {
+                at += 1;
+            }
         }
         let mut recount = BTreeMap::new();
         for view in self.machine.views() {
@@ -412,6 +422,25 @@ impl Harness {
         }
         assert_eq!(self.machine.counts(), recount);
         actions
+    }
+
+    /// Returns the event that completes `action`, if the harness serves it automatically.
+    fn serve(&self, action: &Action) -> Option<Event> {
+        match action {
+            Action::Fetch { flow, inbox } if self.auto_fetch => {
+                Some(self.fetched(*flow, inbox.clone()))
+            }
+            Action::Execute { flow, sequence, request: HostRequest::Deposit { .. } }
+                if self.auto_deposit =>
+            {
+                Some(Event::HostResult {
+                    flow: *flow,
+                    sequence: *sequence,
+                    result: Ok(Reply::Done),
+                })
+            }
+            _ => None,
+        }
     }
 
     /// Returns the event that completes the fetch of a delivered message.

@@ -1,6 +1,6 @@
 //! Requests that follow recordings which the flow has not committed yet.
 
-use quorate_flow::{Action, HostRequest, StatesToRecord};
+use quorate_flow::{Action, Event, Finality, HostRequest, Reply, StatesToRecord};
 
 use crate::harness::{Harness, Op, only_commit, only_request, transaction};
 
@@ -19,6 +19,42 @@ fn only_secret_vault_states_are_locked_without_the_store() {
         assert_eq!(step.locked.len(), usize::from(is_local), "{case}");
         let pending = harness.machine.pending_lock(flow);
         assert_eq!(pending.is_none(), is_local, "{case}");
+    }
+}
+
+/// Another flow could otherwise select the output before the issuing flow spends it.
+#[test]
+fn issuance_is_locked_in_the_commit_that_makes_it_final() {
+    for (is_unavailable, replays) in [(false, false), (false, true), (true, false), (true, true)] {
+        let case = format!("unavailable: {is_unavailable}, replays: {replays}");
+        let mut harness = Harness::new();
+        harness.auto_deposit = false;
+        let (flow, verification) = harness.start(1, &[Op::IssueAndLock, Op::Effect]);
+        let mut deposit = harness.run_reply(&verification, Ok(Reply::Done));
+        assert_eq!(harness.steps.len(), 1, "{case}");
+        let in_flight = harness.steps[0].recordings[0].clone();
+        assert_eq!(in_flight.finality, Finality::InFlight, "{case}");
+        if is_unavailable {
+            let reply = Reply::Unavailable("no worker responds".to_owned());
+            assert_eq!(harness.run_reply(&deposit, Ok(reply)), [], "{case}");
+        }
+        if replays {
+            harness = harness.restarted();
+            deposit = harness.run_restore(flow);
+        }
+        if is_unavailable {
+            harness.now = harness.machine.next_wakeup().expect("the flow sleeps");
+            deposit = harness.run_event(Event::Tick);
+        }
+        assert_eq!(only_request(&deposit).1.kind(), "deposit", "{case}");
+
+        harness.steps.clear();
+        let next = harness.run_reply(&deposit, Ok(Reply::Done));
+        assert!(matches!(only_request(&next).1, HostRequest::SideEffect { .. }), "{case}");
+        let step = &harness.steps[0];
+        assert_eq!(step.recordings[0].finality, Finality::Final, "{case}");
+        let locked = Vec::from_iter(step.locked.keys().map(|state| state.tx));
+        assert_eq!(locked, [in_flight.transaction.id()], "{case}");
     }
 }
 
