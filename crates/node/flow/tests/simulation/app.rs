@@ -182,10 +182,30 @@ impl Flow for Issue {
     }
 }
 
+/// Replaces coins with a single one, in a transaction that has no counterparty.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Merge {
+    pub(crate) at_least: i64,
+}
+
+impl Flow for Merge {
+    const NAME: &'static str = "sim.Merge";
+    type Output = TxId;
+
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let coins = lock_coins(&ctx, self.at_least).await?;
+        let outputs = [(ctx.me().owning_key, total_amount(&coins)?)];
+        let tx = build_and_sign(&ctx, &coins, &outputs, Submitter::Initiator).await?;
+        Ok(finalise(&ctx, &tx, &[]).await?.id())
+    }
+}
+
 /// Pays the same amount to each of several parties.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Pay {
     pub(crate) to: Vec<X500Name>,
+    /// A member that receives the transaction before notarisation, but none of its outputs.
+    pub(crate) observer: Option<X500Name>,
     pub(crate) amount: i64,
     /// Selects coins without soft-locking them, so that other flows may spend them concurrently.
     pub(crate) skip_locking: bool,
@@ -233,6 +253,9 @@ impl Pay {
             outputs.push((ctx.party(name).await?.owning_key, self.amount));
             sessions.push(ctx.session(name).await?);
         }
+        if let Some(observer) = &self.observer {
+            sessions.push(ctx.session(observer).await?);
+        }
         let outputs = with_change(outputs, ctx.me().owning_key, total_amount(&coins)? - total);
         Ok((build_and_sign(ctx, &coins, &outputs, self.submitter).await?, sessions))
     }
@@ -249,10 +272,10 @@ impl Responder for PayResponder {
     }
 }
 
-/// Pays and is paid in one transaction that both sides sign.
+/// Pays each of several parties and is paid by each, in one transaction that all of them sign.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Swap {
-    pub(crate) with: X500Name,
+    pub(crate) with: Vec<X500Name>,
     pub(crate) give: i64,
     pub(crate) take: i64,
 }
@@ -273,23 +296,27 @@ impl Swap {
         ctx: &Context,
         submitter: Submitter,
     ) -> Result<Proposal, FlowError> {
-        let mine = lock_coins(ctx, self.give).await?;
-        let session = ctx.session(&self.with).await?;
-        let theirs: Vec<StateAndRef> = session.send_and_receive(&self.take).await?;
-        let producers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
-        for _ in producers {
-            let received = receive_transaction(ctx, &session, SignaturePolicy::All).await?;
-            let transactions = vec![received.transaction];
-            ctx.record(transactions, StatesToRecord::None, Finality::Final).await?;
-        }
         let me = ctx.me().owning_key;
-        let them = ctx.party(&self.with).await?.owning_key;
-        let outputs = vec![(them.clone(), self.give), (me.clone(), self.take)];
-        let outputs = with_change(outputs, me, total_amount(&mine)? - self.give);
-        let outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);
-        let inputs = [mine, theirs].concat();
+        let total = self.give * self.with.len() as i64;
+        let mut inputs = lock_coins(ctx, total).await?;
+        let mut outputs = with_change(Vec::new(), me.clone(), total_amount(&inputs)? - total);
+        let mut sessions = Vec::new();
+        for name in &self.with {
+            let session = ctx.session(name).await?;
+            let theirs: Vec<StateAndRef> = session.send_and_receive(&self.take).await?;
+            let producers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
+            for _ in producers {
+                let received = receive_transaction(ctx, &session, SignaturePolicy::All).await?;
+                let transactions = vec![received.transaction];
+                ctx.record(transactions, StatesToRecord::None, Finality::Final).await?;
+            }
+            let them = ctx.party(name).await?.owning_key;
+            outputs.extend([(them.clone(), self.give), (me.clone(), self.take)]);
+            outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);
+            inputs.extend(theirs);
+            sessions.push(session);
+        }
         let tx = build_and_sign(ctx, &inputs, &outputs, submitter).await?;
-        let sessions = vec![session];
         Ok((collect_signatures(ctx, &tx, &sessions).await?, sessions))
     }
 }
@@ -557,6 +584,7 @@ impl App for SimulatedApp {
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
             .flow::<Issue>()
+            .flow::<Merge>()
             .flow::<Pay>()
             .responder::<PayResponder>()
             .flow::<Swap>()

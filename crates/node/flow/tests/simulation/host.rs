@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use quorate_flow::standard::StandardApp;
 use quorate_flow::{App, FlowError, FlowId, HostError, HostRequest, Reply};
-use quorate_identity::{KeyPair, Party, PublicKey, X500Name};
+use quorate_identity::{HmacKey, KeyPair, Party, PublicKey, X500Name};
 use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 use quorate_ledger::vault::{Page, StateStatus, VaultState};
 use quorate_ledger::verifier::{
@@ -13,7 +13,8 @@ use quorate_ledger::verifier::{
 };
 use quorate_ledger::{
     Attachment, ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationResponse,
-    NotaryError, RequestDigest, SignedRefusal, StateRef, Timestamp, sign_transaction,
+    NotaryError, RequestDigest, SignedRefusal, SignedTransaction, StateRef, Timestamp,
+    sign_transaction,
 };
 
 use crate::app::SimulatedApp;
@@ -52,6 +53,15 @@ pub(crate) fn participants() -> &'static Participants {
         }
         Participants { keys, parties, notary_key, notary, parameters, contracts }
     })
+}
+
+pub(crate) fn client_tag_key() -> HmacKey {
+    HmacKey::new(&[7; 32])
+}
+
+/// Returns whether a transaction lacks at most the notary's signature.
+pub(crate) fn is_signed_by_parties(transaction: &SignedTransaction) -> bool {
+    transaction.missing_signers().iter().all(|key| *key == participants().notary.owning_key)
 }
 
 /// The arguments of every execution of each side effect, by idempotency key.
@@ -171,7 +181,8 @@ pub(crate) fn handle_request(
             None => return Err(FlowError::unknown(id).into()),
         },
         HostRequest::Select(_) => panic!("the simulated application uses `lock_states`"),
-        HostRequest::AvoidStates { .. } | HostRequest::Deposit { .. } => Reply::Done,
+        HostRequest::AvoidStates { .. } => Reply::Done,
+        HostRequest::Deposit { .. } => unreachable!("the world stores deposits"),
         HostRequest::StoreAttachment { data } => {
             let attachment =
                 Attachment::new(data.as_slice()).expect("the attachment is within the size limit");
@@ -200,7 +211,7 @@ pub(crate) fn notarise(
     let tx = message.payload.id();
     let sign =
         || NotarisationResponse::Signed(vec![sign_transaction(&participants().notary_key, &tx)]);
-    if store.spent.values().any(|by| *by == tx) {
+    if store.has_notarised(tx) {
         return sign();
     }
     if matches!(message.payload, NotarisationPayload::Cancellation { .. }) {

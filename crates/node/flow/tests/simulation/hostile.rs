@@ -1,33 +1,34 @@
-//! Runs payments and swaps with a [hostile member](crate::hostile_app), and compares the results and
-//! the vaults of the honest members with the notary.
+//! Runs issuances, merges, payments and swaps with a [hostile member](crate::hostile_app), while the
+//! honest members crash, kill flows and are rolled back.
 
 use std::collections::BTreeSet;
-use std::panic::{catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use quorate_flow::FlowOutcome;
-use quorate_flow::standard::RecoverFinality;
-use quorate_ledger::verifier::MemoryStore;
-use quorate_ledger::{NotarisationMessage, NotarisationPayload, SignedTransaction, TxId};
+use quorate_flow::standard::{RecoverFinality, dependencies_of};
+use quorate_flow::{Finality, Recording, StatesToRecord};
+use quorate_ledger::{
+    NotarisationMessage, NotarisationPayload, NotarisationResponse, SignedTransaction,
+};
 use quorate_testkit::tier;
 use rand::RngExt as _;
 
-use crate::app::{Issue, Pay, Submitter, Swap};
+use crate::app::{Issue, Merge, Pay, Submitter, Swap};
 use crate::host::{self, participants};
+use crate::hostile_oracle::{self, HONEST, Outcomes};
+use crate::invocation;
 use crate::world::World;
-use crate::{invocation, oracle};
 
-const HONEST: [usize; 2] = [0, 1];
 const HOSTILE: usize = 2;
 
-/// The numbers of honest flows that signed or accepted a transaction, by outcome.
+/// Counters of several runs, used to detect a workload that exercises too little.
 #[derive(Debug, Default)]
-struct Outcomes {
-    completed: u64,
-    failed: u64,
-    unknown: u64,
+struct Totals {
+    outcomes: Outcomes,
+    recovered: u64,
+    supplied: u64,
 }
 
-fn simulate(seed: u64, trace: bool) -> Outcomes {
+fn simulate(seed: u64, trace: bool, totals: &mut Totals) {
     let mut world = World::new(seed, trace, Some(HOSTILE));
     for node in [0, 1, 2].repeat(2) {
         // An odd amount avoids the large issuances, which only slow this simulation down.
@@ -41,35 +42,81 @@ fn simulate(seed: u64, trace: bool) -> Outcomes {
         others.truncate(world.rng().random_range(1..=2));
         let amount = world.rng().random_range(1..=70);
         let submitter = [Submitter::Initiator, Submitter::Any][world.rng().random_range(0..2)];
+        let hostile = world.name(HOSTILE);
+        let observes = node != HOSTILE && !others.contains(hostile) && world.rng().random_bool(0.4);
+        let observer = observes.then(|| hostile.clone());
         let flow = match world.rng().random_bool(0.6) {
-            true => invocation(&Pay { to: others, amount, skip_locking: false, submitter }),
-            false => invocation(&Swap { with: others.remove(0), give: amount, take: 20 }),
+            true => {
+                invocation(&Pay { to: others, observer, amount, skip_locking: false, submitter })
+            }
+            false => invocation(&Swap { with: others, give: amount, take: 20 }),
+        };
+        world.request((100_000, 3_000_000), node, flow);
+    }
+    for node in HONEST {
+        let flow = match world.rng().random_bool(0.6) {
+            true => invocation(&Merge { at_least: world.rng().random_range(200..500) }),
+            false => invocation(&Issue { amount: 101 }),
         };
         world.request((100_000, 3_000_000), node, flow);
     }
     world.run();
+    for node in HONEST {
+        // By now, the node has reported every result.
+        if world.kills && world.rng().random_bool(0.5) {
+            world.roll_back(node);
+        }
+    }
+    world.run_to_quiescence();
     if world.rng().random_bool(0.5) {
         submit_everything(&mut world);
     }
     cancel_abandoned(&mut world);
     submit_everything(&mut world);
-    check(&world)
+    hostile_oracle::check(&mut world, &mut totals.outcomes);
+    totals.recovered += world.recovered;
+    totals.supplied += world.supplied;
 }
 
-/// Submits every transaction that the hostile member has seen. It could add its own signature.
+/// Signs and submits every transaction that the hostile member has seen.
 fn submit_everything(world: &mut World) {
     let key = &participants().keys[HOSTILE];
-    let kept: BTreeSet<&String> = world.effects.values().flatten().collect();
+    let kept: BTreeSet<String> = world.effects.values().flatten().cloned().collect();
     for transaction in kept {
-        let transaction: SignedTransaction = serde_json::from_str(transaction).unwrap();
-        let payload = NotarisationPayload::filtered(transaction.wire()).unwrap();
+        let transaction: SignedTransaction = serde_json::from_str(&transaction).unwrap();
         let notary = &mut world.nodes[world.notary_node].store;
-        host::notarise(
-            notary,
-            &participants().parties[HOSTILE],
-            &NotarisationMessage::new(payload, key),
-        );
+        if notary.has_notarised(transaction.id()) || notary.cancelled.contains(&transaction.id()) {
+            continue;
+        }
+        let transaction = transaction.sign(key).unwrap().without_unrequired_signatures();
+        if world.validating && !host::is_signed_by_parties(&transaction) {
+            continue;
+        }
+        let payload = NotarisationPayload::filtered(transaction.wire()).unwrap();
+        let message = NotarisationMessage::new(payload, key);
+        let response = host::notarise(notary, &participants().parties[HOSTILE], &message);
+        if world.validating
+            && let NotarisationResponse::Signed(signatures) = response
+        {
+            keep_for_parties(world, transaction.with_signatures(signatures).unwrap());
+        }
     }
+}
+
+/// Does the work of a validating notary's flow. The hostile member has seen the backchain, but its
+/// node may not have stored it.
+fn keep_for_parties(world: &mut World, transaction: SignedTransaction) {
+    for node in HONEST {
+        let name = world.name(node).clone();
+        let [member, notary] = world.nodes.get_disjoint_mut([node, world.notary_node]).unwrap();
+        for parent in dependencies_of(&transaction) {
+            notary.store.import(&member.store, parent, StatesToRecord::None);
+        }
+        notary.store.served.insert((transaction.id(), name));
+    }
+    let recording =
+        Recording { transaction, states: StatesToRecord::None, finality: Finality::Final };
+    world.nodes[world.notary_node].store.record(&recording);
 }
 
 /// Does the work of the honest nodes' in-flight resolvers.
@@ -89,73 +136,77 @@ fn cancel_abandoned(world: &mut World) {
     world.run_to_quiescence();
 }
 
-fn check(world: &World) -> Outcomes {
-    oracle::check_no_leftovers(world);
-    let spent = &world.nodes[world.notary_node].store.spent;
-    let notarised: BTreeSet<TxId> = spent.values().copied().collect();
-    let mut outcomes = Outcomes::default();
-    for node in HONEST {
-        let store = &world.nodes[node].store;
-        for (flow, agreed) in &store.agreed {
-            let outcome = &store.finished[flow].outcome;
-            let (count, is_true) = match outcome {
-                FlowOutcome::Completed { .. } => {
-                    (&mut outcomes.completed, agreed.is_subset(&notarised))
-                }
-                FlowOutcome::Failed { .. } | FlowOutcome::Killed => {
-                    (&mut outcomes.failed, agreed.is_disjoint(&notarised))
-                }
-                // The hostile member alone must not be able to leave a client in doubt.
-                FlowOutcome::Unknown(_) => (&mut outcomes.unknown, world.killed > 0),
-            };
-            *count += 1;
-            assert!(is_true, "the notary contradicts flow {flow} of node {node}: {outcome:?}");
-            for id in agreed {
-                let recorded = store.final_transaction(id);
-                assert_eq!(recorded.is_some(), notarised.contains(id), "{id} on node {node}");
-                let outputs = recorded.iter().flat_map(|it| it.wire().outputs_with_refs());
-                for output in
-                    outputs.filter(|it| store.our_keys.contains(&it.state.participants[0]))
-                {
-                    assert!(store.vault.contains_key(&output.reference), "{output:?} is lost");
-                }
-            }
-        }
-        assert_eq!(store.in_flight(None), [], "node {node} has not resolved these");
-        for state in store.vault.keys() {
-            assert_eq!(store.is_consumed(state), spent.contains_key(state), "{state}");
-            let has_consumer =
-                spent.get(state).is_none_or(|by| store.final_transaction(by).is_some());
-            assert!(has_consumer, "node {node} lacks the transaction that spent {state}");
-        }
-    }
-    outcomes
-}
-
-#[test]
-fn results_and_vaults_agree_with_the_notary() {
+/// Runs one of the eight parts of the full tier's 20,000 seeds.
+fn run_part(part: u64) {
     let seeds = tier::seeds(150, 2_500);
     let count = seeds.end - seeds.start;
-    let mut sum = Outcomes::default();
-    for seed in seeds {
-        let outcomes = catch_unwind(|| simulate(seed, false)).unwrap_or_else(|panic| {
+    let mut totals = Totals::default();
+    for seed in seeds.map(|seed| seed + part * count) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| simulate(seed, false, &mut totals))) {
             println!(
                 "to replay: TEST_SEED={seed} ./scripts/test -p quorate-flow \
                  --run-ignored only hostile::replay_seed"
             );
-            resume_unwind(panic)
-        });
-        sum.completed += outcomes.completed;
-        sum.failed += outcomes.failed;
-        sum.unknown += outcomes.unknown;
+            resume_unwind(panic);
+        }
     }
-    println!("{count} runs: {sum:?}");
+    println!("{count} runs: {totals:?}");
     // The runs prove nothing unless every outcome occurred.
-    assert!(sum.completed > count && sum.failed > count / 2 && sum.unknown > count / 20, "{sum:?}");
+    let Outcomes { completed, failed, unknown } = totals.outcomes;
+    assert!(completed > count && failed > count / 2 && unknown > count / 20, "{totals:?}");
+    assert!(totals.recovered > count / 5, "{totals:?}");
+    assert!(totals.supplied > 0 || !tier::is_full(), "{totals:?}");
+}
+
+#[test]
+fn results_and_vaults_agree_with_the_notary() {
+    run_part(0);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_1() {
+    run_part(1);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_2() {
+    run_part(2);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_3() {
+    run_part(3);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_4() {
+    run_part(4);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_5() {
+    run_part(5);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_6() {
+    run_part(6);
+}
+
+#[test]
+#[ignore = "full tier: 2,500 more seeds"]
+fn more_seeds_7() {
+    run_part(7);
 }
 
 #[test]
 #[ignore = "replays the seed in TEST_SEED"]
 fn replay_seed() {
-    println!("{:?}", simulate(tier::replay_seed(), true));
+    simulate(tier::replay_seed(), true, &mut Totals::default());
 }

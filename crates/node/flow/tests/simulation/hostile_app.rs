@@ -57,7 +57,7 @@ async fn replay(
     session.close().await
 }
 
-/// Decides on a transaction as its payee or co-signer.
+/// Decides on a transaction as its payee, co-signer or observer.
 async fn respond(
     ctx: &Context,
     session: &Session,

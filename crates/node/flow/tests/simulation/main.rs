@@ -3,7 +3,7 @@
 //!
 //! A failure prints the command that replays its seed with a trace. Start reading with the flows in
 //! `app`, then `world` (events and faults), then `oracle` (invariants). `hostile` has the workload
-//! and the invariants for a network with a hostile member.
+//! for a network with a hostile member and rollbacks, and `hostile_oracle` has its invariants.
 
 #![allow(
     clippy::panic,
@@ -16,7 +16,9 @@ mod app;
 mod host;
 mod hostile;
 mod hostile_app;
+mod hostile_oracle;
 mod oracle;
+mod recovery;
 mod store;
 #[path = "../../../app-test/src/staging.rs"]
 mod transfers;
@@ -55,6 +57,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                 }
                 let pay = Pay {
                     to,
+                    observer: None,
                     submitter: Submitter::Initiator,
                     amount: world.rng().random_range(1..=70),
                     skip_locking: skip_locking && world.rng().random_bool(0.5),
@@ -63,7 +66,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
             }
             4..6 => {
                 let swap = Swap {
-                    with,
+                    with: vec![with],
                     give: world.rng().random_range(1..=60),
                     take: world.rng().random_range(1..=60),
                 };

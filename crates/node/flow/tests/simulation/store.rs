@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use quorate_flow::standard::{VALIDATING_NOTARISE, dependencies_of};
 use quorate_flow::{
-    Checkpoint, ClientId, Envelope, Finality, FlowError, FlowId, FlowOutcome, FlowStart, InboxId,
-    LockTarget, PartitionSet, Recording, StatesToRecord, StepCommit,
+    Checkpoint, ClientId, ClientTag, Envelope, Finality, FlowError, FlowId, FlowOutcome, FlowStart,
+    InboxId, LockTarget, PartitionSet, Recording, StatesToRecord, StepCommit,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::verifier::MemoryStore;
@@ -17,6 +18,7 @@ use quorate_ledger::{
 };
 
 use crate::app::Coin;
+use crate::host::is_signed_by_parties;
 use crate::transfers::StagingArea;
 
 pub(crate) struct FinishedFlow {
@@ -24,6 +26,7 @@ pub(crate) struct FinishedFlow {
     pub(crate) outcome: FlowOutcome,
 }
 
+#[derive(Clone)]
 pub(crate) struct VaultRow {
     pub(crate) state: TransactionState,
     pub(crate) lock: Option<(FlowId, u32)>,
@@ -34,6 +37,27 @@ pub(crate) struct VaultRow {
 pub(crate) struct Outbox {
     last: u64,
     pub(crate) waiting: VecDeque<(u64, Vec<u8>)>,
+}
+
+/// What a node has ever recorded. Only the invariant checks read it, and a rollback keeps it.
+#[derive(Default)]
+pub(crate) struct History {
+    pub(crate) transactions: BTreeMap<TxId, SignedTransaction>,
+    /// The transactions that each flow has signed or accepted.
+    pub(crate) agreed: BTreeMap<FlowId, BTreeSet<TxId>>,
+    /// The transactions that were in flight with the signatures of all parties.
+    pub(crate) complete: BTreeSet<TxId>,
+    pub(crate) finalised: BTreeSet<TxId>,
+}
+
+/// An older state of a store. It has no flows or sessions, because a recovery ends them all.
+#[derive(Default, Clone)]
+pub(crate) struct Backup {
+    clients: BTreeMap<ClientId, FlowId>,
+    transactions: BTreeMap<TxId, (SignedTransaction, Finality)>,
+    attachments: BTreeMap<AttachmentId, Attachment>,
+    consumed: BTreeMap<StateRef, TxId>,
+    vault: BTreeMap<StateRef, VaultRow>,
 }
 
 #[derive(Default)]
@@ -57,8 +81,11 @@ pub(crate) struct Store {
     pub(crate) spent: BTreeMap<StateRef, TxId>,
     /// On the notary only: the transactions that it will never commit.
     pub(crate) cancelled: BTreeSet<TxId>,
-    /// The transactions that each flow has signed or accepted, even if they were deleted since.
-    pub(crate) agreed: BTreeMap<FlowId, BTreeSet<TxId>>,
+    /// On a validating notary only: the members to which it serves each transaction.
+    pub(crate) served: BTreeSet<(TxId, X500Name)>,
+    /// The tags of the client ids that must not start a flow again after a rollback.
+    pub(crate) recovered_tags: BTreeSet<ClientTag>,
+    pub(crate) history: History,
     /// The transactions that the node's resolver cancels if they are still in flight.
     pub(crate) abandoned: BTreeSet<TxId>,
     pub(crate) our_keys: BTreeSet<PublicKey>,
@@ -93,6 +120,9 @@ impl Store {
         row.status = step.status;
         row.header.clone_from(&step.checkpoint);
         row.progress = step.progress.clone().or(row.progress.take());
+        if row.start.class == VALIDATING_NOTARISE {
+            self.served.extend(step.distributions.iter().map(|it| (it.tx, it.peer.clone())));
+        }
         for id in &step.consumed {
             assert!(self.inbox.remove(id).is_some(), "{id:?} is consumed twice");
         }
@@ -101,7 +131,7 @@ impl Store {
         for recording in &step.recordings {
             self.record(recording);
             if recording.finality == Finality::InFlight {
-                self.agreed.entry(flow).or_default().insert(recording.transaction.id());
+                self.history.agreed.entry(flow).or_default().insert(recording.transaction.id());
             }
         }
         self.abandoned.extend(step.abandoned());
@@ -141,6 +171,45 @@ impl Store {
         }
     }
 
+    pub(crate) fn backup(&self) -> Backup {
+        Backup {
+            clients: self.clients.clone(),
+            transactions: self.transactions.clone(),
+            attachments: self.attachments.clone(),
+            consumed: self.consumed.clone(),
+            vault: self.vault.clone(),
+        }
+    }
+
+    pub(crate) fn roll_back(&mut self, backup: Backup) {
+        self.clients = backup.clients;
+        self.transactions = backup.transactions;
+        self.attachments = backup.attachments;
+        self.consumed = backup.consumed;
+        self.vault = backup.vault;
+    }
+
+    /// Copies a transaction and its backchain, if it is final in `source`.
+    pub(crate) fn import(&mut self, source: &Self, id: TxId, states: StatesToRecord) {
+        let Some(transaction) = source.final_transaction(&id).cloned() else {
+            return;
+        };
+        for parent in dependencies_of(&transaction) {
+            if self.final_transaction(&parent).is_none() {
+                self.import(source, parent, StatesToRecord::None);
+            }
+        }
+        let attachments = transaction.wire().attachments().iter();
+        for attachment in attachments.filter_map(|id| source.attachments.get(id)) {
+            self.attachments.insert(attachment.id(), attachment.clone());
+        }
+        self.record(&Recording { transaction, states, finality: Finality::Final });
+    }
+
+    pub(crate) fn has_notarised(&self, id: TxId) -> bool {
+        self.spent.values().any(|by| *by == id)
+    }
+
     /// Ends all flows without telling their peers and empties the inbox, as a restore does.
     pub(crate) fn lose_flows(&mut self) {
         for (flow, Checkpoint { start, header, .. }) in std::mem::take(&mut self.flows) {
@@ -171,12 +240,14 @@ impl Store {
         }
     }
 
-    fn record(&mut self, recording: &Recording) {
+    pub(crate) fn record(&mut self, recording: &Recording) {
         let Recording { transaction, states, finality } = recording;
         let id = transaction.id();
         let was_in_flight = self.is_in_flight(&id);
+        self.history.transactions.insert(id, transaction.clone());
         match finality {
             Finality::InFlight => {
+                self.history.complete.extend(is_signed_by_parties(transaction).then_some(id));
                 let new = || (transaction.clone(), Finality::InFlight);
                 let (stored, _) = self.transactions.entry(id).or_insert_with(new);
                 *stored = stored.with_signatures(transaction.signatures().to_vec()).unwrap();
@@ -189,12 +260,13 @@ impl Store {
                 return;
             }
             Finality::Final => {
+                self.history.finalised.insert(id);
                 self.transactions.insert(id, (transaction.clone(), Finality::Final));
             }
         }
         let signatures = transaction.verify_required_signatures();
         assert_eq!(signatures, Ok(()), "{id} is recorded as final");
-        for parent in quorate_flow::standard::dependencies_of(transaction) {
+        for parent in dependencies_of(transaction) {
             let is_stored = self.final_transaction(&parent).is_some();
             assert!(is_stored, "{id} is recorded before its parent {parent}");
         }

@@ -14,16 +14,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_flow::standard::{NOTARISE, StandardApp};
+use quorate_flow::standard::{MISSING_SIGNATURES, NOTARISE, StandardApp, VALIDATING_NOTARISE};
 use quorate_flow::{
-    Action, App, Checkpoint, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart,
+    Action, App, Checkpoint, ClientId, ClientTag, Envelope, Event, FlowId, FlowRegistry, FlowStart,
     FlowStartError, FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine,
-    NetworkView, Origin, Owner, Partition, PartitionSet, RetryPolicy, SessionMessage, StepCommit,
-    StoredHeader,
+    NetworkView, Origin, Owner, Partition, PartitionSet, Reply, RetryPolicy, SessionMessage,
+    StepCommit, StoredHeader,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
-use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError, Timestamp};
+use quorate_ledger::{
+    NotarisationMessage, NotarisationResponse, NotaryError, SignedTransaction, Timestamp,
+};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -31,7 +33,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::app::SimulatedApp;
 use crate::host::{self, Effects, participants};
 use crate::hostile_app::HostileApp;
-use crate::store::Store;
+use crate::recovery::{self, Deposits};
+use crate::store::{Backup, Store};
 
 const NODES: usize = 3;
 
@@ -63,6 +66,7 @@ pub(crate) struct Faults {
     /// The probability that a batch is split into messages that travel separately.
     scatter: u64,
     slow: u64,
+    /// The probability that the notary refuses a request or a deposit for the time being.
     overload: u64,
     /// The number of crashes that may still be injected.
     crashes: u32,
@@ -127,6 +131,8 @@ pub(crate) struct Instance {
 
 pub(crate) struct Node {
     pub(crate) store: Store,
+    backup: Backup,
+    deposits: Deposits,
     pub(crate) instances: Vec<Instance>,
     /// Whether a transmission is scheduled, for each destination.
     sending: [bool; NODES],
@@ -147,11 +153,12 @@ pub(crate) struct World {
     /// The number of flows that an operator has killed, plus the number of database restores.
     pub(crate) killed: u32,
     faults: Faults,
-    kills: bool,
+    /// Whether operators kill flows and restore databases.
+    pub(crate) kills: bool,
     faults_stopped: bool,
     pub(crate) notary_node: usize,
     hostile: Option<usize>,
-    validating: bool,
+    pub(crate) validating: bool,
     limits: Limits,
     /// Whether events are printed.
     trace: bool,
@@ -166,6 +173,10 @@ pub(crate) struct World {
     pub(crate) merged: u32,
     /// The number of starts that lost their client id to another instance.
     pub(crate) lost_races: u32,
+    /// The number of final transactions that only a deposit has brought back.
+    pub(crate) recovered: u64,
+    /// The number of withheld signatures that a validating notary has supplied.
+    pub(crate) supplied: u64,
 }
 
 fn registry(is_hostile: bool) -> Arc<FlowRegistry> {
@@ -181,7 +192,8 @@ fn registry(is_hostile: bool) -> Arc<FlowRegistry> {
 }
 
 impl World {
-    /// Creates a network in which the node `hostile`, if any, runs [`HostileApp`].
+    /// Creates a network in which the node `hostile`, if any, runs [`HostileApp`]. That node also
+    /// hosts the honest notary, so that every other node can be rolled back.
     pub(crate) fn new(seed: u64, trace: bool, hostile: Option<usize>) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let pick = |rng: &mut Xoshiro256PlusPlus, choices: &[u64]| *choices.choose(rng).unwrap();
@@ -213,6 +225,8 @@ impl World {
                 let count = rng.random_range(1..=MAX_INSTANCES);
                 Node {
                     store,
+                    backup: Backup::default(),
+                    deposits: Deposits::default(),
                     instances: (0..count).map(|_| Instance::default()).collect(),
                     sending: [false; NODES],
                     sent: [0; NODES],
@@ -221,7 +235,7 @@ impl World {
             })
             .collect();
         let mut world = Self {
-            notary_node: rng.random_range(0..NODES),
+            notary_node: hostile.unwrap_or_else(|| rng.random_range(0..NODES)),
             rng,
             now: Timestamp::from_seconds(1_750_000_000),
             queue: BTreeMap::new(),
@@ -244,6 +258,8 @@ impl World {
             released: 0,
             merged: 0,
             lost_races: 0,
+            recovered: 0,
+            supplied: 0,
         };
         for node in 0..NODES {
             for index in 0..world.nodes[node].instances.len() {
@@ -393,11 +409,42 @@ impl World {
         self.crashes += 1;
         self.trace_line(on, || format!("CRASH {crash_point}"));
         self.stop(on);
-        if self.kills && self.rng.random_bool(0.3) {
+        if self.kills && !self.serves_parties(on.node) && self.rng.random_bool(0.3) {
             self.trace_line(on, || "THE NODE LOSES ITS FLOWS".to_owned());
-            self.restore_database(on.node);
+            match self.may_roll_back(on.node) && self.rng.random_bool(0.5) {
+                true => self.roll_back(on.node),
+                false => self.restore_database(on.node),
+            }
         }
         true
+    }
+
+    /// Returns whether `node` is a validating notary on which a hostile submitter's parties depend.
+    /// Decision 0054 assumes that such a notary's flows are neither killed nor lost.
+    fn serves_parties(&self, node: usize) -> bool {
+        self.hostile.is_some() && self.validating && node == self.notary_node
+    }
+
+    fn may_roll_back(&self, node: usize) -> bool {
+        self.kills && self.hostile.is_some() && node != self.notary_node
+    }
+
+    /// Replaces a node's store with its last backup, and recovers it. The clients then repeat the
+    /// requests that the backup lacks.
+    pub(crate) fn roll_back(&mut self, node: usize) {
+        self.trace_line(InstanceId { node, index: 0 }, || "THE NODE IS ROLLED BACK".to_owned());
+        let name = self.name(node);
+        let [member, notary] = self.nodes.get_disjoint_mut([node, self.notary_node]).unwrap();
+        let started = member.store.clients.clone();
+        member.store.roll_back(member.backup.clone());
+        recovery::fetch_served(&mut member.store, name, &notary.store);
+        self.recovered += member.deposits.recover(&mut member.store, &notary.store);
+        self.restore_database(node);
+        for number in 0..self.requests.len() {
+            if started.contains_key(&self.requests[number].client) {
+                self.schedule(0, SimEvent::Client(number));
+            }
+        }
     }
 
     fn stop(&mut self, on: InstanceId) {
@@ -572,6 +619,7 @@ impl World {
             retries,
         );
         machine.set_draining(self.nodes[node].draining);
+        machine.set_client_tag_key(host::client_tag_key());
         machine.release(PartitionSet::ALL);
         self.instance_mut(on).machine = Some(machine);
         self.nodes[node].sent = [0; NODES];
@@ -758,6 +806,10 @@ impl World {
         let store = &mut self.nodes[on.node].store;
         store.apply(step, |name| served_by(name, self.notary_node));
         self.trace_line(on, || format!("commits a step of {flow}"));
+        if self.may_roll_back(on.node) && self.rng.random_bool(0.1) {
+            let node = &mut self.nodes[on.node];
+            node.backup = node.store.backup();
+        }
         self.pump_all(on.node);
         if !self.crashes(on, "after commit") {
             self.schedule_on(wait, on, InstanceEvent::Feed(Event::Committed { flow }));
@@ -783,6 +835,8 @@ impl World {
     fn perform(&mut self, on: InstanceId, flow: FlowId, sequence: u32, request: &HostRequest) {
         let result = if self.should_inject(self.faults.transient) {
             Err(HostError::Transient(INJECTED_FAULT.to_owned()))
+        } else if let Some(reply) = self.query_notary(on.node, request) {
+            Ok(reply)
         } else {
             host::handle_request(
                 on.node,
@@ -803,6 +857,34 @@ impl World {
         };
         let event = Event::HostResult { flow, sequence, result };
         self.schedule_on(wait, on, InstanceEvent::Feed(event));
+    }
+
+    /// Serves `request` if a real host would pass it to the notary's workers.
+    fn query_notary(&mut self, node: usize, request: &HostRequest) -> Option<Reply> {
+        match request {
+            HostRequest::Deposit { .. } if node == self.notary_node => Some(Reply::Done),
+            HostRequest::Deposit { deposits, attachments, .. } => {
+                let is_unavailable = self.should_inject(self.faults.overload);
+                // A worker may have stored the deposit although its response is lost.
+                if !is_unavailable || self.rng.random_bool(0.5) {
+                    let node = &mut self.nodes[node];
+                    node.deposits.add(deposits, attachments, &node.store);
+                }
+                Some(match is_unavailable {
+                    true => Reply::Unavailable(INJECTED_FAULT.to_owned()),
+                    false => Reply::Done,
+                })
+            }
+            HostRequest::SideEffect { name, arguments } if name == MISSING_SIGNATURES => {
+                assert!(self.validating, "a non-validating notary must not learn the salt");
+                let transaction: SignedTransaction = serde_json::from_str(arguments).unwrap();
+                let notary = &self.nodes[self.notary_node].store;
+                let signatures = recovery::missing_signatures(&transaction, notary);
+                self.supplied += signatures.len() as u64;
+                Some(Reply::Json(serde_json::to_string(&signatures).unwrap()))
+            }
+            _ => None,
+        }
     }
 
     /// Delivers a message to an instance if it waits for one of the partitions in `owned`.
@@ -961,7 +1043,9 @@ impl World {
         let Some(&flow) = flows.choose(&mut self.rng) else {
             return;
         };
-        if self.kills && self.rng.random_bool(0.5) {
+        let is_spared = self.serves_parties(node)
+            && self.machine(on).view(flow).is_some_and(|it| it.class == VALIDATING_NOTARISE);
+        if self.kills && !is_spared && self.rng.random_bool(0.5) {
             self.killed += 1;
             self.feed(on, Event::Kill { flow });
             return;
@@ -981,7 +1065,9 @@ impl World {
     fn submit_request(&mut self, number: usize) {
         let Request { node, client, .. } = &self.requests[number];
         let node = *node;
-        if self.nodes[node].store.clients.contains_key(client) {
+        let store = &self.nodes[node].store;
+        let tag = ClientTag::new(&host::client_tag_key(), client);
+        if store.clients.contains_key(client) || store.recovered_tags.contains(&tag) {
             return;
         }
         // The client may reach two instances at once.
