@@ -16,6 +16,7 @@ use quorate_flow::{
     SessionMessage, StatesToRecord, StepCommit, describe_entry, standard,
 };
 use quorate_identity::{KeyPair, Party};
+use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::{Contract, MAX_MESSAGE_BYTES, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -220,7 +221,7 @@ static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
         app_settings: BTreeMap::new(),
         flow_timeout: Default::default(),
         backchain_limits: Default::default(),
-        notaries: Vec::new(),
+        notaries: vec![NotaryInfo { identity: party("Other"), validating: false }],
         parameters: None,
         max_message_size: MAX_MESSAGE_BYTES,
         contracts: BTreeMap::new(),
