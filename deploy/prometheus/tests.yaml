@@ -86,6 +86,12 @@ tests:
         values: 0 1 1 0+0x27
       - series: quorate_transactions_in_flight_overdue{job="node",instance="a",quorate="node"}
         values: 0 1 1 0+0x27
+      - series: quorate_deposits_failing_notaries{job="node",instance="a",quorate="node"}
+        values: 0 1 1 0+0x27
+      - series: quorate_deposits_failing_notaries{job="node",instance="standby",quorate="node"}
+        values: 1+0x30
+      - series: quorate_node_active{job="node",instance="standby",quorate="node"}
+        values: 1 1 0+0x28
       - series: quorate_p2p_outbound_first_message_age_seconds{job="node",instance="a",quorate="node",peer="B"}
         values: 0 60 120 0+0x27
       - series: quorate_p2p_sequence_gaps_total{job="node",instance="a",quorate="node",peer="B"}
@@ -114,6 +120,10 @@ tests:
         values: 1+0x30
       - series: quorate_transactions_in_flight_overdue{job="node",instance="a",quorate="node"}
         values: 1+0x30
+      - series: quorate_deposits_failing_notaries{job="node",instance="a",quorate="node"}
+        values: 1+0x30
+      - series: quorate_node_active{job="node",instance="a",quorate="node"}
+        values: 1+0x30
       - series: quorate_p2p_outbound_first_message_age_seconds{job="node",instance="a",quorate="node",peer="B"}
         values: 0+60x30
       - series: quorate_p2p_sequence_gaps_total{job="node",instance="a",quorate="node",peer="B"}
@@ -133,6 +143,7 @@ tests:
           - { labels: '{alertname="QuorateNodeFlowsHospitalised"}', value: 1 }
           - { labels: '{alertname="QuorateNodeFlowsStuck"}', value: 1 }
           - { labels: '{alertname="QuorateNodeTransactionsOverdue"}', value: 1 }
+          - { labels: '{alertname="QuorateNodeDepositsFailing"}', value: 1 }
           - { labels: '{alertname="QuorateNodePeerStalled"}', value: 1 }
           - { labels: '{alertname="QuorateNodeMessageGap"}', value: 1 }
 

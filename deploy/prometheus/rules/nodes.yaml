@@ -80,6 +80,15 @@ groups:
           summary: "{{ $labels.job }} has transactions whose outcome is unknown."
           runbook_url: https://book.example/how-to/alerts.html#quoratenodetransactionsoverdue
 
+      - alert: QuorateNodeDepositsFailing
+        expr: quorate_deposits_failing_notaries > 0 unless quorate_node_active == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Flows on {{ $labels.instance }} of {{ $labels.job }} wait because a notary stores no deposits."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodedepositsfailing
+
       - alert: QuorateNodePeerStalled
         expr: quorate_p2p_outbound_first_message_age_seconds > 300
         for: 1m
