@@ -88,6 +88,8 @@ tests:
         values: 0 1 1 0+0x27
       - series: quorate_deposits_failing_notaries{job="node",instance="a",quorate="node"}
         values: 0 1 1 0+0x27
+      - series: quorate_deposits_quota_percent{job="node",instance="a",quorate="node"}
+        values: 50+0x30
       - series: quorate_deposits_failing_notaries{job="node",instance="standby",quorate="node"}
         values: 1+0x30
       - series: quorate_node_active{job="node",instance="standby",quorate="node"}
@@ -122,6 +124,8 @@ tests:
         values: 1+0x30
       - series: quorate_deposits_failing_notaries{job="node",instance="a",quorate="node"}
         values: 1+0x30
+      - series: quorate_deposits_quota_percent{job="node",instance="a",quorate="node"}
+        values: 51+0x30
       - series: quorate_node_active{job="node",instance="a",quorate="node"}
         values: 1+0x30
       - series: quorate_p2p_outbound_first_message_age_seconds{job="node",instance="a",quorate="node",peer="B"}
@@ -144,6 +148,7 @@ tests:
           - { labels: '{alertname="QuorateNodeFlowsStuck"}', value: 1 }
           - { labels: '{alertname="QuorateNodeTransactionsOverdue"}', value: 1 }
           - { labels: '{alertname="QuorateNodeDepositsFailing"}', value: 1 }
+          - { labels: '{alertname="QuorateNodeDepositQuota"}', value: 1 }
           - { labels: '{alertname="QuorateNodePeerStalled"}', value: 1 }
           - { labels: '{alertname="QuorateNodeMessageGap"}', value: 1 }
 

@@ -89,6 +89,15 @@ groups:
           summary: "Flows on {{ $labels.instance }} of {{ $labels.job }} wait because a notary stores no deposits."
           runbook_url: https://book.example/how-to/alerts.html#quoratenodedepositsfailing
 
+      - alert: QuorateNodeDepositQuota
+        expr: quorate_deposits_quota_percent > 50
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has used over half of its quota for deposits."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodedepositquota
+
       - alert: QuorateNodePeerStalled
         expr: quorate_p2p_outbound_first_message_age_seconds > 300
         for: 1m

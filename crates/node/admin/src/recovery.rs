@@ -318,13 +318,14 @@ async fn recover(
         };
         let mut findings = Findings::load(store).await?;
         // What only members return has no deposit yet.
-        let unit = repair::request(&node.prepared.network.borrow());
-        writer.commit(unit).await?;
+        let workers = Vec::from_iter(repair::all_workers(&node.prepared.network.borrow()));
+        repair::note_missed::<RecoveryError>(store, &writer, &workers).await?;
         let ledger = Ledger::new(node, &writer);
         let mut report = Box::pin(fetch(&ledger, &findings, options, on_progress)).await?;
         report.ended_flows = ended_flows;
         findings.warning = Some(report.warning());
         findings.reported_position = store.vault_cursor().await?.0;
+        findings.expired_before = report.deposits.expired_before;
         findings.held = report.held.keys().copied().collect();
         restore::finish_with(node, &writer, findings.into_unit()).await?;
         Ok(report)
@@ -371,6 +372,7 @@ async fn fetch(
     let (members, returned): (_, Vec<_>) =
         members.into_iter().map(MemberRecovery::into_report).unzip();
     held.extend(returned.into_iter().flatten());
+    deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
     held.retain(|id, _| !deposits.consented.contains(id));
     Ok(RecoveryReport {
         ended_flows: 0,

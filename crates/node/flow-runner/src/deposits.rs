@@ -76,7 +76,6 @@ pub struct Depositor {
 impl Depositor {
     /// Creates a depositor that spawns its senders in `tasks`.
     pub fn new(context: DepositContext, tasks: Tasks, failing_notaries: IntGauge) -> Self {
-        failing_notaries.set(0);
         Self {
             context,
             tasks,

@@ -102,8 +102,8 @@ struct Question {
 }
 
 enum Verdict {
-    /// The transaction is notarised with this signature, or needs no notary.
-    Committed(Option<TransactionSignature>),
+    /// The transaction is notarised with this signature.
+    Committed(TransactionSignature),
     /// The transaction can never be notarised.
     Void,
 }
@@ -111,7 +111,7 @@ enum Verdict {
 impl Question {
     fn verdict(&self, status: &NotaryStatus) -> Option<Verdict> {
         if let Some(signature) = status.signatures.get(&self.tx) {
-            return Some(Verdict::Committed(Some(signature.clone())));
+            return Some(Verdict::Committed(signature.clone()));
         }
         status.rules_out(self.tx, &self.states).then_some(Verdict::Void)
     }
@@ -178,8 +178,8 @@ impl InFlightResolver {
             };
             let wire = stored.transaction.wire();
             let Some(notary) = wire.notary().filter(|_| wire.needs_notary()) else {
-                // It cannot be cancelled, so that flow deposits it and makes it final.
-                to_cancel.extend((!active.contains(&tx)).then_some(tx));
+                // An issuance cannot be cancelled, so `RecoverFinality` deposits and completes it.
+                to_cancel.extend(self.store.is_abandoned(tx).await?.then_some(tx));
                 verdicts.push((tx, None));
                 continue;
             };
@@ -281,7 +281,7 @@ impl InFlightResolver {
         let (transaction, finality) = match verdict {
             Verdict::Void => (stored.transaction, Finality::Void),
             Verdict::Committed(signature) => {
-                let signed = stored.transaction.with_signatures(signature)?;
+                let signed = stored.transaction.with_signatures([signature])?;
                 let network = Arc::clone(&self.network.borrow());
                 let withheld = missing_signatures(&self.peers, &network, &signed).await;
                 let signed = signed.with_signatures(withheld)?;

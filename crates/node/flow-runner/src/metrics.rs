@@ -161,6 +161,14 @@ pub fn failing_deposits_gauge(metrics: &Metrics) -> IntGauge {
     )
 }
 
+/// Registers the gauge of how much of its quota for deposits the node has used.
+pub fn deposit_quota_gauge(metrics: &Metrics) -> IntGauge {
+    metrics.gauge(
+        "quorate_deposits_quota_percent",
+        "The highest use of this node's quota for deposits at any notary worker.",
+    )
+}
+
 /// Registers the gauge of transactions that have been in flight (not finalised) for too long.
 pub fn overdue_transactions_gauge(metrics: &Metrics) -> IntGauge {
     metrics.gauge(

@@ -44,8 +44,18 @@ pub struct Receipt {
     pub end: u64,
     /// How long the worker keeps a parcel.
     pub retention_seconds: u64,
-    /// Whether the caller has used seven eighths of its quota.
-    pub is_nearly_full: bool,
+    /// The bytes of the caller's parcels that have not expired.
+    pub used: u64,
+    /// The limit of `used`.
+    pub quota: u64,
+}
+
+impl Receipt {
+    /// Returns whether only the last eighth of the quota is left. The caller reserves that for its
+    /// own new transactions.
+    pub fn is_nearly_full(&self) -> bool {
+        self.used >= self.quota - self.quota / 8
+    }
 }
 
 /// Asks for a page of the caller's parcels, oldest first. An empty page is the last.
@@ -130,7 +140,8 @@ impl DepositServer {
             database: account.database,
             end: account.end,
             retention_seconds: self.retention.as_secs(),
-            is_nearly_full: used >= self.quota - self.quota / 8,
+            used,
+            quota: self.quota,
         })
     }
 

@@ -122,7 +122,7 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         query::<ModuleChunk>((hash, BTreeSet::from([hash, SecureHash::ZERO]), 1_u32)),
         reply::<ModuleChunk>(vec![5_u8; 8]),
         query::<StoreParcels>(vec![vec![7_u8; 8]]),
-        reply::<StoreParcels>((([8_u8; 16], 1_i64), 2_u64, 3_u64, true)),
+        reply::<StoreParcels>((([8_u8; 16], 1_i64), 2_u64, 3_u64, 4_u64, 5_u64)),
         query::<ListParcels>(1_u64),
         reply::<ListParcels>((9_u64, vec![(1_u64, at, vec![7_u8; 8])])),
         query::<IsServing>(IsServing),

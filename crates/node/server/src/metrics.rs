@@ -9,7 +9,8 @@ use quorate_runtime::metrics::{DURATION_BUCKETS, gauge_value};
 /// Resets the gauges that only an active instance updates, after its services have stopped. A
 /// standby would otherwise report their last values forever.
 pub(crate) fn reset_active_gauges(metrics: &Metrics) {
-    const PREFIXES: [&str; 6] = [
+    const PREFIXES: [&str; 7] = [
+        "quorate_deposits_",
         "quorate_flows",
         "quorate_maintenance_",
         "quorate_notary_",
@@ -25,7 +26,8 @@ pub(crate) fn reset_active_gauges(metrics: &Metrics) {
 
 /// Resets the gauges of the jobs that run on only one instance, after they have moved to another.
 pub(crate) fn reset_singleton_gauges(metrics: &Metrics) {
-    const PREFIXES: [&str; 5] = [
+    const PREFIXES: [&str; 6] = [
+        "quorate_deposits_quota_",
         "quorate_deliveries_",
         "quorate_maintenance_",
         "quorate_notary_check_",

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::dependencies_of;
-use quorate_flow::{ClientTag, Deposit, Finality, Recording, StatesToRecord};
+use quorate_flow::{Deposit, Finality, Recording, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
 use quorate_node_flow_runner::deposits::parcel::{self, Item};
-use quorate_node_flow_runner::deposits::repair::all_workers;
-use quorate_node_flow_runner::notary_status::ask_notary;
+use quorate_node_flow_runner::deposits::repair::{all_workers, known_position};
+use quorate_node_flow_runner::notary_status::{ask_notary, missing_signatures};
 use quorate_node_network::deposit_queries::ListParcels;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Holding, NewAttachment, UnitOfWork};
@@ -76,6 +76,7 @@ impl<'a> DepositRecovery<'a> {
     ) -> Result<Option<String>, RecoveryError> {
         let node = self.ledger.node;
         let stage = format!("Reading deposits from {}", worker.organisation());
+        let known = known_position(&node.prepared.store, worker).await?;
         let mut failure = None;
         let mut from = 0;
         loop {
@@ -92,7 +93,7 @@ impl<'a> DepositRecovery<'a> {
                 if position < from || position == u64::MAX {
                     return Ok(Some("its parcels are not in order".to_owned()));
                 }
-                if from == 0 && position > 0 && Some(stored_at) > newest {
+                if from == 0 && position > known && Some(stored_at) > newest {
                     self.report.expired_before = self.report.expired_before.max(Some(stored_at));
                 }
                 from = position + 1;
@@ -141,8 +142,7 @@ impl<'a> DepositRecovery<'a> {
     async fn complete_and_tag(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         let order = self.spool.in_order();
         let mut rest = order.as_slice();
-        // A tag names its flow's last final transaction, such as a payment and not its merge.
-        let mut tags: BTreeMap<ClientTag, TxId> = BTreeMap::new();
+        let mut tags = BTreeMap::new();
         let mut silent = BTreeSet::new();
         while !rest.is_empty() {
             let done = (order.len() - rest.len()) as u64;
@@ -152,20 +152,31 @@ impl<'a> DepositRecovery<'a> {
             let held = self.holdings(batch.iter().map(|it| it.transaction.id()).collect()).await?;
             for deposit in batch {
                 let id = deposit.transaction.id();
-                let is_final = deposit.transaction.missing_signers().is_empty();
+                let rank = self.rank(&deposit.transaction);
                 if let Some(tag) = deposit.client_tag.filter(|_| !held.contains_key(&id))
-                    && (is_final || !tags.contains_key(&tag))
+                    && tags.get(&tag).is_none_or(|(best, _)| *best <= rank)
                 {
-                    tags.insert(tag, id);
+                    tags.insert(tag, (rank, id));
                 }
                 self.spool.add(deposit).map_err(TemporaryDirectory)?;
             }
         }
-        for tags in Vec::from_iter(tags).chunks(MAX_BATCH_TRANSACTIONS) {
+        let tags = Vec::from_iter(tags.into_iter().map(|(tag, (_, id))| (tag, id)));
+        for tags in tags.chunks(MAX_BATCH_TRANSACTIONS) {
             let unit = UnitOfWork { recovered_client_tags: tags.to_vec(), ..UnitOfWork::new() };
             self.ledger.writer.commit(unit).await?;
         }
         Ok(())
+    }
+
+    /// Orders the transactions of one flow. Its tag should name the payment, and not a merge of coins
+    /// or a rejected attempt.
+    fn rank(&self, transaction: &SignedTransaction) -> (bool, bool, bool) {
+        let me = self.ledger.node.prepared.keys.legal_identity().key().public();
+        let wire = transaction.wire();
+        let mut participants = wire.outputs().iter().flat_map(|output| &output.participants);
+        let is_merge = wire.inputs().len() > 1 && wire.outputs().len() == 1;
+        (participants.any(|key| key != me), transaction.missing_signers().is_empty(), !is_merge)
     }
 
     /// A transaction of a `silent` notary is recorded as in flight, and `notaries` reports that.
@@ -190,8 +201,10 @@ impl<'a> DepositRecovery<'a> {
                 continue;
             };
             for transaction in transactions {
-                let signature = status.signatures.remove(&transaction.id());
-                if let Ok(signed) = transaction.with_signatures(signature) {
+                let Some(signature) = status.signatures.remove(&transaction.id()) else { continue };
+                let mut signatures = missing_signatures(node.peers(), &network, transaction).await;
+                signatures.push(signature);
+                if let Ok(signed) = transaction.with_signatures(signatures) {
                     *transaction = signed;
                 }
             }

@@ -200,7 +200,7 @@ impl<'a> MemberRecovery<'a> {
         self.time_used += started.elapsed();
         self.is_first_pass = false;
         self.needs_pass = match &result {
-            Ok(()) => self.report.unrecovered.count > 0 || self.report.archived > 0,
+            Ok(()) => !self.report.lacks_nothing(),
             Err(error) => matches!(
                 error,
                 PassError::BackchainTooLarge

@@ -6,14 +6,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use prometheus::IntGauge;
 use quorate_flow::Deposit;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
+use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::QueryError;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, UnitOfWork};
+use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -34,6 +35,8 @@ const RECORDING_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RepairError {
+    #[error("the rest of the quota is reserved; the notary must raise notary.maxMemberDepositSize")]
+    Reserved,
     #[error(transparent)]
     Query(#[from] QueryError),
     #[error(transparent)]
@@ -75,23 +78,26 @@ pub fn all_workers(network: &NetworkSnapshot) -> BTreeSet<X500Name> {
     notary_workers(network).into_iter().map(|(_, worker)| worker).collect()
 }
 
-/// Returns the unit after which the node deposits its recent transactions with all workers again.
-pub fn request(network: &NetworkSnapshot) -> UnitOfWork {
-    let mut unit = UnitOfWork::new();
-    unit.settings.extend(all_workers(network).iter().map(|it| (confirmed_setting(it), None)));
-    unit
+/// Returns the position up to which the database knows the node's parcels on `worker`.
+pub async fn known_position(
+    store: &Store,
+    worker: &X500Name,
+) -> Result<u64, quorate_storage::Error> {
+    let text = store.setting(&confirmed_setting(worker)).await?;
+    Ok(parse::<Confirmed>(text.as_deref()).map_or(0, |confirmed| confirmed.end))
 }
 
-/// Notes durably that `workers` lack the transactions that flows are about to record.
-pub(super) async fn note_missed(
-    context: &DepositContext,
+/// Notes durably that `workers` lack the transactions that are recorded from now on.
+pub async fn note_missed<E: From<quorate_storage::Error> + From<CommitError>>(
+    store: &Store,
+    writer: &Writer,
     workers: &[X500Name],
-) -> Result<(), RepairError> {
-    let now = context.store.recording_time().await?;
+) -> Result<(), E> {
+    let now = store.recording_time().await?;
     let mut unit = UnitOfWork::new();
     for worker in workers {
         let name = missed_setting(worker);
-        let earlier = parse::<Missed>(context.store.setting(&name).await?.as_deref());
+        let earlier = parse::<Missed>(store.setting(&name).await?.as_deref());
         // An outage then costs one commit per second, and not one per request.
         if earlier.as_ref().is_none_or(|it| it.last + Duration::from_secs(1) < now) {
             let missed = Missed { first: earlier.map_or(now, |it| it.first), last: now };
@@ -99,24 +105,31 @@ pub(super) async fn note_missed(
         }
     }
     if !unit.settings.is_empty() {
-        context.writer.commit(unit).await?;
+        writer.commit(unit).await?;
     }
     Ok(())
 }
 
-/// Runs for ever. Cancellation-safe.
-pub async fn run(context: DepositContext) {
+/// Runs for ever, and sets `quota_percent` to the highest use of a quota. Cancellation-safe.
+pub async fn run(context: DepositContext, quota_percent: IntGauge) {
     loop {
         let workers = all_workers(&context.network.borrow());
-        let mut checks = Vec::new();
+        let mut queries = Vec::new();
         for worker in &workers {
-            checks.push(check(&context, worker, &workers));
+            queries.push(context.peers.ask(worker, StoreParcels::default(), POLL_INTERVAL));
         }
+        let receipts = join_all(queries).await;
+        let percent = |it: &Receipt| (100.0 * it.used as f64 / it.quota as f64) as i64;
+        quota_percent.set(receipts.iter().flatten().map(percent).max().unwrap_or(0));
         let mut pause = POLL_INTERVAL;
-        let results = join_all(checks).await;
-        for (worker, result) in workers.iter().zip(results) {
+        for (worker, receipt) in workers.iter().zip(receipts) {
+            let Ok(receipt) = receipt else { continue };
+            let repairing = async {
+                repair_lost(&context, worker, &receipt, &workers).await?;
+                repair_missed(&context, worker, &receipt).await
+            };
             // The writer and the health check report a database outage.
-            if let Err(RepairError::Query(error)) = result {
+            if let Err(error @ (RepairError::Query(_) | RepairError::Reserved)) = repairing.await {
                 tracing::warn!(%worker, error = error_chain(&error), "cannot repair deposits");
                 pause = FAILURE_PAUSE;
             }
@@ -125,47 +138,59 @@ pub async fn run(context: DepositContext) {
     }
 }
 
-async fn check(
+/// Deposits the whole retention period again if a worker is new, was restored or has left.
+async fn repair_lost(
     context: &DepositContext,
     worker: &X500Name,
+    receipt: &Receipt,
     workers: &BTreeSet<X500Name>,
 ) -> Result<(), RepairError> {
-    let Ok(receipt) = context.peers.ask(worker, StoreParcels::default(), POLL_INTERVAL).await
-    else {
-        return Ok(());
-    };
-    let store = &context.store;
-    let now = store.recording_time().await?;
-    let oldest = now - Duration::from_secs(receipt.retention_seconds);
+    let DepositContext { store, writer, .. } = context;
+    let name = confirmed_setting(worker);
     let current =
         Confirmed { database: receipt.database, end: receipt.end, workers: workers.clone() };
-    let confirmed = parse::<Confirmed>(store.setting(&confirmed_setting(worker)).await?.as_deref());
-    let is_intact = confirmed.as_ref().is_some_and(|it| {
-        it.database == current.database && it.end <= current.end && it.workers.is_subset(workers)
-    });
-    if !is_intact {
-        deposit_since(context, worker, oldest).await?;
+    match parse::<Confirmed>(store.setting(&name).await?.as_deref()) {
+        Some(last) if last == current => return Ok(()),
+        Some(last)
+            if last.database == current.database
+                && last.end <= current.end
+                && last.workers.is_subset(workers) => {}
+        last => {
+            if last.is_some() {
+                // Flows may be about to record transactions whose deposits are lost too.
+                note_missed::<RepairError>(store, writer, std::slice::from_ref(worker)).await?;
+            }
+            deposit_since(context, worker, receipt, Timestamp::EPOCH).await?;
+        }
     }
-    if confirmed.as_ref() != Some(&current) {
-        let text = serde_json::to_string(&current).ok();
-        context.writer.commit(UnitOfWork::setting(confirmed_setting(worker), text)).await?;
-    }
+    writer.commit(UnitOfWork::setting(name, serde_json::to_string(&current).ok())).await?;
+    Ok(())
+}
 
+/// Deposits what a worker has missed, once it has stopped missing parcels.
+async fn repair_missed(
+    context: &DepositContext,
+    worker: &X500Name,
+    receipt: &Receipt,
+) -> Result<(), RepairError> {
+    let store = &context.store;
     let name = missed_setting(worker);
-    let text = store.setting(&name).await?;
-    let Some(missed) = parse::<Missed>(text.as_deref()) else {
+    let before = store.setting(&name).await?;
+    let Some(missed) = parse::<Missed>(before.as_deref()) else {
         return Ok(());
     };
-    if missed.last + RECORDING_DELAY < now {
-        deposit_since(context, worker, oldest.max(missed.first - RECORDING_DELAY)).await?;
-        let latest = store.setting(&name).await?;
-        // The worker may have missed more meanwhile.
-        let rest = parse::<Missed>(latest.as_deref()).filter(|_| latest != text);
-        let rest = rest.and_then(|it| serde_json::to_string(&Missed { first: now, ..it }).ok());
-        let mut unit = UnitOfWork::setting(name.clone(), rest);
-        unit.expected_settings.push((name, latest));
-        context.writer.commit(unit).await?;
+    let started = store.recording_time().await?;
+    if started < missed.last + RECORDING_DELAY {
+        return Ok(());
     }
+    deposit_since(context, worker, receipt, missed.first - RECORDING_DELAY).await?;
+    // Keep what the worker has missed during this repair.
+    let after = store.setting(&name).await?;
+    let rest = parse::<Missed>(after.as_deref()).filter(|_| after != before);
+    let rest = rest.and_then(|it| serde_json::to_string(&Missed { first: started, ..it }).ok());
+    let mut unit = UnitOfWork::setting(name.clone(), rest);
+    unit.expected_settings.push((name, after));
+    context.writer.commit(unit).await?;
     Ok(())
 }
 
@@ -173,9 +198,15 @@ async fn check(
 async fn deposit_since(
     context: &DepositContext,
     worker: &X500Name,
+    receipt: &Receipt,
     since: Timestamp,
 ) -> Result<(), RepairError> {
+    if receipt.is_nearly_full() {
+        return Err(RepairError::Reserved);
+    }
     let store = &context.store;
+    let retention = Duration::from_secs(receipt.retention_seconds);
+    let since = since.max(store.recording_time().await? - retention);
     let mut packer = Packer::default();
     let mut attachments = BTreeSet::new();
     let mut transactions = 0_u64;
@@ -213,9 +244,11 @@ async fn flush(
     context: &DepositContext,
     worker: &X500Name,
     packer: &mut Packer,
-) -> Result<(), QueryError> {
+) -> Result<(), RepairError> {
     for group in std::mem::take(packer).0.chunks(MAX_PARCELS) {
-        context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?;
+        if context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?.is_nearly_full() {
+            return Err(RepairError::Reserved);
+        }
     }
     Ok(())
 }

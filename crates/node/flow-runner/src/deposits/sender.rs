@@ -11,11 +11,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use prometheus::IntGauge;
 use quorate_identity::X500Name;
-use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
+use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
+use quorate_node_network::peer_queries::{PeerClient, Ping, QueryError};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::parcel::Packer;
 use super::{DepositContext, DepositError, repair};
@@ -28,6 +29,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a request runs before another worker is asked in parallel, or one copy suffices.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
+
+/// The pause between the pings that look for another instance of a silent worker.
+const PING_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a worker that has not responded is asked only if no other does.
 const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
@@ -140,8 +144,11 @@ impl Sender {
         let holders = self.ask(&workers, request).await?;
         if holders.len() < COPIES.min(workers.len()) && !request.0.is_empty() {
             workers.retain(|worker| !holders.contains(worker));
-            let noted = repair::note_missed(&self.context, &workers).await;
-            noted.map_err(|error| DepositError::Unavailable(error_chain(&error)))?;
+            let noted =
+                repair::note_missed(&self.context.store, &self.context.writer, &workers).await;
+            noted.map_err(|error: repair::RepairError| {
+                DepositError::Unavailable(error_chain(&error))
+            })?;
         }
         Ok(())
     }
@@ -167,8 +174,9 @@ impl Sender {
             if (is_stuck || (needs_more && !is_avoided))
                 && let Some(worker) = untried.next()
             {
+                // A request that is dropped unanswered counts as failed.
                 self.failed_at.insert(worker.clone(), Instant::now());
-                let query = peers.ask(worker, request.clone(), QUERY_TIMEOUT);
+                let query = ask_worker(peers, worker, request);
                 queries.push(async move { (worker, query.await) });
                 is_slow = false;
                 continue;
@@ -181,7 +189,8 @@ impl Sender {
             match next {
                 Ok(Some((worker, Ok(receipt)))) => {
                     self.failed_at.remove(worker);
-                    is_nearly_full &= receipt.is_nearly_full;
+                    // One worker with free space suffices.
+                    is_nearly_full &= receipt.is_nearly_full();
                     holders.push(worker.clone());
                 }
                 Ok(Some((worker, Err(error)))) => {
@@ -196,5 +205,25 @@ impl Sender {
         }
         self.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
         Ok(holders)
+    }
+}
+
+/// Sends a request to one worker. Its connection may lead to a hung instance or bridge, so a slow
+/// request is repeated once, as soon as another connection works.
+async fn ask_worker(
+    peers: &PeerClient,
+    worker: &X500Name,
+    request: &StoreParcels,
+) -> Result<Receipt, QueryError> {
+    let repetition = async {
+        sleep(HEDGE_DELAY).await;
+        while peers.ask(worker, Ping, HEDGE_DELAY).await.is_err() {
+            sleep(PING_PAUSE).await;
+        }
+        peers.ask(worker, request.clone(), QUERY_TIMEOUT).await
+    };
+    tokio::select! {
+        result = peers.ask(worker, request.clone(), QUERY_TIMEOUT) => result,
+        Ok(receipt) = repetition => Ok(receipt),
     }
 }

@@ -10,7 +10,7 @@ use crate::commit::{Deposit, StatesToRecord};
 use crate::error::FlowError;
 use crate::journal::{HostRequest, Reply};
 
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The pauses between the attempts at one deposit. Each is about a fifth of the time so far.
@@ -48,7 +48,8 @@ impl Context {
         while !self.try_deposit(&last.transaction, deposits.clone()).await? {
             backoff.pause(self).await?;
         }
-        // A commit for the deposit has put none of the transaction's outputs into the vault.
+        // A commit for the deposit has put no output into the vault. The flow can therefore still
+        // lock the outputs of its new issuance before any other flow sees them.
         if let Some(salt) = unshared.filter(|it| it.as_bytes() == wire.privacy_salt()) {
             self.state.lock().note_secret(salt);
         }
@@ -63,7 +64,7 @@ impl Context {
     ) -> Result<bool, FlowError> {
         let me = self.me().owning_key;
         // No notary decides whether an issuance has happened. If a crash made the flow build another
-        // one, a later recovery would restore both.
+        // one, a later recovery would restore both. The journal is therefore committed first.
         let is_own_issuance = |it: &Deposit| {
             it.states != StatesToRecord::None
                 && !it.transaction.wire().needs_notary()

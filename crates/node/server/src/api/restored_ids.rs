@@ -51,7 +51,7 @@ impl RestoredIds {
         if let Some((_, tx)) = self.recovered(id).await? {
             let message = format!(
                 "client id '{id}' belongs to a flow that was lost when the database was restored; \
-                 that flow sent transaction {tx}, which was recovered from a peer"
+                 that flow made transaction {tx}, which may be final or cancelled"
             );
             return Err(RpcError::new(ErrorCode::Conflict, message).with_remedy(
                 "look up the transaction instead of repeating the request; \

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_ledger::TxId;
+use quorate_ledger::{Timestamp, TxId};
 use quorate_runtime::Tasks;
 use quorate_runtime::operations::Health;
 use quorate_storage::{Error, Store, UnitOfWork};
@@ -43,6 +43,8 @@ pub struct Findings {
     pub held: Vec<TxId>,
     /// The held transactions that the operator has acknowledged without accepting, newest first.
     pub declined: Vec<TxId>,
+    /// A recovery lacked the deposits before this time, which a later run can no longer detect.
+    pub expired_before: Option<Timestamp>,
 }
 
 impl Findings {
@@ -64,6 +66,7 @@ impl Findings {
     pub(super) async fn acknowledge(store: &Store) -> Result<Option<String>, Error> {
         let mut findings = Self::load(store).await?;
         let warning = findings.warning.take();
+        findings.expired_before = None;
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         store.acknowledge(&findings.into_settings()).await?;

@@ -18,8 +18,9 @@ use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDr
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_node_flow_runner::in_flight::InFlightResolver;
 use quorate_node_flow_runner::metrics::{
-    FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, failing_deliveries_gauge,
-    failing_deposits_gauge, overdue_transactions_gauge, scheduling_delay_gauge,
+    FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, deposit_quota_gauge,
+    failing_deliveries_gauge, failing_deposits_gauge, overdue_transactions_gauge,
+    scheduling_delay_gauge,
 };
 use quorate_node_flow_runner::monitor::FlowMonitor;
 use quorate_node_flow_runner::node_flows::NodeFlows;
@@ -531,7 +532,7 @@ impl<'a> Startup<'a> {
         self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
         self.start_deliveries(operations, &jobs);
-        self.start_deposit_upkeep(&jobs);
+        self.start_deposit_maintenance(&jobs);
         self.start_scheduler(&operations.flows, &jobs);
         jobs
     }
@@ -631,15 +632,16 @@ impl<'a> Startup<'a> {
         });
     }
 
-    fn start_deposit_upkeep(&self, jobs: &Tasks) {
+    fn start_deposit_maintenance(&self, jobs: &Tasks) {
         let shutdown = jobs.shutdown().clone();
+        let quota_percent = deposit_quota_gauge(&self.prepared.metrics);
         if let Some(server) = self.deposit_server() {
             jobs.spawn_essential("deposit expiry", async move {
                 shutdown.run(server.expire()).await;
             });
         } else if let Some(context) = self.deposit_context() {
             jobs.spawn_essential("deposit repair", async move {
-                shutdown.run(repair::run(context)).await;
+                shutdown.run(repair::run(context, quota_percent)).await;
             });
         }
     }

@@ -20,8 +20,13 @@ impl NotaryStandIn {
     pub(crate) async fn start(worker: NodeOptions) -> Self {
         let tasks = worker.tasks.clone();
         let node = Box::new(Box::pin(OfflineNode::open(worker)).await.unwrap());
-        let receipt =
-            Receipt { database: ([0; 16], 0), end: 0, retention_seconds: 0, is_nearly_full: false };
+        let receipt = Receipt {
+            database: ([0; 16], 0),
+            end: 0,
+            retention_seconds: 0,
+            used: 0,
+            quota: u64::MAX,
+        };
         let mut router = QueryRouter::new();
         router.register(move |_, _: StoreParcels| ready(Ok(receipt)));
         node.serve(router);
