@@ -48,6 +48,29 @@ Aggregate: TypeAlias = Literal["count"] | AggregateSum | AggregateMin | Aggregat
 """A function that summarises a group of states. As in SQL, all functions except `Count` ignore
 nulls, and return null if no value is left."""
 
+class AggregateValueInteger(TypedDict):
+    """A count, a sum, or a value of an integer column."""
+    integer: str
+
+class AggregateValueDecimal(TypedDict):
+    """An average, such as `-12.500000`."""
+    decimal: str
+
+class AggregateValueText(TypedDict):
+    """A text value."""
+    text: str
+
+class AggregateValueBytes(TypedDict):
+    """A byte string."""
+    bytes: str
+
+AggregateValue: TypeAlias = (
+    Literal["null"] | AggregateValueInteger | AggregateValueDecimal | AggregateValueText |
+    AggregateValueBytes
+)
+"""A value in the result of an aggregate query. In JSON, numbers are strings, because many parsers
+round large numbers."""
+
 StateStatus: TypeAlias = Literal["unconsumed", "consumed", "all"]
 """The consumption status of a vault state."""
 
@@ -187,32 +210,10 @@ Criteria: TypeAlias = (
 
 class AggregateQuery(TypedDict):
     """A query that divides the matching states into groups and summarises each group."""
+    after: NotRequired[list[AggregateValue] | None]
     aggregates: NotRequired[list[Aggregate]]
     criteria: NotRequired[Criteria]
     groupBy: NotRequired[list[Field]]
-
-class AggregateValueInteger(TypedDict):
-    """A count, a sum, or a value of an integer column."""
-    integer: str
-
-class AggregateValueDecimal(TypedDict):
-    """An average, such as `-12.500000`."""
-    decimal: str
-
-class AggregateValueText(TypedDict):
-    """A text value."""
-    text: str
-
-class AggregateValueBytes(TypedDict):
-    """A byte string."""
-    bytes: str
-
-AggregateValue: TypeAlias = (
-    Literal["null"] | AggregateValueInteger | AggregateValueDecimal | AggregateValueText |
-    AggregateValueBytes
-)
-"""A value in the result of an aggregate query. In JSON, numbers are strings, because many parsers
-round large numbers."""
 
 class AppInfo(TypedDict):
     """An application that the node has loaded."""
@@ -493,6 +494,16 @@ class FlowUpdates(TypedDict):
     all: bool
     flows: list[FlowStatus]
 
+class Party(TypedDict):
+    """A participant that can be named in a transaction: an organisation or a notary service."""
+    name: Name
+    owningKey: Key
+
+class FormerNotary(TypedDict):
+    """A retired notary, whose signature is valid only for the transactions in its final history."""
+    identity: Party
+    history: Hash
+
 class Group(TypedDict):
     """One group in the result of an aggregate query. Groups are sorted by key, with nulls last."""
     key: list[AggregateValue]
@@ -516,11 +527,6 @@ HospitalRecord = TypedDict("HospitalRecord", {
 })
 """A flow that is in the flow hospital, either under observation or waiting to retry a failed
 operation."""
-
-class Party(TypedDict):
-    """A participant that can be named in a transaction: an organisation or a notary service."""
-    name: Name
-    owningKey: Key
 
 class Identity(TypedDict):
     """One identity in a network map entry."""
@@ -583,7 +589,7 @@ class Parameters(TypedDict):
     epoch: int
     eventHorizonDays: int
     contracts: NotRequired[ContractPolicy]
-    formerNotaries: NotRequired[list[Party]]
+    formerNotaries: NotRequired[list[FormerNotary]]
 
 class ParametersUpdate(TypedDict):
     """A proposed update to the network parameters."""
@@ -1121,11 +1127,11 @@ class Operations:
         route = Route("transactionDetails", "GET", "/api/v1/transactions/{id}/details", "url", True)
         return cast("TransactionDetails", self._transport.call(route, {"id": id, "offset": offset}))
 
-    def vault_aggregate(self, *, aggregates: list[Aggregate] | None = None, criteria: Criteria | None = None, group_by: list[Field] | None = None) -> list[Group]:
+    def vault_aggregate(self, *, after: list[AggregateValue] | None = None, aggregates: list[Aggregate] | None = None, criteria: Criteria | None = None, group_by: list[Field] | None = None) -> list[Group]:
         """Count, sum or average states in the vault, by group. Permission:
         InvokeRpc.vaultAggregate."""
         route = Route("vaultAggregate", "POST", "/api/v1/vault/aggregate", "json", True)
-        return cast("list[Group]", self._transport.call(route, {"aggregates": aggregates, "criteria": criteria, "groupBy": group_by}))
+        return cast("list[Group]", self._transport.call(route, {"after": after, "aggregates": aggregates, "criteria": criteria, "groupBy": group_by}))
 
     def vault_balances(self) -> Balances:
         """Show the node's balances by unit and issuer. Permission: InvokeRpc.vaultBalances."""

@@ -42,6 +42,7 @@ export interface AggregateMin {
 
 /** A query that divides the matching states into groups and summarises each group. */
 export interface AggregateQuery {
+  after?: Array<AggregateValue> | null;
   aggregates?: Array<Aggregate>;
   criteria?: Criteria;
   groupBy?: Array<Field>;
@@ -437,6 +438,12 @@ export interface FlowUpdates {
   flows: Array<FlowStatus>;
 }
 
+/** A retired notary, whose signature is valid only for the transactions in its final history. */
+export interface FormerNotary {
+  identity: Party;
+  history: Hash;
+}
+
 /** One group in the result of an aggregate query. Groups are sorted by key, with nulls last. */
 export interface Group {
   key: Array<AggregateValue>;
@@ -679,7 +686,7 @@ export interface Parameters {
   epoch: number;
   eventHorizonDays: number;
   contracts?: ContractPolicy;
-  formerNotaries?: Array<Party>;
+  formerNotaries?: Array<FormerNotary>;
 }
 
 /** A proposed update to the network parameters. */
