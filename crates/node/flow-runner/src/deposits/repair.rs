@@ -21,7 +21,6 @@ use tokio::time::sleep;
 
 use super::parcel::{Item, Packer};
 use super::{DepositContext, remember};
-use crate::system::notary_workers;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,7 +74,7 @@ fn parse<T: DeserializeOwned>(setting: Option<&str>) -> Option<T> {
 
 /// Returns the workers of all notaries.
 pub fn all_workers(network: &NetworkSnapshot) -> BTreeSet<X500Name> {
-    notary_workers(network).into_iter().map(|(_, worker)| worker).collect()
+    network.notaries().iter().flat_map(|it| network.serving_nodes(&it.identity.name)).collect()
 }
 
 /// Returns the position up to which the database knows the node's parcels on `worker`.
