@@ -29,7 +29,11 @@ pub(crate) async fn retire(
     abandon_vault: bool,
 ) -> Result<Export, RetirementError> {
     let output = world.directory("history");
-    let run = async |node| notary::retire(node, &output, abandon_vault, &|_, _, _| {}).await;
+    let run = async |mut node: quorate_node::NodeOptions| {
+        // The command runs in the node's process, so it needs another name not to be the lease holder.
+        node.configuration.mutual_exclusion.machine_name = "command".to_owned();
+        notary::retire(node, &output, abandon_vault, &|_, _, _| {}).await
+    };
     command(world, organisation, run).await
 }
 
