@@ -159,6 +159,9 @@ fn print_deposits(deposits: &DepositReport, dry_run: bool) {
     for (worker, reason) in &deposits.failures {
         show!("  NOT READ from {worker}: {reason}");
     }
+    if !deposits.failures.is_empty() {
+        show!("  Clients must not repeat requests until these are read, or they may run twice.");
+    }
     if let Some(time) = deposits.expired_before {
         show!("  EXPIRED: the database is older than the oldest deposit, which is from {time}.");
     }

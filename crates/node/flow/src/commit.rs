@@ -343,6 +343,8 @@ pub struct StepCommit {
     pub outgoing: Vec<Envelope>,
     /// The ledger transactions that the flow recorded in this step.
     pub recordings: Vec<Recording>,
+    /// The tag of the flow's client ID, which is stored with all `recordings` but backchains.
+    pub client_tag: Option<ClientTag>,
     /// The outputs of `recordings` that the flow has soft-locked, each with the number of the
     /// operation that locked it. The store writes the locks together with the states, so that no
     /// other flow can select them. It ignores them if the flow ends in the same commit.

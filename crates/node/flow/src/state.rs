@@ -504,6 +504,7 @@ impl FlowState {
         step.parties = self.sessions.header().parties();
         step.entries = output.entries;
         step.recordings = output.recordings;
+        step.client_tag = self.sessions.header().client_tag;
         step.distributions = output.distributions;
         step.deliveries = output.deliveries;
         step.attachments = output.attachments;

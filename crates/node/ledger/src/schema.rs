@@ -548,7 +548,6 @@ pub const NODE_RELATIONS: &[&str] = &[
     "backchain_staging",
     "backchain_transfers",
     "backchain_transfers_peer",
-    "client_tag_key",
     "contract_modules",
     "counters",
     "database_state",

@@ -1,22 +1,30 @@
-//! Reads the key of this node's client tags, and the tags that ledger recovery has brought back.
+//! Reads the client tags of transactions, and the tags that ledger recovery has brought back.
+
+use std::collections::BTreeMap;
 
 use quorate_flow::ClientTag;
-use quorate_identity::HmacKey;
 use quorate_ledger::TxId;
 
 use crate::Store;
+use crate::columns::id_rows;
+use crate::database::retry_if_disconnected;
 use crate::error::Error;
-use crate::sql::values;
+use crate::sql::{Row, batch, values};
+
+batch!(READ_TAGS, 0, [tx: Bytes],
+    "SELECT t.tx_id, t.client_tag FROM {rows} JOIN transactions t ON t.tx_id = d.tx
+     WHERE t.client_tag IS NOT NULL");
 
 impl Store {
-    /// Returns the secret key from which client tags are derived. It never changes.
-    pub async fn client_tag_key(&self) -> Result<HmacKey, Error> {
-        let operation = "reading the client tag key";
-        let sql = "SELECT secret FROM client_tag_key";
-        match self.fetch_rows(operation, sql, values![]).await?.first() {
-            Some(row) => Ok(HmacKey::new(&row.bytes(0)?)),
-            None => Err(Error::corrupt("client tag key", "its table is empty")),
-        }
+    /// Returns the tags of those transactions among `ids` that a flow with a client id has made.
+    pub async fn client_tags(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, ClientTag>, Error> {
+        let rows = retry_if_disconnected(|| async {
+            let mut reader = self.database().reader().await?;
+            reader.fetch_batch("reading client tags", &READ_TAGS, &[], id_rows(ids)).await
+        });
+        let decode =
+            |row: &Row| Ok((row.tx_id(0)?, ClientTag::from_bytes(row.array(1, "client tag")?)));
+        rows.await?.iter().map(decode).collect()
     }
 
     /// Returns whether ledger recovery has brought back any client tag.

@@ -107,6 +107,7 @@ pub(crate) struct PreparedRecording {
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) finality: Finality,
     pub(crate) states: StatesToRecord,
+    pub(crate) client_tag: Option<quorate_flow::ClientTag>,
     /// The outputs that the vault may keep. Empty unless the transaction is final. They include the
     /// relevant outputs whatever `states` is, because those are kept if the transaction was in flight.
     pub(crate) outputs: Vec<PreparedOutput>,
@@ -205,7 +206,16 @@ impl PreparedUnit {
         };
         let mut outgoing = Vec::new();
         let mut recordings = Vec::new();
+        let mut client_tags = unit.client_tags;
         for step in unit.steps {
+            for recording in &step.recordings {
+                if recording.finality == Finality::InFlight
+                    || recording.states != StatesToRecord::None
+                {
+                    client_tags
+                        .extend(step.client_tag.map(|tag| (recording.transaction.id(), tag)));
+                }
+            }
             prepared.abandoned.extend(step.abandoned());
             prepared.consumed.extend(step.consumed);
             outgoing.extend(step.outgoing);
@@ -240,7 +250,10 @@ impl PreparedUnit {
         outgoing.extend(unit.outgoing);
         prepared.outgoing = outgoing.iter().map(Outgoing::new).collect();
         recordings.extend(unit.recordings);
-        let prepare = |recording| PreparedRecording::new(recording, relevance, schemas);
+        let prepare = |recording: Recording| PreparedRecording {
+            client_tag: client_tags.get(&recording.transaction.id()).copied(),
+            ..PreparedRecording::new(recording, relevance, schemas)
+        };
         prepared.recordings = recordings.into_iter().map(prepare).collect();
         // An invalid request must not reject the unit. The flow's separate request reports it.
         let prepare = |request| PreparedLock::new(request, schemas).ok();
@@ -316,7 +329,16 @@ impl PreparedRecording {
                  queries on that table's columns will not find it"
             );
         }
-        Self { tx, bytes: transaction.encode(), transaction, inputs, finality, states, outputs }
+        Self {
+            tx,
+            bytes: transaction.encode(),
+            transaction,
+            inputs,
+            finality,
+            states,
+            client_tag: None,
+            outputs,
+        }
     }
 }
 

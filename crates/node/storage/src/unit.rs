@@ -66,6 +66,8 @@ pub struct UnitOfWork {
     pub recordings: Vec<Recording>,
     /// Distribution records to write, other than those that flows write.
     pub distributions: Vec<quorate_flow::Distribution>,
+    /// The client tags to store with `recordings`.
+    pub client_tags: BTreeMap<TxId, ClientTag>,
     /// The deliveries that a recovery has brought back.
     pub deliveries: Vec<quorate_flow::Delivery>,
     /// The encrypted parcels that members deposit with this notary worker.

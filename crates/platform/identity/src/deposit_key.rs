@@ -11,6 +11,7 @@ use std::fmt;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
 
+use crate::HmacKey;
 use crate::keys::KeyPair;
 
 const VERSION: u8 = 1;
@@ -70,6 +71,17 @@ impl DepositKey {
             self.cipher(header).open_in_place(nonce, Aad::empty(), &mut message).ok()?.len();
         message.truncate(length);
         Some(message)
+    }
+
+    /// Derives the key of the node's client tags, so that they survive the loss of its database.
+    #[must_use]
+    pub fn client_tag_key(&self) -> HmacKey {
+        let mut secret = zeroize::Zeroizing::new([0; 32]);
+        let info = [b"client tags".as_slice()];
+        let derived =
+            self.0.expand(&info, HKDF_SHA256).and_then(|key| key.fill(secret.as_mut_slice()));
+        derived.expect("HKDF can derive 32 bytes");
+        HmacKey::new(secret.as_slice())
     }
 
     fn cipher(&self, header: &[u8; HEADER_BYTES]) -> LessSafeKey {

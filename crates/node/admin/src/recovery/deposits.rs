@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::dependencies_of;
-use quorate_flow::{Deposit, Finality, Recording, StatesToRecord};
+use quorate_flow::{Deposit, Direction, Distribution, Finality, Recording, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
@@ -39,8 +39,8 @@ pub(super) struct DepositRecovery<'a> {
 }
 
 impl<'a> DepositRecovery<'a> {
-    /// Reads what the database lacks. Call it before recording what members return, because they
-    /// may omit a transaction's client tag. A failure of a worker goes into the report.
+    /// Reads what the database lacks. Call it before recording what members return, so that its
+    /// client tags take precedence over theirs. A failure of a worker goes into the report.
     pub(super) async fn read(
         ledger: &'a Ledger<'a>,
         worker_timeout: Duration,
@@ -126,9 +126,14 @@ impl<'a> DepositRecovery<'a> {
             }
         }
         let held = self.holdings(deposits.iter().map(|it| it.transaction.id()).collect()).await?;
+        let untagged = self.untagged(&deposits).await?;
         for deposit in deposits {
             let is_missing = match held.get(&deposit.transaction.id()) {
-                Some(held) => !held.is_final || held.states < deposit.states,
+                Some(held) => {
+                    !held.is_final
+                        || held.states < deposit.states
+                        || untagged.contains(&deposit.transaction.id())
+                }
                 None => !self.is_void(&deposit.transaction).await?,
             };
             if is_missing {
@@ -136,6 +141,21 @@ impl<'a> DepositRecovery<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the transactions whose client tags the database has lost, even if a member has returned
+    /// them. The client IDs of the others are known, or were freed on purpose.
+    async fn untagged(&self, deposits: &[Deposit]) -> Result<BTreeSet<TxId>, RecoveryError> {
+        let store = &self.ledger.node.prepared.store;
+        let ids = Vec::from_iter(
+            deposits.iter().filter_map(|it| it.client_tag.map(|_| it.transaction.id())),
+        );
+        let tagged = store.client_tags(&ids).await?;
+        let archived = store.tombstones(&ids).await?;
+        Ok(ids
+            .into_iter()
+            .filter(|id| !tagged.contains_key(id) && !archived.contains_key(id))
+            .collect())
     }
 
     /// Adds the notaries' signatures, and stores the client tags of the lost flows.
@@ -149,11 +169,11 @@ impl<'a> DepositRecovery<'a> {
             on_progress("Checking deposits with the notary", done, order.len() as u64);
             let mut batch = self.next_batch(&mut rest)?;
             self.add_signatures(&mut batch, &mut silent).await;
-            let held = self.holdings(batch.iter().map(|it| it.transaction.id()).collect()).await?;
+            let untagged = self.untagged(&batch).await?;
             for deposit in batch {
                 let id = deposit.transaction.id();
                 let rank = self.rank(&deposit.transaction);
-                if let Some(tag) = deposit.client_tag.filter(|_| !held.contains_key(&id))
+                if let Some(tag) = deposit.client_tag.filter(|_| untagged.contains(&id))
                     && tags.get(&tag).is_none_or(|(best, _)| *best <= rank)
                 {
                     tags.insert(tag, (rank, id));
@@ -241,7 +261,7 @@ impl<'a> DepositRecovery<'a> {
         let mut finals =
             BTreeSet::from_iter(held.iter().filter_map(|(id, it)| it.is_final.then_some(*id)));
         let mut unit = UnitOfWork::new();
-        for Deposit { transaction, states, deliveries, .. } in batch {
+        for Deposit { transaction, states, client_tag, deliveries } in batch {
             let id = transaction.id();
             // A backchain must not be in flight, because its outputs would then enter the vault.
             let is_final = finals.contains(&id)
@@ -265,6 +285,10 @@ impl<'a> DepositRecovery<'a> {
             self.report.recovered += u64::from(is_new);
             if states != StatesToRecord::None {
                 self.consented.insert(id);
+                unit.client_tags.extend(client_tag.map(|tag| (id, tag)));
+                if is_final {
+                    unit.distributions.extend(self.distributions(&transaction));
+                }
             }
             let finality = if is_final { Finality::Final } else { Finality::InFlight };
             unit.recordings.push(Recording { transaction, states, finality });
@@ -273,6 +297,32 @@ impl<'a> DepositRecovery<'a> {
         }
         self.ledger.writer.commit(unit).await?;
         Ok(())
+    }
+
+    /// Derives the distribution records of a final transaction, so that a peer which has lost its own
+    /// record too can later recover from this node.
+    fn distributions(&self, transaction: &SignedTransaction) -> Vec<Distribution> {
+        let prepared = &self.ledger.node.prepared;
+        let me = prepared.keys.legal_identity().key().public();
+        let wire = transaction.wire();
+        let (direction, keys): (_, BTreeSet<_>) = match wire.submitter() {
+            None => return Vec::new(),
+            Some(submitter) if submitter != me => (Direction::Received, [submitter].into()),
+            Some(_) => {
+                (Direction::Sent, wire.outputs().iter().flat_map(|it| &it.participants).collect())
+            }
+        };
+        let network = prepared.network.borrow();
+        let peers =
+            network.parties().filter(|it| it.owning_key != *me && keys.contains(&it.owning_key));
+        let record = |peer: &Party| Distribution {
+            tx: wire.id(),
+            peer: peer.name.clone(),
+            direction,
+            visibility: StatesToRecord::OnlyRelevant,
+            client_tag: None,
+        };
+        peers.map(record).collect()
     }
 
     /// Stores the missing attachments of a transaction, or describes one that is not available.

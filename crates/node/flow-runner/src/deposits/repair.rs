@@ -215,6 +215,8 @@ async fn deposit_since(
         let Some((last, ..)) = page.last() else { break };
         after = Some(*last);
         page.retain(|(_, recorded_at, _)| *recorded_at >= since);
+        let ids = Vec::from_iter(page.iter().map(|(id, ..)| *id));
+        let tags = store.client_tags(&ids).await?;
         for (id, _, states) in page {
             let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { continue };
             for id in stored.transaction.wire().attachments() {
@@ -225,7 +227,9 @@ async fn deposit_since(
                     flush(context, worker, &mut packer).await?;
                 }
             }
-            packer.add_item(&Item::Transaction(Deposit::new(&stored.transaction, states)));
+            let client_tag = tags.get(&id).copied();
+            let deposit = Deposit { client_tag, ..Deposit::new(&stored.transaction, states) };
+            packer.add_item(&Item::Transaction(deposit));
             transactions += 1;
             if packer.0.len() >= MAX_PARCELS {
                 flush(context, worker, &mut packer).await?;

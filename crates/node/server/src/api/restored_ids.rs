@@ -1,7 +1,7 @@
 //! Keeps a client id from starting a second flow after a database restore has erased the first.
 //!
 //! There are two kinds of evidence of such a flow. Ledger recovery brings back the tag of its
-//! client id from the peers that it sent a transaction to. A client's automatic retry names the
+//! client id from its deposits and from its peers. A client's automatic retry names the
 //! incarnation of the database that received the first attempt.
 
 use quorate_flow::{ClientId, ClientTag};
@@ -23,11 +23,8 @@ pub(crate) struct RestoredIds {
 
 impl RestoredIds {
     /// Reads the state of the database. Call it each time the instance becomes active.
-    pub(crate) async fn load(store: &Store) -> Result<Self, quorate_storage::Error> {
-        let key = match store.has_recovered_client_tags().await? {
-            true => Some(store.client_tag_key().await?),
-            false => None,
-        };
+    pub(crate) async fn load(store: &Store, key: HmacKey) -> Result<Self, quorate_storage::Error> {
+        let key = store.has_recovered_client_tags().await?.then_some(key);
         Ok(Self { store: store.clone(), incarnation: store.incarnation().await?, key })
     }
 

@@ -209,7 +209,8 @@ impl<'a> ActiveNode<'a> {
             flows: flows.clone(),
             node_flows: NodeFlows::start(node_flows, &services.core),
             queries: prepared.queries(),
-            restored_ids: RestoredIds::load(&prepared.store).await?,
+            restored_ids: RestoredIds::load(&prepared.store, prepared.deposit_key.client_tag_key())
+                .await?,
             acceptor,
             app_retired: Arc::default(),
             writer: writer.clone(),

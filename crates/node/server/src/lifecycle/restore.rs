@@ -278,7 +278,15 @@ fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {
     let own = &prepared.configuration.my_legal_name;
     let network = prepared.network.borrow();
     let names = network.member_names().into_iter();
-    names.filter(|name| *name != own).cloned().collect()
+    let retired = &network.parameters().former_notaries;
+    // The nodes of a retired notary never start again, but may still be in the map.
+    let is_retired = |name: &X500Name| {
+        retired.iter().any(|it| {
+            network.party(&it.identity.name) == Some(&it.identity)
+                && network.can_act_for(name, &it.identity.name)
+        })
+    };
+    names.filter(|name| *name != own && !is_retired(name)).cloned().collect()
 }
 
 /// Returns whether an interrupted recovery has already done the work of [`reset_once`].
@@ -390,6 +398,7 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         staged: None,
         distributions: Vec::new(),
         deliveries: Vec::new(),
+        client_tag: None,
         attachments: Vec::new(),
     }
 }

@@ -204,7 +204,7 @@ impl<'a> Startup<'a> {
         let prepared = self.prepared;
         let writer = &self.writer;
         let core = self.core;
-        machine.set_client_tag_key(prepared.store.client_tag_key().await?);
+        machine.set_client_tag_key(prepared.deposit_key.client_tag_key());
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
         if let Some(notary) = &notary {

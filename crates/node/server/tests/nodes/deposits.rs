@@ -369,7 +369,7 @@ async fn force_killed_issuance_is_deposited_and_completed() {
 async fn lost_parcels_are_repaired() {
     let world = party_and_notary().await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
-    let tx = issue(&a.client().await, "5").await;
+    let tx = issue_once(&a.client().await).await;
     // The repair job runs at each start, so a restart saves the wait for its next poll.
     a.stop().await;
     let a = world.start("PartyA").await;
@@ -387,7 +387,53 @@ async fn lost_parcels_are_repaired() {
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.is_complete(), "{report:?}");
     assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.len(), 1);
+    assert_not_repeated(&world, tx).await;
     notary.stop().await;
+}
+
+async fn issue_once(client: &Client) -> TxId {
+    let id = ClientId::new("once").unwrap();
+    let flow = client.start_flow_with_client_id(id, "cash.Issue", five_pounds()).await.unwrap();
+    serde_json::from_value(flow.result(TIMEOUT).await.unwrap()["tx"].clone()).unwrap()
+}
+
+/// Checks that PartyA refuses the client id of [`issue_once`], and names its transaction.
+async fn assert_not_repeated(world: &TestNetwork, tx: TxId) {
+    let a = world.start("PartyA").await;
+    let id = ClientId::new("once").unwrap();
+    let repeated =
+        a.client().await.start_flow_with_client_id(id, "cash.Issue", five_pounds()).await;
+    assert_contains(&repeated.unwrap_err().to_string(), &tx.to_string());
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_recoveries_get_client_tags_and_distribution_records() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let tx = issue_once(&a.client().await).await;
+    pay(&a.client().await, "2", "PartyB").await.unwrap();
+    wait_until_idle([&a.client().await, &b.client().await]).await;
+
+    // The issuance first returns as a backchain, which has no tag.
+    stop_all([a, notary]).await;
+    delete_database(&world, "PartyA");
+    assert!(!recover(&world, "PartyA", RecoveryOptions::default()).await.is_complete());
+    let notary = world.start("Notary").await;
+    let fetch_only = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    assert!(recover(&world, "PartyA", fetch_only).await.is_complete());
+    assert_not_repeated(&world, tx).await;
+
+    // PartyA recovers from its deposits alone, and is then PartyB's only source.
+    b.stop().await;
+    delete_database(&world, "PartyA");
+    recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let a = world.start("PartyA").await;
+    delete_database(&world, "PartyB");
+    lose_deposits(&world, "PartyB").await;
+    recover(&world, "PartyB", RecoveryOptions::default()).await;
+    assert_eq!(rows(&world, "PartyB", "SELECT 1 FROM vault_states").await.len(), 1);
+    stop_all([a, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

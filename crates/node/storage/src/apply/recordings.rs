@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{Finality, StatesToRecord};
+use quorate_flow::{ClientTag, Finality, StatesToRecord};
 use quorate_ledger::vault::{Cursor, VaultUpdate, page_length};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, TxId};
 
@@ -32,12 +32,13 @@ batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
      FROM {rows} LEFT JOIN transactions t ON t.tx_id = d.tx
      LEFT JOIN archived_transactions a ON a.tx_id = d.tx
      WHERE COALESCE(t.visibility, a.visibility) IS NOT NULL");
-batch!(WRITE_TRANSACTIONS, 2, [tx: Bytes, content: Bytes, state: Int, sight: Int],
-    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
-     SELECT d.tx, d.content, d.state, d.sight, $1, $2 FROM {rows} WHERE true
+batch!(WRITE_TRANSACTIONS, 2, [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes],
+    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation, client_tag)
+     SELECT d.tx, d.content, d.state, d.sight, $1, $2, d.tag FROM {rows} WHERE true
      ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = excluded.status,
         visibility = excluded.visibility, recorded_at = excluded.recorded_at,
-        generation = excluded.generation");
+        generation = excluded.generation,
+        client_tag = COALESCE(transactions.client_tag, excluded.client_tag)");
 batch!(READ_CONSUMPTIONS, 0, [tx: Bytes],
     "SELECT c.tx_id, c.idx, c.consumed_by FROM {rows} JOIN vault_consumptions c ON c.tx_id = d.tx");
 batch!(WRITE_CONSUMPTIONS, 0, [tx: Bytes, number: Int, consumer: Bytes],
@@ -90,6 +91,8 @@ struct TransactionRow {
     visibility: i64,
     /// The encoded transaction. It is decoded only if signatures must be merged.
     bytes: Vec<u8>,
+    /// The tag to store, unless the row has one.
+    client_tag: Option<ClientTag>,
     changed: bool,
 }
 
@@ -216,6 +219,7 @@ async fn store_transactions<'a>(
             status: row.int(1)?,
             visibility: row.int(2)?,
             bytes: row.opt_bytes(3)?.unwrap_or_default(),
+            client_tag: None,
             changed: false,
         };
         stored.insert(row.tx_id(0)?, existing);
@@ -237,7 +241,8 @@ async fn store_transactions<'a>(
         if stored.status == ABSENT {
             voided.extend(values![&tx]);
         } else {
-            rows.extend(values![&tx, stored.bytes, stored.status, stored.visibility]);
+            let tag = stored.client_tag.map(|tag| tag.as_bytes().to_vec());
+            rows.extend(values![&tx, stored.bytes, stored.status, stored.visibility, tag]);
         }
     }
     let scalars = [batch.now(), int(batch.fence.generation())?.into()];
@@ -267,6 +272,7 @@ fn merge<'a>(
         status: ABSENT,
         visibility: 0,
         bytes: Vec::new(),
+        client_tag: None,
         changed: true,
     });
     let before = (existing.status, existing.visibility);
@@ -283,7 +289,9 @@ fn merge<'a>(
         merge_signatures(recording, &existing.bytes)?
     };
     let after = (before.0.max(status), before.1.max(visibility_code(states)));
-    existing.changed |= after != before || bytes != existing.bytes;
+    existing.changed |=
+        after != before || bytes != existing.bytes || recording.client_tag.is_some();
+    existing.client_tag = existing.client_tag.or(recording.client_tag);
     (existing.status, existing.visibility) = after;
     existing.bytes = bytes;
     let becomes_final = is_final && before.0 != FINAL;

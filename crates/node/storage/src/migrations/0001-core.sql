@@ -148,6 +148,7 @@ INSERT INTO counters (name, value) VALUES ('vault', 0), ('flow_changes', {now});
 -- status: 0 in flight, 1 final.
 -- visibility: which outputs the vault keeps: 0 none, 1 relevant, 2 all.
 -- abandoned: 1 if its flow has ended without a result, so that the node cancels it while in flight.
+-- client_tag: the tag of the client id whose flow made the transaction.
 CREATE TABLE transactions (
     tx_id {bytes} NOT NULL PRIMARY KEY,
     bytes {bytes} NOT NULL,
@@ -155,7 +156,8 @@ CREATE TABLE transactions (
     visibility BIGINT NOT NULL,
     recorded_at BIGINT NOT NULL,
     generation BIGINT NOT NULL,
-    abandoned BIGINT NOT NULL DEFAULT 0
+    abandoned BIGINT NOT NULL DEFAULT 0,
+    client_tag {bytes}
 );
 -- Finds the in-flight transactions without scanning the final ones.
 CREATE INDEX transactions_in_flight ON transactions (recorded_at) WHERE status = 0;
@@ -373,13 +375,8 @@ CREATE TABLE flow_changes (
     changes {bytes} NOT NULL
 ) {uncompressed};
 
--- The secret from which the tags of client ids are derived. It is created here, so that every
--- backup contains it.
-CREATE TABLE client_tag_key (secret {bytes} NOT NULL);
-INSERT INTO client_tag_key (secret) VALUES ({random16});
-
 -- The tags of client ids whose flows were lost in a restore, each with a transaction that the flow
--- had sent to a peer.
+-- had made.
 CREATE TABLE recovered_client_tags (
     tag {bytes} NOT NULL PRIMARY KEY,
     tx_id {bytes} NOT NULL

@@ -82,7 +82,7 @@ async fn dump_is_one_snapshot_and_restores_every_table(
     let vault = copy.vault_query(&VaultQuery::default()).await;
     assert_eq!(vault.unwrap().total, Some(300));
     let tables = ["vault_states", "transactions", "flows", "inbox", "outbox"];
-    for table in tables.into_iter().chain(["client_tag_key", coins().table]) {
+    for table in tables.into_iter().chain(["login_key", coins().table]) {
         let original = rows(&node.store, table).await;
         assert!(!original.is_empty(), "{table}");
         assert_eq!(rows(&copy, table).await, original, "{table}");

@@ -402,6 +402,7 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         staged: None,
         distributions: Vec::new(),
         deliveries: Vec::new(),
+        client_tag: None,
         attachments: Vec::new(),
         outcome: None,
     }

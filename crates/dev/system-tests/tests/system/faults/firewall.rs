@@ -366,7 +366,6 @@ async fn ping_witness_survey_and_recovery_pass_through_firewalls() -> Result<()>
         payer.client = node.client().await?;
         settled.push(payer.pay(1, 100).await?);
     }
-    // An empty database has another key for client tags, so the lost client ids are not checked.
     wait_until_idle(&network).await?;
     reconcile(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
     firewalls.clear();

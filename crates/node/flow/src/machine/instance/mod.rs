@@ -430,6 +430,7 @@ impl FlowInstance {
             locked: BTreeMap::new(),
             distributions: Vec::new(),
             deliveries: Vec::new(),
+            client_tag: None,
             attachments: Vec::new(),
             staged: None,
             outcome: None,
