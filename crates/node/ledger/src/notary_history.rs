@@ -10,9 +10,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, SecureHash, SigningError, SigningKey};
 
 use crate::canonical::{self, DecodeError};
-use crate::merkle::{self, MerkleProof};
+use crate::merkle::MerkleProof;
 use crate::reference::TxId;
-use crate::signature::{TransactionSignature, batch_leaf, try_sign_transaction};
+use crate::signature::{TransactionSignature, batch_leaf, try_sign_leaves};
 
 /// The maximum number of transactions in a page.
 pub const PAGE_TRANSACTIONS: u32 = 2_048;
@@ -57,7 +57,7 @@ impl Index {
         let first = prefix(&ids[0]);
         assert!(self.pages.last().is_none_or(|(previous, _)| *previous <= first));
         let leaves = Vec::from_iter(ids.iter().map(batch_leaf));
-        let signature = try_sign_transaction(key, &TxId::new(merkle::root(&leaves)))?;
+        let signature = try_sign_leaves(key, &leaves)?;
         let page = canonical::encode_v1(Page { leaves, signature });
         self.pages.push((first, SecureHash::sha256(&page)));
         self.transactions += ids.len() as u64;

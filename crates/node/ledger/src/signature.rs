@@ -4,7 +4,7 @@
 //! cannot be reused for another purpose, and include the [`SignatureMetadata`].
 //!
 //! A batch signature signs the Merkle root of many transaction IDs, and each transaction gets an
-//! inclusion proof. The leaves are double-hashed, so a batch root never equals a transaction ID.
+//! inclusion proof. The signed bytes say whether the hash is an ID or such a root.
 
 #[cfg(not(target_family = "wasm"))]
 use std::convert::Infallible;
@@ -56,6 +56,16 @@ impl SignaturePurpose {
     pub(crate) fn message(self, content: &[u8]) -> Vec<u8> {
         [self.prefix().as_bytes(), content].concat()
     }
+}
+
+/// The hash that a signature covers.
+///
+/// A transaction ID is a Merkle root too, and the builder of a tear-off chooses its hidden leaves. If
+/// both kinds were signed alike, a signed tear-off would be a batch signature of any transaction.
+#[derive(Clone, Copy)]
+enum Subject {
+    Id(SecureHash),
+    BatchRoot(SecureHash),
 }
 
 /// The platform version and signature scheme that a signer declares. The signature covers this
@@ -155,13 +165,15 @@ impl TransactionSignature {
     ) -> Result<(), TransactionSignatureError> {
         self.check_structure()?;
         let signed = match &self.proof {
-            None => *id.hash(),
-            Some(proof) => proof.root(&[batch_leaf(id)]).map_err(|source| {
-                let by = self.by.clone();
-                TransactionSignatureError::Proof { by, source }
-            })?,
+            None => Subject::Id(*id.hash()),
+            Some(proof) => {
+                proof.root(&[batch_leaf(id)]).map(Subject::BatchRoot).map_err(|source| {
+                    let by = self.by.clone();
+                    TransactionSignatureError::Proof { by, source }
+                })?
+            }
         };
-        let message = signable_for(purpose, &signed, &self.metadata);
+        let message = signable_for(purpose, signed, &self.metadata);
         self.by.verify(&message, &self.signature).map_err(|source| {
             TransactionSignatureError::Invalid { by: self.by.clone(), tx: *id, source }
         })
@@ -185,27 +197,31 @@ impl TransactionSignature {
     }
 }
 
-/// Returns the bytes that a transaction signature covers. `hash` is the transaction ID or the
-/// Merkle root of a batch.
+/// Returns the bytes that a signature without a batch proof covers. `hash` is the transaction ID.
 pub fn signable(hash: &SecureHash, metadata: &SignatureMetadata) -> Vec<u8> {
-    signable_for(SignaturePurpose::Transaction, hash, metadata)
+    signable_for(SignaturePurpose::Transaction, Subject::Id(*hash), metadata)
 }
 
 fn signable_for(
     purpose: SignaturePurpose,
-    hash: &SecureHash,
+    subject: Subject,
     metadata: &SignatureMetadata,
 ) -> Vec<u8> {
-    purpose.message(&canonical::encode(&(hash, metadata)))
+    purpose.message(&match subject {
+        Subject::Id(id) => canonical::encode(&(id, metadata)),
+        Subject::BatchRoot(root) => canonical::encode(&(root, metadata, *b"batch")),
+    })
 }
 
 /// Signs a single transaction ID.
 #[cfg(not(target_family = "wasm"))]
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
-    let Ok(signature) =
-        sign::<Infallible>(SignaturePurpose::Transaction, key.public(), id.hash(), &|bytes| {
-            Ok(key.sign(bytes))
-        });
+    let Ok(signature) = sign::<Infallible>(
+        SignaturePurpose::Transaction,
+        key.public(),
+        Subject::Id(*id.hash()),
+        &|bytes| Ok(key.sign(bytes)),
+    );
     signature
 }
 
@@ -218,7 +234,9 @@ pub fn try_sign_transaction(
     key: &SigningKey,
     id: &TxId,
 ) -> Result<TransactionSignature, SigningError> {
-    sign(SignaturePurpose::Transaction, key.public(), id.hash(), &|message| key.sign(message))
+    sign(SignaturePurpose::Transaction, key.public(), Subject::Id(*id.hash()), &|message| {
+        key.sign(message)
+    })
 }
 
 /// Signs many transactions with one signature over their Merkle root, and returns a signature with
@@ -247,6 +265,16 @@ pub fn try_sign_batch(
     sign_batches(SignaturePurpose::Transaction, key.public(), ids, &|message| key.sign(message))
 }
 
+/// Signs the root of a batch's `leaves`. The result is valid only with a proof.
+#[cfg(not(target_family = "wasm"))]
+pub(crate) fn try_sign_leaves(
+    key: &SigningKey,
+    leaves: &[SecureHash],
+) -> Result<TransactionSignature, SigningError> {
+    let root = Subject::BatchRoot(merkle::root(leaves));
+    sign(SignaturePurpose::Transaction, key.public(), root, &|message| key.sign(message))
+}
+
 /// A function that signs bytes with a fixed key.
 type SignFn<'a, E> = &'a dyn Fn(&[u8]) -> Result<Signature, E>;
 
@@ -259,11 +287,11 @@ pub(crate) fn sign_batches<E>(
     let mut signatures = Vec::with_capacity(ids.len());
     for batch in ids.chunks(MAX_BATCH) {
         if let [id] = batch {
-            signatures.push(sign(purpose, by, id.hash(), signer)?);
+            signatures.push(sign(purpose, by, Subject::Id(*id.hash()), signer)?);
             continue;
         }
         let leaves: Vec<_> = batch.iter().map(batch_leaf).collect();
-        let shared = sign(purpose, by, &merkle::root(&leaves), signer)?;
+        let shared = sign(purpose, by, Subject::BatchRoot(merkle::root(&leaves)), signer)?;
         let proofs = MerkleProof::for_each_leaf(&leaves).into_iter();
         signatures.extend(
             proofs.map(|proof| TransactionSignature { proof: Some(proof), ..shared.clone() }),
@@ -275,14 +303,33 @@ pub(crate) fn sign_batches<E>(
 fn sign<E>(
     purpose: SignaturePurpose,
     by: &PublicKey,
-    hash: &SecureHash,
+    subject: Subject,
     signer: SignFn<'_, E>,
 ) -> Result<TransactionSignature, E> {
     let metadata = SignatureMetadata::for_scheme(by.scheme());
-    let signature = signer(&signable_for(purpose, hash, &metadata))?;
+    let signature = signer(&signable_for(purpose, subject, &metadata))?;
     Ok(TransactionSignature { by: by.clone(), signature, metadata, proof: None })
 }
 
 pub(crate) fn batch_leaf(id: &TxId) -> SecureHash {
     SecureHash::double_hash(id.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signatures_of_ids_and_of_batches_are_not_interchangeable() {
+        let key = KeyPair::generate(SignatureScheme::Ed25519);
+        let ids = [b"shown", b"other"].map(|name| TxId::new(SecureHash::sha256(name)));
+        // The ID of a tear-off whose group hashes are the leaves of a batch.
+        let decoy = TxId::new(merkle::root(&ids.each_ref().map(batch_leaf)));
+        let batch = sign_batch(&key, &ids).remove(1);
+        batch.verify(&ids[1]).unwrap();
+        let proof = batch.proof.clone();
+        let forged = TransactionSignature { proof, ..sign_transaction(&key, &decoy) };
+        forged.verify(&ids[1]).unwrap_err();
+        TransactionSignature { proof: None, ..batch }.verify(&decoy).unwrap_err();
+    }
 }
