@@ -117,3 +117,15 @@ fn notary_change_times_out_if_a_signer_is_silent() {
     assert_contains(&failure(net.result(&flow)), "did not respond");
     assert_eq!(in_flight(&net, "Alice"), 0);
 }
+
+#[test]
+fn silent_payee_cannot_keep_the_payers_coin_locked() {
+    let mut net = net();
+    issue(&mut net, "Alice", "1000");
+    net.stop("Bob");
+    let flow = net.start_by_name("Alice", "cash.Payment", payment("1", "Bob"));
+    net.run_until_idle();
+    net.advance(Duration::from_secs(3601));
+    assert_contains(&failure(net.result(&flow)), "did not respond");
+    pay(&mut net, "Alice", "1000", "Carol");
+}

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_flow::standard::CONTRACT_UPGRADE;
 use quorate_flow::{
     Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX, HostError, HostRequest, LockQuery, Recording,
-    Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy,
+    Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy, StatesToRecord,
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
 use quorate_ledger::limits::MAX_LOAD_BYTES;
@@ -323,6 +323,9 @@ impl FlowHost {
             }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
             HostRequest::Deposit { notary, deposits, attachments, .. } => {
+                // A peer also chooses the backchain that an initiator receives.
+                let is_for_peer =
+                    is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
                 let Some(depositor) = &self.depositor else { return Ok(Reply::Done) };
                 match depositor.deposit(notary.as_ref(), deposits, &attachments, is_for_peer).await
                 {

@@ -33,6 +33,10 @@ const ABORT_MESSAGE: &[u8] = &[];
 /// The submitter could otherwise keep the signer's states locked, and decide at any later time.
 const SUBMITTER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
+/// How long the submitter waits for each message of a party that must sign or accept. A silent party
+/// could otherwise keep its states locked. A party sends nothing while it verifies a long backchain.
+pub(super) const PARTY_TIMEOUT: Duration = Duration::from_secs(3600);
+
 /// Verifies, notarises and records a transaction, and distributes it to the peers of `sessions`,
 /// which must run [`receive_finality`]. Each peer must accept the transaction before it is
 /// notarised, unless its session is marked as [informed](Session::informed).
@@ -42,7 +46,8 @@ const SUBMITTER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// would own a state that it has never received.
 ///
 /// # Errors
-/// Returns an error if verification or notarisation fails, or if a peer rejects the transaction. It
+/// Returns an error if verification or notarisation fails, or if a peer rejects the transaction or
+/// is silent for its session's timeout, which is one hour by default. The transaction
 /// can then never be notarised, unless the error is [`FlowError::InDoubt`]. If the transaction
 /// names no [submitter](quorate_ledger::TransactionBuilder::submitter), even a rejection waits for
 /// the notary to confirm that.
@@ -262,7 +267,9 @@ async fn distribute_in_flight(
     }
     for (session, backchain) in sessions.iter().zip(offers) {
         let states = StatesToRecord::OnlyRelevant;
-        backchain.serve_and_record(ctx, session, states).await?;
+        backchain
+            .serve_and_record(ctx, &session.with_default_timeout(PARTY_TIMEOUT), states)
+            .await?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept, offer, receive_and_verify};
 use crate::standard::cancellation::settle;
+use crate::standard::finality::PARTY_TIMEOUT;
 use crate::standard::notarise::add_signatures;
 
 /// Maximum number of signatures that one party may return.
@@ -57,6 +58,7 @@ async fn request_signatures(
     }
     let mut collected = transaction.clone();
     for (session, backchain) in sessions.iter().zip(offers) {
+        let session = &session.with_default_timeout(PARTY_TIMEOUT);
         let states = StatesToRecord::OnlyRelevant;
         backchain.serve_and_record(ctx, session, states).await?;
         let bytes = session.receive_bytes().await?;
