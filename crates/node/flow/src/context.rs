@@ -59,6 +59,8 @@ pub struct Session {
     service: Option<ServiceFailover>,
     /// How long each receive on this session waits for a message. `None` waits indefinitely.
     timeout: Option<Duration>,
+    /// When every receive times out, however many messages the peer has sent until then.
+    deadline: Option<Timestamp>,
     is_informed: bool,
 }
 
@@ -466,7 +468,15 @@ impl Context {
 
     /// Creates a [`Session`] handle for an existing session of this flow.
     pub(crate) fn attach_session(&self, id: SessionId, peer: X500Name) -> Session {
-        Session { ctx: self.clone(), id, peer, service: None, timeout: None, is_informed: false }
+        Session {
+            ctx: self.clone(),
+            id,
+            peer,
+            service: None,
+            timeout: None,
+            deadline: None,
+            is_informed: false,
+        }
     }
 
     async fn host_request(&self, request: HostRequest) -> Result<Reply, FlowError> {
@@ -597,8 +607,19 @@ impl Session {
         self.with_timeout(self.timeout.unwrap_or(timeout))
     }
 
+    /// Returns a copy of this session whose receives together wait for at most `limit`, or for the
+    /// application's timeout if that is longer.
+    pub(crate) async fn with_total_timeout(&self, limit: Duration) -> Result<Self, FlowError> {
+        let deadline = self.ctx.now().await? + limit.max(self.timeout.unwrap_or_default());
+        Ok(Self { deadline: Some(deadline), ..self.clone() })
+    }
+
     /// Waits for the next message from the peer and returns its raw bytes.
     pub async fn receive_bytes(&self) -> Result<Vec<u8>, FlowError> {
+        if let Some(deadline) = self.deadline {
+            let left = deadline.since(self.ctx.now().await?);
+            return self.receive_bytes_within(Some(self.timeout.unwrap_or(left).min(left))).await;
+        }
         let Some(mut service) = self.service.clone() else {
             return self.receive_bytes_within(self.timeout).await;
         };

@@ -33,8 +33,8 @@ const ABORT_MESSAGE: &[u8] = &[];
 /// The submitter could otherwise keep the signer's states locked, and decide at any later time.
 const SUBMITTER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// How long the submitter waits for each message of a party that must sign or accept. A silent party
-/// could otherwise keep its states locked. A party sends nothing while it verifies a long backchain.
+/// The time in which a party must sign or accept, including the transfer of the backchain. A silent or
+/// slow party could otherwise keep the submitter's states locked.
 pub(super) const PARTY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Verifies, notarises and records a transaction, and distributes it to the peers of `sessions`,
@@ -47,7 +47,7 @@ pub(super) const PARTY_TIMEOUT: Duration = Duration::from_secs(3600);
 ///
 /// # Errors
 /// Returns an error if verification or notarisation fails, or if a peer rejects the transaction or
-/// is silent for its session's timeout, which is one hour by default. The transaction
+/// has not accepted it after an hour (or after its session's timeout). The transaction
 /// can then never be notarised, unless the error is [`FlowError::InDoubt`]. If the transaction
 /// names no [submitter](quorate_ledger::TransactionBuilder::submitter), even a rejection waits for
 /// the notary to confirm that.
@@ -267,9 +267,8 @@ async fn distribute_in_flight(
     }
     for (session, backchain) in sessions.iter().zip(offers) {
         let states = StatesToRecord::OnlyRelevant;
-        backchain
-            .serve_and_record(ctx, &session.with_default_timeout(PARTY_TIMEOUT), states)
-            .await?;
+        let session = session.with_total_timeout(PARTY_TIMEOUT).await?;
+        backchain.serve_and_record(ctx, &session, states).await?;
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ async fn request_signatures(
     }
     let mut collected = transaction.clone();
     for (session, backchain) in sessions.iter().zip(offers) {
-        let session = &session.with_default_timeout(PARTY_TIMEOUT);
+        let session = &session.with_total_timeout(PARTY_TIMEOUT).await?;
         let states = StatesToRecord::OnlyRelevant;
         backchain.serve_and_record(ctx, session, states).await?;
         let bytes = session.receive_bytes().await?;
