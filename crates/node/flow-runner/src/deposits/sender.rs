@@ -25,6 +25,7 @@ use super::{DepositContext, DepositError, repair};
 const COPIES: usize = 2;
 
 const QUEUE_CAPACITY: usize = 1_024;
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a request runs before another worker is asked in parallel, or one copy suffices.
@@ -222,8 +223,22 @@ async fn ask_worker(
         }
         peers.ask(worker, request.clone(), QUERY_TIMEOUT).await
     };
+    let first = async {
+        let started = Instant::now();
+        loop {
+            match peers.ask(worker, request.clone(), QUERY_TIMEOUT).await {
+                // After a takeover, flows resume just before messaging starts.
+                Err(QueryError::Connection(error))
+                    if error.is_not_running() && started.elapsed() < HEDGE_DELAY =>
+                {
+                    sleep(STARTUP_POLL_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    };
     tokio::select! {
-        result = peers.ask(worker, request.clone(), QUERY_TIMEOUT) => result,
+        result = first => result,
         Ok(receipt) = repetition => Ok(receipt),
     }
 }
