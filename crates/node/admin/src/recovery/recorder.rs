@@ -144,6 +144,7 @@ impl<'a> Recorder<'a> {
     pub(super) fn add_exchange(&mut self, record: Distribution, client_tag: Option<ClientTag>) {
         let tagged = client_tag.map(|tag| (tag, record.tx));
         self.batch.recovered_client_tags.extend(tagged);
+        self.batch.client_tags.extend(client_tag.map(|tag| (record.tx, tag)));
         self.batch.distributions.push(record);
     }
 
