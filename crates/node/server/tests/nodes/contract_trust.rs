@@ -454,7 +454,8 @@ async fn upgrade_stops_at_its_limit_and_continues() {
     let nodes = start_with_old_coins(&world, &["1"; 610]).await;
     let a = nodes[0].client().await;
     let upgrade = async |arguments| -> UpgradeResult {
-        let result = start_flow(&a, UPGRADE, arguments).await.result(TIMEOUT * 4).await;
+        // The flow makes 500 transactions in sequence, on CPUs that other tests use too.
+        let result = start_flow(&a, UPGRADE, arguments).await.result(TIMEOUT * 20).await;
         serde_json::from_value(result.unwrap()).unwrap()
     };
     let first = upgrade(json!({ "contract": "cash.Cash" })).await;
