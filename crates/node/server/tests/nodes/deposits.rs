@@ -28,6 +28,7 @@ use crate::ledger_recovery::{
 };
 use crate::map_service::keys_in;
 use crate::metrics::metric_value;
+use crate::notary_recovery;
 use crate::rollback::replace_database;
 use crate::world::*;
 
@@ -558,4 +559,33 @@ async fn delivery_to_an_informed_party_survives_a_rollback() {
     until("PartyB has the coin", async || balance(&payee).await == 1_000).await;
     assert_eq!(balance(&a.client().await).await, 0);
     stop_all([a, b, notary]).await;
+}
+
+/// Makes PartyA issue 5.00 GBP, and restores the notary to the time before. Returns the running
+/// notary, and a backup of the stopped PartyA from that time.
+async fn restore_notary_after_issuance(world: &TestNetwork) -> (ActiveNode, tempfile::TempDir) {
+    let notary = world.start("Notary").await;
+    stop_all([start_repaired(world, 1).await, notary]).await;
+    let backup = back_up(world, "PartyA");
+    let notary_backup = backup_of(world, "Notary").await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "5").await;
+    notary.stop().await;
+    restore(&notary_backup, &world.directory("Notary"), OVERWRITE).await.unwrap();
+    notary_recovery::recover(world, "Notary", false).await;
+    notary_recovery::resume(world, "Notary").await.unwrap();
+    a.stop().await;
+    (world.start("Notary").await, backup)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_before_the_repair_is_incomplete() {
+    let world = party_and_notary().await;
+    let (notary, backup) = restore_notary_after_issuance(&world).await;
+    put_back(&world, "PartyA", &backup);
+    assert!(!recover(&world, "PartyA", dry_run()).await.is_complete());
+    delete_database(&world, "PartyA");
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
+    notary.stop().await;
 }
