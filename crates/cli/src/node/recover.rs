@@ -165,6 +165,12 @@ fn print_deposits(deposits: &DepositReport, dry_run: bool) {
     if let Some(time) = deposits.expired_before {
         show!("  EXPIRED: the database is older than the oldest deposit, which is from {time}.");
     }
+    for worker in &deposits.unrepaired {
+        show!(
+            "  NOT REPAIRED: {worker} was restored, replaced or removed, and this node had not yet \
+             deposited its transactions again."
+        );
+    }
     if deposits.unrecovered.count > 0 {
         show!("  {} could not be recorded:", deposits.unrecovered.count);
         print_examples(&deposits.unrecovered, |(tx, reason)| format!("{tx}: {reason}"));

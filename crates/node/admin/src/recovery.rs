@@ -14,6 +14,7 @@ mod ledger;
 mod member;
 mod notaries;
 mod recorder;
+mod repairs;
 mod spool;
 mod totals;
 
@@ -145,6 +146,9 @@ impl RecoveryReport {
         if let Some(time) = self.deposits.expired_before {
             problems.push(format!("the deposits before {time} have expired"));
         }
+        if let Some(worker) = self.deposits.unrepaired.first() {
+            problems.push(format!("{worker} may have lost deposits that were not repaired"));
+        }
         problems
     }
 
@@ -168,6 +172,8 @@ pub struct DepositReport {
     pub failures: Vec<(X500Name, String)>,
     /// Set if deposits have expired that may be newer than the database.
     pub expired_before: Option<Timestamp>,
+    /// The workers that were restored, replaced or removed after the node's last repair.
+    pub unrepaired: BTreeSet<X500Name>,
 }
 
 /// What one member returned.
@@ -326,6 +332,9 @@ async fn recover(
         findings.warning = Some(report.warning());
         findings.reported_position = store.vault_cursor().await?.0;
         findings.expired_before = report.deposits.expired_before;
+        findings.unrepaired.clone_from(&report.deposits.unrepaired);
+        let since = findings.unread_since.unwrap_or(store.recording_time().await?);
+        findings.unread_since = (!report.deposits.failures.is_empty()).then_some(since);
         findings.held = report.held.keys().copied().collect();
         restore::finish_with(node, &writer, findings.into_unit()).await?;
         Ok(report)
@@ -354,7 +363,9 @@ async fn fetch(
         members.push(member?);
         on_progress("Contacting members", members.len() as u64, member_count);
     }
-    let mut deposits = DepositRecovery::read(ledger, options.member_timeout, on_progress).await?;
+    let mut deposits =
+        DepositRecovery::read(ledger, findings.unread_since, options.member_timeout, on_progress)
+            .await?;
     let recovered = |members: &[MemberRecovery<'_>]| -> u64 {
         members.iter().map(|it| it.report().recovered).sum()
     };
@@ -373,6 +384,7 @@ async fn fetch(
         members.into_iter().map(MemberRecovery::into_report).unzip();
     held.extend(returned.into_iter().flatten());
     deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
+    deposits.report.unrepaired.extend(findings.unrepaired.iter().cloned());
     held.retain(|id, _| !deposits.consented.contains(id));
     Ok(RecoveryReport {
         ended_flows: 0,

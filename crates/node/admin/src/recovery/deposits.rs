@@ -13,13 +13,14 @@ use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
 use quorate_node_flow_runner::deposits::parcel::{self, Item};
-use quorate_node_flow_runner::deposits::repair::{all_workers, known_position};
+use quorate_node_flow_runner::deposits::repair::{all_workers, known_position, stored_marks};
 use quorate_node_flow_runner::notary_status::{ask_notary, missing_signatures};
-use quorate_node_network::deposit_queries::ListParcels;
+use quorate_node_network::deposit_queries::{ListParcels, StoreParcels};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Holding, NewAttachment, UnitOfWork};
 
 use super::ledger::{Ledger, private_directory};
+use super::repairs::Repairs;
 use super::spool::Spool;
 use super::totals::describe_refusal;
 use super::{DepositReport, Examples, OnProgress};
@@ -33,6 +34,7 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(super) struct DepositRecovery<'a> {
     ledger: &'a Ledger<'a>,
     spool: Spool,
+    repairs: Repairs,
     /// The transactions whose states the node had agreed to keep, and that are now recorded.
     pub(super) consented: BTreeSet<TxId>,
     pub(super) report: DepositReport,
@@ -43,25 +45,38 @@ impl<'a> DepositRecovery<'a> {
     /// client tags take precedence over theirs. A failure of a worker goes into the report.
     pub(super) async fn read(
         ledger: &'a Ledger<'a>,
+        unread_since: Option<Timestamp>,
         worker_timeout: Duration,
         on_progress: OnProgress<'_>,
     ) -> Result<Self, RecoveryError> {
         let spool = Spool::new(private_directory()?);
-        let mut recovery =
-            Self { ledger, spool, consented: BTreeSet::new(), report: DepositReport::default() };
+        let mut recovery = Self {
+            ledger,
+            spool,
+            repairs: Repairs::new(unread_since),
+            consented: BTreeSet::new(),
+            report: DepositReport::default(),
+        };
         let prepared = &ledger.node.prepared;
         if prepared.configuration.notary.is_some() {
             return Ok(recovery);
         }
         let newest = prepared.store.last_recording_time().await?;
         let workers = all_workers(&prepared.network.borrow());
-        for worker in workers {
-            let reading = recovery.read_worker(&worker, newest, on_progress);
+        for mark in stored_marks(&prepared.store).await? {
+            recovery.repairs.add(mark);
+        }
+        for worker in &workers {
+            let reading = recovery.read_worker(worker, newest, on_progress);
             let failure = match tokio::time::timeout(worker_timeout, Box::pin(reading)).await {
                 Ok(failure) => failure?,
                 Err(_) => Some("the time is up; raise --member-timeout".to_owned()),
             };
-            recovery.report.failures.extend(failure.map(|reason| (worker, reason)));
+            recovery.report.failures.extend(failure.map(|reason| (worker.clone(), reason)));
+        }
+        // A worker that was not read may have a newer mark.
+        if recovery.report.failures.is_empty() {
+            recovery.report.unrepaired.extend(recovery.repairs.departed(&workers));
         }
         recovery.complete_and_tag(on_progress).await?;
         Ok(recovery)
@@ -85,7 +100,7 @@ impl<'a> DepositRecovery<'a> {
                 Err(error) => return Ok(Some(error_chain(&error))),
             };
             if page.parcels.is_empty() {
-                return Ok(failure);
+                break;
             }
             on_progress(&stage, from, page.end);
             let mut items = Vec::new();
@@ -109,6 +124,15 @@ impl<'a> DepositRecovery<'a> {
             }
             self.keep_missing(items).await?;
         }
+        // This comes last, so that it also shows a restore during the reading.
+        let receipt = match node.peers().ask(worker, StoreParcels::default(), QUERY_TIMEOUT).await {
+            Ok(receipt) => receipt,
+            Err(error) => return Ok(Some(error_chain(&error))),
+        };
+        if failure.is_none() && self.repairs.is_unrepaired(worker, receipt.database) {
+            self.report.unrepaired.insert(worker.clone());
+        }
+        Ok(failure)
     }
 
     async fn keep_missing(&mut self, items: Vec<Item>) -> Result<(), RecoveryError> {
@@ -116,6 +140,7 @@ impl<'a> DepositRecovery<'a> {
         for item in items {
             match item {
                 Item::Transaction(deposit) => deposits.push(deposit),
+                Item::Repaired(mark) => self.repairs.add(mark),
                 Item::Attachment(content) => {
                     if let Ok(attachment) = Attachment::new(content)
                         && self.ledger.attachment_sizes(&[attachment.id()]).await?.is_empty()

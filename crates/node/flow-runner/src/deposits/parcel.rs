@@ -2,10 +2,12 @@
 //!
 //! A parcel is a sequence of [`Piece`]s. An [`Item`] that is too large for one parcel has several.
 
+use std::collections::BTreeSet;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::Deposit;
-use quorate_identity::{DepositKey, SecureHash};
-use quorate_ledger::canonical;
+use quorate_identity::{DepositKey, SecureHash, X500Name};
+use quorate_ledger::{Timestamp, canonical};
 use quorate_node_network::deposit_queries::MAX_PARCEL_BYTES;
 
 /// The space in a parcel, after the overhead of its encryption.
@@ -14,11 +16,24 @@ const CAPACITY: usize = MAX_PARCEL_BYTES - 128;
 /// The space in a piece, after its other fields.
 const PIECE_CAPACITY: usize = CAPACITY - 64;
 
-/// A transaction or an attachment.
+/// A transaction, an attachment or the end of a repair.
 #[derive(BorshSerialize, BorshDeserialize)]
 pub enum Item {
     Transaction(Deposit),
     Attachment(Vec<u8>),
+    Repaired(RepairMark),
+}
+
+/// States that the node has finished its repairs with one database of a worker.
+#[derive(BorshSerialize, BorshDeserialize, serde::Serialize, serde::Deserialize)]
+pub struct RepairMark {
+    pub worker: X500Name,
+    /// The id and the incarnation of that database.
+    pub database: ([u8; 16], i64),
+    /// The workers of all notaries. The node no longer relies on any other.
+    pub workers: BTreeSet<X500Name>,
+    /// The time of the node's database.
+    pub made_at: Timestamp,
 }
 
 /// An encoded [`Item`], or a part of one.

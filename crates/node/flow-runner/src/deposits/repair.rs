@@ -1,6 +1,6 @@
 //! The singleton job that deposits transactions again with a worker that has lost or missed them.
 //!
-//! Two database settings per worker hold its state, so a failover only restarts a repair.
+//! Three database settings per worker hold its state, so a failover only restarts a repair.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,12 +19,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::parcel::{Item, Packer};
+use super::parcel::{Item, Packer, RepairMark};
 use super::{DepositContext, remember};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 1_000;
+const MARK_PREFIX: &str = "depositsRepaired ";
 
 /// The pause after a repair that has failed halfway. Each attempt uses quota.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
@@ -68,6 +69,10 @@ fn missed_setting(worker: &X500Name) -> String {
     format!("depositsMissed {worker}")
 }
 
+fn mark_setting(worker: &X500Name) -> String {
+    format!("{MARK_PREFIX}{worker}")
+}
+
 fn parse<T: DeserializeOwned>(setting: Option<&str>) -> Option<T> {
     serde_json::from_str(setting?).ok()
 }
@@ -84,6 +89,12 @@ pub async fn known_position(
 ) -> Result<u64, quorate_storage::Error> {
     let text = store.setting(&confirmed_setting(worker)).await?;
     Ok(parse::<Confirmed>(text.as_deref()).map_or(0, |confirmed| confirmed.end))
+}
+
+/// Returns the database's last repair mark for each current or former worker.
+pub async fn stored_marks(store: &Store) -> Result<Vec<RepairMark>, quorate_storage::Error> {
+    let texts = store.settings(MARK_PREFIX).await?;
+    Ok(texts.iter().filter_map(|text| parse(Some(text.as_str()))).collect())
 }
 
 /// Notes durably that `workers` lack the transactions that are recorded from now on.
@@ -125,7 +136,8 @@ pub async fn run(context: DepositContext, quota_percent: IntGauge) {
             let Ok(receipt) = receipt else { continue };
             let repairing = async {
                 repair_lost(&context, worker, &receipt, &workers).await?;
-                repair_missed(&context, worker, &receipt).await
+                repair_missed(&context, worker, &receipt).await?;
+                mark_repaired(&context, worker, &receipt, &workers).await
             };
             // The writer and the health check report a database outage.
             if let Err(error @ (RepairError::Query(_) | RepairError::Reserved)) = repairing.await {
@@ -190,6 +202,35 @@ async fn repair_missed(
     let mut unit = UnitOfWork::setting(name.clone(), rest);
     unit.expected_settings.push((name, after));
     context.writer.commit(unit).await?;
+    Ok(())
+}
+
+/// Replaces a worker's outdated repair mark, unless it has yet to get what it has missed.
+async fn mark_repaired(
+    context: &DepositContext,
+    worker: &X500Name,
+    receipt: &Receipt,
+    workers: &BTreeSet<X500Name>,
+) -> Result<(), RepairError> {
+    let store = &context.store;
+    let name = mark_setting(worker);
+    let last = parse::<RepairMark>(store.setting(&name).await?.as_deref());
+    if last.is_some_and(|it| it.database == receipt.database && it.workers == *workers)
+        || store.setting(&missed_setting(worker)).await?.is_some()
+    {
+        return Ok(());
+    }
+    let mark = RepairMark {
+        worker: worker.clone(),
+        database: receipt.database,
+        workers: workers.clone(),
+        made_at: store.recording_time().await?,
+    };
+    let text = serde_json::to_string(&mark).ok();
+    let mut packer = Packer::default();
+    packer.add_item(&Item::Repaired(mark));
+    context.peers.ask(worker, context.seal(&packer.0), QUERY_TIMEOUT).await?;
+    context.writer.commit(UnitOfWork::setting(name, text)).await?;
     Ok(())
 }
 

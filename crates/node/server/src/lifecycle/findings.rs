@@ -3,8 +3,10 @@
 //! The commit that lifts the quarantine stores a warning. Every instance polls it and shows it in
 //! its health reports. It fails no check, because the node works and a restart would not help.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_identity::X500Name;
 use quorate_ledger::{Timestamp, TxId};
 use quorate_runtime::Tasks;
 use quorate_runtime::operations::Health;
@@ -45,6 +47,10 @@ pub struct Findings {
     pub declined: Vec<TxId>,
     /// A recovery lacked the deposits before this time, which a later run can no longer detect.
     pub expired_before: Option<Timestamp>,
+    /// The workers whose lost deposits were not repaired in time. A later repair would hide that.
+    pub unrepaired: BTreeSet<X500Name>,
+    /// Since when recoveries have failed to read all deposits.
+    pub unread_since: Option<Timestamp>,
 }
 
 impl Findings {
@@ -67,6 +73,8 @@ impl Findings {
         let mut findings = Self::load(store).await?;
         let warning = findings.warning.take();
         findings.expired_before = None;
+        findings.unrepaired.clear();
+        findings.unread_since = None;
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         store.acknowledge(&findings.into_settings()).await?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec};
+use quorate_testkit::poll::until;
 use quorate_testkit::postgres::ReplicationMode::{Asynchronous, Synchronous};
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
@@ -136,7 +137,8 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
     let mut results = Vec::new();
     for (round, step) in schedule.iter().enumerate() {
         println!("{step:?}");
-        if matches!(step.fault, Fault::RollBack | Fault::LoseSite) {
+        let loses_commits = matches!(step.fault, Fault::RollBack | Fault::LoseSite);
+        if loses_commits {
             for victim in step.victims {
                 let node = network.node(victim);
                 block_in_place(|| node.rebuild_replica(Asynchronous))?;
@@ -151,6 +153,11 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
         sleep(Duration::from_millis(rng.random_range(0..500))).await;
         inject(&mut network, *step).await.with_context(|| format!("{step:?}"))?;
         wait_for_payments(&loads).await?;
+        if loses_commits && step.victims.contains(&"Notary") && round + 1 < schedule.len() {
+            for payer in ["PartyA", "PartyB"] {
+                wait_for_repair(network.node(payer)).await;
+            }
+        }
     }
 
     let mut in_doubt = Vec::new();
@@ -240,6 +247,18 @@ fn recover_partly(node: &LocalNode) -> Result<()> {
     let losses = ["LOST", "HELD", "could not be recorded"];
     ensure!(!losses.iter().any(|loss| report.contains(loss)), "{report}");
     Ok(())
+}
+
+/// Waits until a member has replaced its lost deposits, which ends the recovery of a notary.
+async fn wait_for_repair(node: &LocalNode) {
+    until("the deposits are repaired", async || {
+        let output = block_in_place(|| node.command(&["recover", "--dry-run"]).output());
+        let output = CommandOutput::from(output.expect("the program runs"));
+        let report = output.text();
+        report.contains("Deposits with the notary")
+            && !["NOT READ", "NOT REPAIRED"].iter().any(|problem| report.contains(problem))
+    })
+    .await;
 }
 
 /// Waits until each load has completed a payment that it started after this call.
