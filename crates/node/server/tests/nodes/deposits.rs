@@ -589,3 +589,40 @@ async fn recovery_before_the_repair_is_incomplete() {
     assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
     notary.stop().await;
 }
+
+/// Waits until the node has the warning `code`, or lacks it, and checks that its probes pass.
+async fn wait_for_warning(node: &ActiveNode, code: &str, is_raised: bool) {
+    until("the warning is up to date", async || {
+        let (status, body) = http(node.operations, "GET", "/healthz", None, "").await;
+        let health = node.socket.check_health().await.unwrap();
+        let shown = [body.contains(code), health.report["depositWarning"].is_string()];
+        status == 200 && health.ok && shown == [is_raised; 2]
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_warns_until_a_recovery_would_be_complete() {
+    let world = party_and_notary().await;
+    let (notary, backup) = restore_notary_after_issuance(&world).await;
+    let a = world.start("PartyA").await;
+    wait_for_warning(&a, "deposit-repair-pending", true).await;
+    wait_for_warning(&a, "deposit-repair-pending", false).await;
+    a.stop().await;
+    put_back(&world, "PartyA", &backup);
+    for options in [dry_run(), RecoveryOptions::default()] {
+        let report = recover(&world, "PartyA", options).await;
+        assert!(report.is_complete() && report.deposits.recovered == 1, "{report:?}");
+    }
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_with_vault_states_warns() {
+    let world = party_and_notary().await;
+    let notary = world.start("Notary").await;
+    wait_for_warning(&notary, "vault-not-deposited", false).await;
+    issue(&notary.client().await, "1").await;
+    wait_for_warning(&notary, "vault-not-deposited", true).await;
+    notary.stop().await;
+}
