@@ -94,6 +94,11 @@ pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitC
                      acknowledge recovery`"
                 );
             }
+            // This leaves the exit code alone, because container probes use it.
+            let deposits = response.report.get(control::DEPOSIT_WARNING_KEY);
+            if let Some(warning) = deposits.and_then(|it| it.as_str()) {
+                message += &format!("; warning: {warning}");
+            }
             let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
             // A node that is draining or has handed over is healthy but accepts no new work.
             let idle = has_flag("draining") || has_flag("handedOver");

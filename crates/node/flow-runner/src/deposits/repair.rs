@@ -97,6 +97,25 @@ pub async fn stored_marks(store: &Store) -> Result<Vec<RepairMark>, quorate_stor
     Ok(texts.iter().filter_map(|text| parse(Some(text.as_str()))).collect())
 }
 
+/// Returns whether a repair with one of `workers` is known to be needed, and has not finished.
+pub async fn is_pending(
+    store: &Store,
+    workers: &BTreeSet<X500Name>,
+) -> Result<bool, quorate_storage::Error> {
+    for worker in workers {
+        let has_missed = store.setting(&missed_setting(worker)).await?.is_some();
+        let seen = parse::<Confirmed>(store.setting(&confirmed_setting(worker)).await?.as_deref());
+        let mark = parse::<RepairMark>(store.setting(&mark_setting(worker)).await?.as_deref());
+        let is_marked = seen
+            .zip(mark)
+            .is_some_and(|(seen, mark)| mark.database == seen.database && mark.workers == *workers);
+        if has_missed || !is_marked {
+            return Ok(!store.transactions_to_deposit(None, 1).await?.is_empty());
+        }
+    }
+    Ok(false)
+}
+
 /// Notes durably that `workers` lack the transactions that are recorded from now on.
 pub async fn note_missed<E: From<quorate_storage::Error> + From<CommitError>>(
     store: &Store,

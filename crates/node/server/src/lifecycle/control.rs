@@ -50,6 +50,9 @@ pub const QUARANTINED: &str = "quarantined";
 /// The field of a health check's report that describes an unacknowledged recovery.
 pub const RECOVERY_WARNING_KEY: &str = "recoveryWarning";
 
+/// The field of a health check's report that says why some transactions may have no deposit.
+pub const DEPOSIT_WARNING_KEY: &str = "depositWarning";
+
 /// An operator's permission for this standby instance to become the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promotion {
@@ -130,6 +133,7 @@ struct Inner {
     pinger: Mutex<Option<Pinger>>,
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
     recovery_warning: Mutex<Option<String>>,
+    deposit_warning: Mutex<Option<&'static str>>,
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
     apps: OnceLock<Arc<AppLoader>>,
@@ -148,6 +152,7 @@ impl NodeControl {
                 pinger: Mutex::new(None),
                 notary_worker: Mutex::new(None),
                 recovery_warning: Mutex::new(None),
+                deposit_warning: Mutex::new(None),
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
                 apps: OnceLock::new(),
@@ -199,6 +204,10 @@ impl NodeControl {
 
     pub(crate) fn set_notary_worker(&self, status: watch::Receiver<WorkerStatus>) {
         *lock(&self.inner.notary_worker) = Some(status);
+    }
+
+    pub(super) fn set_deposit_warning(&self, warning: Option<&'static str>) {
+        *lock(&self.inner.deposit_warning) = warning;
     }
 
     pub(super) fn set_recovery_warning(&self, warning: Option<String>) {
@@ -283,6 +292,9 @@ impl NodeControl {
         let InstanceReport { role, mut report } = self.report();
         if let Some(warning) = self.recovery_warning() {
             report[RECOVERY_WARNING_KEY] = warning.into();
+        }
+        if let Some(warning) = *lock(&self.inner.deposit_warning) {
+            report[DEPOSIT_WARNING_KEY] = warning.into();
         }
         let ok = outcome.is_ok();
         let message = outcome.unwrap_or_else(|error| error.to_string());

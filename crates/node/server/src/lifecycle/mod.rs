@@ -22,6 +22,7 @@ pub mod control;
 mod crls;
 mod database;
 mod departures;
+mod deposit_warning;
 mod findings;
 mod instance;
 mod instance_api;

@@ -104,6 +104,7 @@ impl Node {
         self.control.set_apps(&self.prepared.app_loader);
         self.control.register_quarantine_check(&self.health);
         super::findings::monitor(&self.prepared, &self.control, &self.health, tasks);
+        super::deposit_warning::monitor(&self.prepared, &self.control, &self.health, tasks);
         let operations = Arc::new(InstanceOperations::new(&self, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
         self.prepared.instance_operations = Some(operations);
