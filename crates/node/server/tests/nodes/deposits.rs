@@ -538,8 +538,11 @@ async fn expired_deposits_make_the_recovery_of_an_older_database_incomplete() {
     notary.stop().await;
 }
 
+#[rstest]
+#[case::deposited(false)]
+#[case::repaired(true)]
 #[tokio::test(flavor = "multi_thread")]
-async fn delivery_to_an_informed_party_survives_a_rollback() {
+async fn delivery_to_an_informed_party_survives_a_rollback(#[case] is_repaired: bool) {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let coin = StateRef::new(issue(&a.client().await, "10").await, 0);
@@ -547,8 +550,21 @@ async fn delivery_to_an_informed_party_survives_a_rollback() {
     let backup = back_up(&world, "PartyA");
     let a = start_giver(&world).await;
     let give = Give { coin, attachment: None, is_informed: true };
-    run_ok(&a.client().await, Give::NAME, json!(give)).await;
+    let given = run_ok(&a.client().await, Give::NAME, json!(give)).await;
     a.stop().await;
+    if is_repaired {
+        edit_notary(&world, "DELETE FROM deposits; UPDATE database_state SET incarnation = 1")
+            .await;
+        let a = world.start("PartyA").await;
+        wait_until_deposited(&world, "Notary", serde_json::from_value(given).unwrap()).await;
+        until("the repair is complete", async || {
+            let sql = "SELECT 1 FROM settings
+                WHERE name LIKE 'depositsRepaired %' AND value LIKE '%],1]%'";
+            rows(&world, "PartyA", sql).await.len() == 1
+        })
+        .await;
+        a.stop().await;
+    }
     put_back(&world, "PartyA", &backup);
 
     let b = world.start("PartyB").await;
