@@ -2,6 +2,7 @@
 
 use quorate_flow::Delivery;
 use quorate_identity::PublicKey;
+use quorate_ledger::TxId;
 
 use crate::Store;
 use crate::error::Error;
@@ -23,6 +24,19 @@ impl Store {
             recipients.push(key.map_err(|error| Error::corrupt("recipient of a delivery", error))?);
         }
         Ok(recipients)
+    }
+
+    /// Returns the deliveries of `tx` that are still owed, whether or not they are due.
+    pub async fn deliveries_of(&self, tx: TxId) -> Result<Vec<Delivery>, Error> {
+        let sql = "SELECT recipient, flow FROM deliveries WHERE tx_id = $1";
+        let decode = |row: &Row| {
+            let key = row.text(0)?.parse::<PublicKey>();
+            let recipient =
+                key.map_err(|error| Error::corrupt("recipient of a delivery", error))?;
+            Ok(Delivery { tx, recipient, flow: row.text(1)? })
+        };
+        let rows = self.fetch_rows(OPERATION, sql, values![&tx]).await?;
+        rows.iter().map(decode).collect()
     }
 
     /// Returns up to `limit` deliveries of final transactions to `recipient` that are due, earliest
