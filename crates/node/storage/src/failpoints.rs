@@ -22,6 +22,8 @@ enum Content {
     InFlightRecording,
     FinalRecording,
     NotaryDecision,
+    /// A member's parcel on a notary's worker.
+    Deposit,
     /// A response that neither a flow nor a decision in this database sends, such as a notary
     /// worker's.
     Response,
@@ -63,6 +65,7 @@ fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Con
             });
         }
         contents.extend(unit.settled.iter().map(|_| Content::Settlement));
+        contents.extend(unit.parcels.first().map(|_| Content::Deposit));
         if unit.notary.is_some() {
             contents.push(Content::NotaryDecision);
         } else if unit.steps.is_empty() && !unit.consumed.is_empty() && !unit.outgoing.is_empty() {
@@ -86,6 +89,7 @@ pub(crate) fn before_commit(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLo
             Content::InFlightRecording => fail::fail_point!("commit::before_in_flight_recording"),
             Content::FinalRecording => fail::fail_point!("commit::before_final_recording"),
             Content::NotaryDecision => fail::fail_point!("commit::before_notary_decision"),
+            Content::Deposit => fail::fail_point!("commit::before_deposit"),
             Content::Response => fail::fail_point!("commit::before_response"),
         }
     }
@@ -105,6 +109,7 @@ pub(crate) fn after_commit(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLoc
             Content::InFlightRecording => fail::fail_point!("commit::after_in_flight_recording"),
             Content::FinalRecording => fail::fail_point!("commit::after_final_recording"),
             Content::NotaryDecision => fail::fail_point!("commit::after_notary_decision"),
+            Content::Deposit => fail::fail_point!("commit::after_deposit"),
             Content::Response => fail::fail_point!("commit::after_response"),
         }
     }

@@ -42,6 +42,7 @@ const LEASE: &[&str] = &[ACQUISITION, RENEWAL, RELEASE];
 const NOTARY: &[&str] = &["commit::notary_decision", "mark::write", "mark::sync"];
 /// A worker commits its decision to the shared database, and then the response to its own.
 const WORKER: &[&str] = &["commit::notary_decision", "commit::response"];
+const DEPOSIT: &[&str] = &["commit::deposit"];
 const FIRST_START: &[&str] = &["migration::commit", "mark::creation"];
 
 /// The writes after a rollback, each in the order in which they happen.
@@ -77,7 +78,7 @@ fn failpoints(writes: &[&str]) -> Vec<String> {
 
 #[test]
 fn every_failpoint_has_a_scenario() {
-    let running = [PAYER_FLOWS, RECORDINGS, MESSAGES, LEASE, NOTARY, WORKER, FIRST_START];
+    let running = [PAYER_FLOWS, RECORDINGS, MESSAGES, LEASE, NOTARY, WORKER, DEPOSIT, FIRST_START];
     let recovering = [DETECTION, RESET, NOTARY_STATUS, FETCH, IMPORT, FINISH, RESUME_WORKERS];
     let others = [NOTARY_INIT, TIMELINE, BACKUP, RESTORE, ARCHIVE, ARCHIVE_IMPORT];
     let writes = [&running[..], &recovering, &others].concat().concat();
@@ -339,6 +340,7 @@ sweeps! {
     lease_term: "PartyA", &LEASE[1..];
     notary_decision: "Notary", &NOTARY[..1];
     notary_mark: "Notary", &NOTARY[1..];
+    notary_deposit: "Notary", DEPOSIT;
     worker: "Worker", WORKER;
 }
 
