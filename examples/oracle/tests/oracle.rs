@@ -139,6 +139,9 @@ enum Cheat {
     OtherRate,
     HiddenCommand,
     VisibleCommand,
+    HiddenNotary,
+    OracleAsNotary,
+    OracleAsSubmitter,
 }
 
 impl Flow for Cheat {
@@ -151,15 +154,21 @@ impl Flow for Cheat {
         let mut rate: Rate = session.send_and_receive(&"GBPUSD").await?;
         rate.millionths += u64::from(self == Self::OtherRate);
         let oracles_cash = StateRef::new(TxId::new(ConversionContract.code()), 0);
-        let mut builder = TransactionBuilder::new(party("Notary"))
+        let notary = party(if self == Self::OracleAsNotary { "Oracle" } else { "Notary" });
+        let mut builder = TransactionBuilder::new(notary)
             .add_input(oracles_cash)
             .add_command(attest(&rate, "Oracle"));
+        if self == Self::OracleAsSubmitter {
+            builder = builder.submitter(oracle.owning_key.clone());
+        }
         if matches!(self, Self::HiddenCommand | Self::VisibleCommand) {
             builder = builder.add_command(Command::new("cash.Move", [oracle.owning_key]));
         }
         let wire = builder.build(ctx.entropy().await?).unwrap();
         let tear_off = FilteredTransaction::build(&wire, |part| match part {
             Component::Command(command) => command.kind == ATTEST || self == Self::VisibleCommand,
+            Component::Notary(_) => self != Self::HiddenNotary,
+            Component::Submitter(_) => true,
             _ => false,
         });
         session.send(&tear_off.unwrap()).await?;
@@ -196,6 +205,9 @@ fn oracle_signs_only_the_quoted_rate() {
         (Cheat::OtherRate, "with the quoted rate"),
         (Cheat::HiddenCommand, "not all commands"),
         (Cheat::VisibleCommand, "expected one command"),
+        (Cheat::HiddenNotary, "group Notary"),
+        (Cheat::OracleAsNotary, "notary or the submitter"),
+        (Cheat::OracleAsSubmitter, "notary or the submitter"),
     ] {
         let error = net.run("Mallory", cheat).unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");

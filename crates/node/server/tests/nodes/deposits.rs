@@ -282,6 +282,23 @@ async fn payee_recovers_backchain_and_attachment_without_the_payer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn party_without_outputs_gets_its_distribution_record_back() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client = a.client().await;
+    let coin = StateRef::new(issue(&client, "1").await, 0);
+    let arguments = json!({ "states": [coin], "peers": [name("PartyB")] });
+    run_ok(&client, "test.SpendAgain", arguments).await;
+    stop_all([a, b]).await;
+    delete_database(&world, "PartyA");
+
+    recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let sql = "SELECT 1 FROM distributions WHERE sent = 1 AND peer LIKE '%PartyB%'";
+    assert_eq!(rows(&world, "PartyA", sql).await.len(), 1);
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn parcels_contain_no_plaintext() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;

@@ -8,8 +8,8 @@ use quorate_cash::{CashContract, IssuanceReference, Token, cash};
 use quorate_flow::{Direction, StatesToRecord};
 use quorate_identity::{KeyPair, Party, SignatureScheme};
 use quorate_ledger::{
-    AttachmentId, Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState,
-    TxId, try_sign_transaction,
+    AttachmentId, Command, Contract, SignedTransaction, StateRef, TransactionBuilder,
+    TransactionState, TxId, try_sign_transaction,
 };
 use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
@@ -20,6 +20,7 @@ use quorate_node_network::ledger_queries::{
 use quorate_node_network::peer_queries::QueryRouter;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use rstest::rstest;
 use serde_json::json;
 
 use crate::ledger_recovery::{delete_database, lose_deposits, recover, rows};
@@ -234,8 +235,9 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
     notary.stop().await;
 }
 
+#[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn member_cannot_plant_states_without_consent() {
+async fn member_cannot_plant_states_without_consent(#[values(false, true)] is_oracle: bool) {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let notary = world.start("Notary").await;
     let identity = |organisation| keys_in(&world.directory(organisation)).legal_identity().clone();
@@ -243,11 +245,21 @@ async fn member_cannot_plant_states_without_consent() {
     let notary_identity = identity("Notary");
     let forger = Forger::new(notary_identity.party());
     let me = &forger.party;
-    let gift = forger.sign(forger.issuance(me, &victim));
+    // An oracle signs any transaction whose tear-off shows its command.
+    let sign_issuance = |builder: TransactionBuilder| {
+        if !is_oracle {
+            return forger.sign(builder);
+        }
+        let attest = Command::new("oracle.Attest", [victim.owning_key.clone()]);
+        let signed = forger.sign(builder.add_command(attest));
+        let signature = try_sign_transaction(identity("PartyA").key(), &signed.id()).unwrap();
+        signed.with_signatures([signature]).unwrap()
+    };
+    let gift = sign_issuance(forger.issuance(me, &victim));
     // Both payments are in cash that pairs a member's name with the forger's key.
     let [(first, payment), (second, in_flight)] = ["PartyB", "Notary"].map(|bank| {
         let issuer = Party::new(name(bank), me.owning_key.clone());
-        let issued = forger.sign(forger.issuance(&issuer, me));
+        let issued = sign_issuance(forger.issuance(&issuer, me));
         let builder = forger.output(&issuer, &victim).add_input(StateRef::new(issued.id(), 0));
         (issued, forger.sign(builder.add_command(cash::move_command([me.owning_key.clone()]))))
     });
@@ -258,10 +270,11 @@ async fn member_cannot_plant_states_without_consent() {
         exchange(0, ids[0]),
         exchange(1, ids[1]),
         Exchange { is_final: false, caller_states: StatesToRecord::None, ..exchange(2, ids[2]) },
+        Exchange { caller_states: StatesToRecord::None, ..exchange(3, first.id()) },
     ];
     let offered = [gift, first, payment, second, in_flight];
     let mut router = QueryRouter::new();
-    router.register(|_, _: CountExchanges| ready(Ok(3)));
+    router.register(|_, _: CountExchanges| ready(Ok(4)));
     router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
     router.register(move |_, query: ListExchanges| {
         ready(Ok(if query.after.is_none() { listed.clone() } else { Vec::new() }))
@@ -283,6 +296,7 @@ async fn member_cannot_plant_states_without_consent() {
     let report = recover(&world, "PartyA", options.clone()).await;
     assert_eq!(count("vault_states").await, 0);
     assert_eq!(count("transactions WHERE status = 0").await, 0);
+    assert_eq!(count("distributions WHERE sent = 1").await, 0);
     assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
     for (id, reason) in ids.iter().zip(["other than cash.Move", "list O=PartyB", "O=Notary"]) {
         assert_contains(&report.held[id], "1.00 GBP issued by the unknown key");

@@ -487,3 +487,38 @@ async fn database_with_spent_states_is_refused() {
         }
     }
 }
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn fetch_only_abandons_just_the_transactions_of_lost_flows(
+    #[values(false, true)] from_deposit: bool,
+) {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let payer = a.client().await;
+    issue(&payer, "100").await;
+    start_flow(&payer, "test.Nap", json!({ "millis": 600_000 })).await;
+    stop_all([a, b]).await;
+    let backup = back_up(&world, "PartyA");
+    let a = world.start("PartyA").await;
+    let (_, b) = pause_accepted_payment(&world, &a.client().await).await;
+    a.stop().await;
+    let fetch_abandoned = async || {
+        let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+        let report = recover(&world, "PartyA", options).await;
+        assert_eq!(report.notaries.in_flight, 1, "{report:?}");
+        rows(&world, "PartyA", "SELECT 1 FROM transactions WHERE abandoned = 1").await.len()
+    };
+    assert_eq!(fetch_abandoned().await, 0);
+
+    put_back(&world, "PartyA", &backup);
+    let mut running = vec![notary];
+    if from_deposit {
+        b.stop().await;
+    } else {
+        lose_deposits(&world, "PartyA").await;
+        running.push(b);
+    }
+    assert_eq!(fetch_abandoned().await, 1);
+    stop_all(running).await;
+}

@@ -121,6 +121,32 @@ async fn in_flight_transaction_that_returns_in_a_backchain_produces_its_states(
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn accepted_outputs_enter_the_vault_in_either_order(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let mut expected = BTreeSet::new();
+    for (states, kept) in [(StatesToRecord::None, 1), (StatesToRecord::AllVisible, 2)] {
+        for (currency, is_backchain_first) in [("USD", false), ("GBP", true)] {
+            let amount = if kept == 1 { 5 } else { 6 };
+            let issue = transaction(&[], [coin(amount, currency, &us()), coin(7, "USD", &them())]);
+            let mut steps = [(states, Finality::InFlight), (StatesToRecord::None, Finality::Final)];
+            if is_backchain_first {
+                steps.reverse();
+            }
+            for (states, finality) in steps {
+                assert_eq!(unconsumed(&node).await, expected);
+                node.commit(recording(&issue, states, finality)).await;
+            }
+            expected.extend((0..kept).map(|index| output(&issue, index)));
+            assert_eq!(unconsumed(&node).await, expected);
+            assert_eq!(node.record(&issue).await.vault_updates, []);
+        }
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &them())]);
