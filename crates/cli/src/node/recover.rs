@@ -230,7 +230,7 @@ fn print_states(report: &RecoveryReport, dry_run: bool) {
     }
     if !report.held.is_empty() {
         show!(
-            "{tense}HELD: this node has not signed these transactions, so their states need consent:"
+            "{tense}HELD: nothing proves that this node accepted these transactions, so they need consent:"
         );
         for (tx, description) in &report.held {
             show!("  {tx}: {description}");

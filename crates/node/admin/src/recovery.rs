@@ -351,11 +351,15 @@ async fn fetch(
 ) -> Result<RecoveryReport, RecoveryError> {
     let node = ledger.node;
     let unasked = restore::unasked_members(node, &node.prepared.store).await?;
+    let mut deposits =
+        DepositRecovery::read(ledger, findings.unread_since, options.member_timeout, on_progress)
+            .await?;
+    let deposited = std::mem::take(&mut deposits.consented);
     let names = restore::other_members(node);
     let member_count = names.len() as u64;
     let contacts = names
         .into_iter()
-        .map(|name| MemberRecovery::contact(ledger, options, &findings.declined, name));
+        .map(|name| MemberRecovery::contact(ledger, options, &findings.declined, &deposited, name));
     let mut contacts = futures::stream::iter(contacts).buffered(MAX_CONCURRENT_CONTACTS);
     let mut members = Vec::new();
     on_progress("Contacting members", 0, member_count);
@@ -363,9 +367,6 @@ async fn fetch(
         members.push(member?);
         on_progress("Contacting members", members.len() as u64, member_count);
     }
-    let mut deposits =
-        DepositRecovery::read(ledger, findings.unread_since, options.member_timeout, on_progress)
-            .await?;
     let recovered = |members: &[MemberRecovery<'_>]| -> u64 {
         members.iter().map(|it| it.report().recovered).sum()
     };
@@ -385,7 +386,7 @@ async fn fetch(
     held.extend(returned.into_iter().flatten());
     deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
     deposits.report.unrepaired.extend(findings.unrepaired.iter().cloned());
-    held.retain(|id, _| !deposits.consented.contains(id));
+    held.retain(|id, _| !deposited.contains(id));
     Ok(RecoveryReport {
         ended_flows: 0,
         deposits: deposits.report,

@@ -73,8 +73,8 @@ pub trait App: Send + Sync {
         None
     }
     /// Decides whether `quorate node recover` adds this application's states in a transaction to the
-    /// vault. Recovery runs no flows, so repeat the checks of the responders that accept a
-    /// transaction without signing it.
+    /// vault. Recovery runs no flows, so repeat the checks of the responders. The node asks only
+    /// about a transaction that has no deposit, and that it has not had notarised itself.
     ///
     /// An error holds the transaction for the operator, who sees its text. The default holds all.
     fn check_recovered(&self, _recovered: Recovered<'_>) -> Result<Consent, FlowError> {

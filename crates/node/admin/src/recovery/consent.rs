@@ -1,7 +1,7 @@
 //! Decides whether a recovered transaction may give this node states.
 //!
 //! A member's claim that the node had accepted a transaction proves nothing. Consent comes from the
-//! node's own signature, from its applications or from the operator.
+//! node's deposit or its request to the notary, from its applications or from the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,11 +18,20 @@ use super::ledger::Ledger;
 use super::totals::{describe_refusal, own_outputs};
 
 /// Returns whether a command requires this node's signature, and the transaction has it. A recovery
-/// verifies only required signatures, so any other may be forged. A notarisation is not consent.
-pub(super) fn is_own(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
+/// verifies only required signatures, so any other may be forged. The node may have seen only a tear-off.
+pub(super) fn has_signed(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
     let key = node.prepared.keys.legal_identity().key().public();
     let mut commands = transaction.wire().commands().iter();
     transaction.is_signed_by(key) && commands.any(|command| command.signers.contains(key))
+}
+
+/// Returns whether this node has had a verified transaction notarised. The notary accepts only the
+/// submitter's request, which the node signs only for a transaction that it holds in full.
+pub(super) fn has_submitted(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
+    let key = node.prepared.keys.legal_identity().key().public();
+    transaction.wire().submitter() == Some(key)
+        && has_signed(node, transaction)
+        && transaction.missing_signers().is_empty()
 }
 
 /// Describes the states of a verified transaction and why they lack consent, if they do. `accepted`
@@ -32,7 +41,7 @@ pub(super) fn objection(
     accepted: &BTreeSet<TxId>,
     transaction: &SignedTransaction,
 ) -> Option<String> {
-    if is_own(node, transaction) || accepted.contains(&transaction.id()) {
+    if has_submitted(node, transaction) || accepted.contains(&transaction.id()) {
         return None;
     }
     let wire = transaction.wire();

@@ -35,7 +35,7 @@ pub(super) struct DepositRecovery<'a> {
     ledger: &'a Ledger<'a>,
     spool: Spool,
     repairs: Repairs,
-    /// The transactions whose states the node had agreed to keep, and that are now recorded.
+    /// The lost transactions whose states the node had agreed to keep.
     pub(super) consented: BTreeSet<TxId>,
     pub(super) report: DepositReport,
 }
@@ -197,6 +197,9 @@ impl<'a> DepositRecovery<'a> {
             let untagged = self.untagged(&batch).await?;
             for deposit in batch {
                 let id = deposit.transaction.id();
+                if deposit.states != StatesToRecord::None {
+                    self.consented.insert(id);
+                }
                 let rank = self.rank(&deposit.transaction);
                 if let Some(tag) = deposit.client_tag.filter(|_| untagged.contains(&id))
                     && tags.get(&tag).is_none_or(|(best, _)| *best <= rank)
@@ -309,7 +312,6 @@ impl<'a> DepositRecovery<'a> {
             let is_new = if is_final { finals.insert(id) } else { !held.contains_key(&id) };
             self.report.recovered += u64::from(is_new);
             if states != StatesToRecord::None {
-                self.consented.insert(id);
                 unit.client_tags.extend(client_tag.map(|tag| (id, tag)));
                 if is_final {
                     unit.distributions.extend(self.distributions(&transaction));

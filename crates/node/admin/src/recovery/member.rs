@@ -118,6 +118,8 @@ pub(super) struct MemberRecovery<'a> {
     /// The operator's decisions on held transactions.
     accepted: &'a BTreeSet<TxId>,
     declined: &'a [TxId],
+    /// The transactions whose deposits show that the node had accepted them.
+    deposited: &'a BTreeSet<TxId>,
     held: BTreeMap<TxId, String>,
     is_observed: bool,
     timeout: Duration,
@@ -137,6 +139,7 @@ impl<'a> MemberRecovery<'a> {
         ledger: &'a Ledger<'a>,
         options: &'a RecoveryOptions,
         declined: &'a [TxId],
+        deposited: &'a BTreeSet<TxId>,
         name: X500Name,
     ) -> Result<Self, RecoveryError> {
         let node = ledger.node;
@@ -147,6 +150,7 @@ impl<'a> MemberRecovery<'a> {
             ledger,
             accepted: &options.accepted,
             declined,
+            deposited,
             held: BTreeMap::new(),
             is_observed: options.observed.contains(&name),
             timeout: options.member_timeout,
@@ -452,7 +456,8 @@ impl<'a> MemberRecovery<'a> {
         let held = self.holdings(fetched.transactions.keys().copied()).await?;
         let mut listed: BTreeMap<TxId, &Exchange> =
             exchanges.iter().map(|it| (it.tx, *it)).collect();
-        let mut recorder = Recorder::new(self.ledger, self.accepted, &self.report.name);
+        let mut recorder =
+            Recorder::new(self.ledger, self.accepted, self.deposited, &self.report.name);
         // An invalid ancestor explains the failure of its descendants better than they can.
         let mut first_cause = None;
         for transaction in topological_sort(fetched.transactions) {
@@ -471,8 +476,7 @@ impl<'a> MemberRecovery<'a> {
                     let is_new = before.is_none_or(|held| is_final && !held.is_final);
                     self.report.recovered += u64::from(is_new);
                     if let Some(exchange) = exchange {
-                        let record =
-                            self.own_record(exchange, consent::is_own(self.node, &transaction));
+                        let record = self.own_record(exchange, &transaction);
                         recorder.add_exchange(record, exchange.client_tag);
                     }
                 }
@@ -513,11 +517,13 @@ impl<'a> MemberRecovery<'a> {
     }
 
     /// Derives this node's distribution record from the member's.
-    fn own_record(&self, exchange: &Exchange, is_own: bool) -> Distribution {
-        // `Sent` lets the member fetch the whole backchain, so it requires this node's signature
-        // in addition to the member's claim.
+    fn own_record(&self, exchange: &Exchange, transaction: &SignedTransaction) -> Distribution {
+        // `Sent` lets the member fetch the whole backchain, so the member's claim is not enough.
+        // Nor is consent, which a member can get for a transaction with a secret reference state.
         let direction = match exchange.direction {
-            Direction::Received if is_own => Direction::Sent,
+            Direction::Received if consent::has_submitted(self.node, transaction) => {
+                Direction::Sent
+            }
             _ => Direction::Received,
         };
         let least = exchange.caller_states.min(StatesToRecord::OnlyRelevant);

@@ -49,6 +49,8 @@ pub(super) struct Recorder<'a> {
     ledger: &'a Ledger<'a>,
     /// The transactions to which the operator has consented.
     approved: &'a BTreeSet<TxId>,
+    /// The transactions whose deposits show that the node had accepted them.
+    deposited: &'a BTreeSet<TxId>,
     network: Arc<NetworkSnapshot>,
     member: X500Name,
     /// The transactions that this recorder has accepted as final, which may not be committed yet.
@@ -61,11 +63,13 @@ impl<'a> Recorder<'a> {
     pub(super) fn new(
         ledger: &'a Ledger<'a>,
         approved: &'a BTreeSet<TxId>,
+        deposited: &'a BTreeSet<TxId>,
         member: &X500Name,
     ) -> Self {
         Self {
             ledger,
             approved,
+            deposited,
             network: Arc::clone(&ledger.node.prepared.network.borrow()),
             member: member.clone(),
             accepted: BTreeMap::new(),
@@ -87,11 +91,11 @@ impl<'a> Recorder<'a> {
         // Further signatures could leave no space for those of a stored copy.
         let transaction = transaction.without_unrequired_signatures();
         let missing = transaction.missing_signers();
-        let is_own = consent::is_own(self.ledger.node, &transaction);
+        let has_signed = consent::has_signed(self.ledger.node, &transaction);
         let is_final = missing.is_empty();
         let policy = if is_final || !may_be_in_flight {
             SignaturePolicy::All
-        } else if is_own {
+        } else if has_signed {
             // A node keeps what it has signed, even if other parties have yet to sign.
             SignaturePolicy::AllBut(missing.into_iter().collect())
         } else {
@@ -100,8 +104,14 @@ impl<'a> Recorder<'a> {
         if let Err(rejection) = self.verify(&transaction, &attachments, &policy).await? {
             return Ok(Err(rejection));
         }
-        let was_accepted =
-            before.is_some_and(|it| !it.is_final || it.states > StatesToRecord::None);
+        let was_accepted = self.deposited.contains(&transaction.id())
+            || before.is_some_and(|it| !it.is_final || it.states > StatesToRecord::None);
+        // The node may have shared its own transaction only as backchain, such as an issuance to
+        // itself. Its states must then enter the vault or be reported as held.
+        let states = match has_signed || was_accepted {
+            true => states.max(StatesToRecord::OnlyRelevant),
+            false => states,
+        };
         // An in-flight transaction enters the vault when it becomes final, whatever `states` is.
         let needs_consent = !was_accepted && (!is_final || states > StatesToRecord::None);
         let objection = needs_consent
@@ -121,12 +131,6 @@ impl<'a> Recorder<'a> {
                 uploader: format!("recovery from {}", self.member),
             });
         }
-        // The node's own transactions were in its vault, even those that it has shared only as
-        // backchain, such as issuances to itself.
-        let states = match is_own || was_accepted {
-            true => states.max(StatesToRecord::OnlyRelevant),
-            false => states,
-        };
         let finality = match is_final {
             true => Finality::Final,
             false => Finality::InFlight,
