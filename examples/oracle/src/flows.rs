@@ -6,8 +6,8 @@ use quorate_flow::standard::finalise;
 use quorate_flow::{Context, Flow, FlowError, HttpRequest, Responder, Session};
 use quorate_identity::X500Name;
 use quorate_ledger::{
-    Command, Component, ContractState, FilteredTransaction, SignedTransaction, TransactionBuilder,
-    TransactionSignature, TransactionState, WireTransaction, canonical,
+    Command, Component, ComponentGroup, ContractState, FilteredTransaction, SignedTransaction,
+    TransactionBuilder, TransactionSignature, TransactionState, WireTransaction, canonical,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -63,8 +63,12 @@ impl Flow for Convert {
         };
         let wire = build(&ctx, &conversion).await?;
 
-        let is_rate = |part: &Component| matches!(part, Component::Command(c) if c.kind == ATTEST);
-        let tear_off = FilteredTransaction::build(&wire, is_rate).map_err(failed)?;
+        let is_shown = |part: &Component| match part {
+            Component::Command(command) => command.kind == ATTEST,
+            Component::Notary(_) | Component::Submitter(_) => true,
+            _ => false,
+        };
+        let tear_off = FilteredTransaction::build(&wire, is_shown).map_err(failed)?;
         let mut signatures: Vec<TransactionSignature> = session.send_and_receive(&tear_off).await?;
         signatures.extend(ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?);
         let signed = SignedTransaction::new(wire, signatures).map_err(failed)?;
@@ -108,6 +112,13 @@ impl Responder for Attest {
         match tear_off.commands()[..] {
             [(_, only)] if only.kind == ATTEST && only.data == canonical::encode(&rate) => {}
             _ => return Err(failed("expected one command, with the quoted rate")),
+        }
+        // The list of notaries can change, and a recovery trusts what its node has submitted.
+        tear_off.check_all_visible(ComponentGroup::Notary).map_err(failed)?;
+        tear_off.check_all_visible(ComponentGroup::Submitter).map_err(failed)?;
+        let notary = tear_off.notary().map(|it| &it.owning_key);
+        if [notary, tear_off.submitter()].contains(&Some(&key)) {
+            return Err(failed("the oracle cannot be the notary or the submitter"));
         }
         let signatures = ctx.sign(tear_off.id(), vec![key]).await?;
         session.send(&signatures).await

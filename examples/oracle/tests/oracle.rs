@@ -12,7 +12,7 @@ use quorate_flow::{
 };
 use quorate_ledger::{
     Command, Component, ComponentGroup, Contract, FilteredTransaction, StateRef, Timestamp,
-    TransactionBuilder, TxId,
+    TransactionBuilder, TransactionState, TxId,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -87,7 +87,15 @@ fn oracle_signs_without_seeing_the_amount() {
         }
     }
     visible.dedup();
-    assert_eq!(visible, [ComponentGroup::Commands, ComponentGroup::Signers]);
+    assert_eq!(
+        visible,
+        [
+            ComponentGroup::Commands,
+            ComponentGroup::Notary,
+            ComponentGroup::Signers,
+            ComponentGroup::Submitter
+        ]
+    );
 }
 
 #[test]
@@ -155,9 +163,16 @@ impl Flow for Cheat {
         rate.millionths += u64::from(self == Self::OtherRate);
         let oracles_cash = StateRef::new(TxId::new(ConversionContract.code()), 0);
         let notary = party(if self == Self::OracleAsNotary { "Oracle" } else { "Notary" });
-        let mut builder = TransactionBuilder::new(notary)
-            .add_input(oracles_cash)
-            .add_command(attest(&rate, "Oracle"));
+        let mut builder =
+            TransactionBuilder::new(notary.clone()).add_command(attest(&rate, "Oracle"));
+        builder = if self == Self::OracleAsNotary {
+            // With an input, the builder would refuse a notary that is also a signer.
+            let oracle = oracle.clone();
+            let state = Conversion { owner: ctx.me(), oracle, rate, amount: 1, converted: 1 };
+            builder.add_output(TransactionState::new(&state, ConversionContract.code(), notary))
+        } else {
+            builder.add_input(oracles_cash)
+        };
         if self == Self::OracleAsSubmitter {
             builder = builder.submitter(oracle.owning_key.clone());
         }
