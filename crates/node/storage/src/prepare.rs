@@ -172,6 +172,7 @@ impl PreparedUnit {
             witnesses: unit.witness.into_iter().collect(),
             consumed_in: unit.consumed_in,
             consumed_elsewhere: unit.consumed_elsewhere,
+            abandoned: unit.abandoned,
             unscheduled: unit.unscheduled,
             rescheduled: unit.rescheduled,
             distributions: unit.distributions,

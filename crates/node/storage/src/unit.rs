@@ -64,6 +64,8 @@ pub struct UnitOfWork {
     pub outgoing: Vec<Envelope>,
     /// Ledger transactions to record, other than those that flows record.
     pub recordings: Vec<Recording>,
+    /// In-flight transactions that have no flow, so that the node must cancel them.
+    pub abandoned: Vec<TxId>,
     /// Distribution records to write, other than those that flows write.
     pub distributions: Vec<quorate_flow::Distribution>,
     /// The client tags to store with `recordings`.

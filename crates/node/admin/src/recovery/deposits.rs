@@ -317,6 +317,10 @@ impl<'a> DepositRecovery<'a> {
                     unit.distributions.extend(self.distributions(&transaction));
                 }
             }
+            if is_new && !is_final {
+                // Its flow was lost with it.
+                unit.abandoned.push(id);
+            }
             let finality = if is_final { Finality::Final } else { Finality::InFlight };
             unit.recordings.push(Recording { transaction, states, finality });
             unit.deliveries.extend(deliveries);

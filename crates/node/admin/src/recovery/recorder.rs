@@ -137,6 +137,9 @@ impl<'a> Recorder<'a> {
         };
         if is_final {
             self.accepted.insert(transaction.id(), transaction.clone());
+        } else if before.is_none() {
+            // Its flow was lost with it.
+            self.batch.abandoned.push(transaction.id());
         }
         self.batch_bytes += transaction.encoded_len();
         self.batch.recordings.push(Recording { transaction, states, finality });

@@ -388,7 +388,7 @@ async fn lift_quarantine(
         let sql = "UPDATE database_state SET quarantine = NULL";
         let operation = "lifting the quarantine";
         batch.connection.execute(operation, sql, values![]).await?;
-        // A recovery ends all flows, and fetches in-flight transactions whose flows it has lost.
+        // A recovery has ended all flows, unless it only fetched.
         let sql = "UPDATE transactions SET abandoned = 1 WHERE status = 0
                    AND NOT EXISTS (SELECT 1 FROM flows WHERE finished_at IS NULL)";
         batch.connection.execute(operation, sql, values![]).await?;
