@@ -50,6 +50,8 @@ pub(crate) struct Store {
     pub(crate) vault: Vault,
     pub(crate) transactions: BTreeMap<TxId, SignedTransaction>,
     pub(crate) in_flight: BTreeMap<TxId, (SignedTransaction, Timestamp)>,
+    /// The outputs to keep of each in-flight transaction.
+    pub(crate) accepted: BTreeMap<TxId, StatesToRecord>,
     pub(crate) attachments: BTreeMap<AttachmentId, Attachment>,
     pub(crate) staging: StagingArea,
     pub(crate) deliveries: Deliveries,
@@ -144,12 +146,19 @@ impl Store {
         let id = recording.transaction.id();
         let transaction = recording.transaction;
         match recording.finality {
-            Finality::InFlight if self.transactions.contains_key(&id) => {}
             Finality::InFlight => {
+                let accepted = self.accepted.entry(id).or_insert(StatesToRecord::OnlyRelevant);
+                *accepted = recording.states.max(*accepted);
+                if let Some(stored) = self.transactions.get(&id).cloned() {
+                    return self.add_final(stored, recording.states, me, now);
+                }
                 let since = self.in_flight.get(&id).map_or(now, |(_, since)| *since);
                 self.in_flight.insert(id, (transaction, since));
             }
-            Finality::Void => drop(self.in_flight.remove(&id)),
+            Finality::Void => {
+                self.in_flight.remove(&id);
+                self.accepted.remove(&id);
+            }
             Finality::Final => {
                 // A real node trusts its flows here, and would store states that cannot be spent.
                 if let Err(error) = transaction.verify_required_signatures() {
@@ -175,10 +184,8 @@ impl Store {
     ) {
         let id = transaction.id();
         let wire = transaction.wire();
-        let states = match self.in_flight.remove(&id) {
-            Some(_) => states.max(StatesToRecord::OnlyRelevant),
-            None => states,
-        };
+        self.in_flight.remove(&id);
+        let states = self.accepted.remove(&id).map_or(states, |accepted| accepted.max(states));
         let mut outputs = wire.outputs_with_refs();
         outputs.retain(|output| match states {
             StatesToRecord::None => false,

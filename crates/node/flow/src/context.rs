@@ -218,7 +218,7 @@ impl Context {
     ) -> Result<(), FlowError> {
         let kept = match finality {
             Finality::Void => return self.record_deposited(transactions, states, finality).await,
-            Finality::InFlight => StatesToRecord::OnlyRelevant,
+            Finality::InFlight => states.max(StatesToRecord::OnlyRelevant),
             Finality::Final => states,
         };
         self.deposit(transactions.iter().map(|it| self.deposit_of(it, kept)).collect()).await?;

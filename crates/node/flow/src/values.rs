@@ -53,7 +53,8 @@ pub enum StatesToRecord {
 )]
 pub enum Finality {
     /// The transaction is stored before notarisation, so that it cannot be notarised without every
-    /// participant having a copy. The vault is not updated.
+    /// participant having a copy. The selected outputs, and at least the relevant ones, enter the
+    /// vault as soon as the node holds the transaction as final.
     InFlight,
     /// The transaction is notarised or does not need a notary.
     Final,

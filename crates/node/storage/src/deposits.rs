@@ -79,7 +79,8 @@ impl Store {
         after: Option<TxId>,
         limit: u32,
     ) -> Result<Vec<(TxId, Timestamp, StatesToRecord)>, Error> {
-        let sql = "SELECT tx_id, recorded_at, CASE WHEN status = 0 THEN 1 ELSE visibility END
+        let sql =
+            "SELECT tx_id, recorded_at, CASE WHEN status = 0 THEN accepted ELSE visibility END
                    FROM transactions WHERE tx_id > $1 ORDER BY tx_id LIMIT $2";
         let after = after.map(|id| id.as_bytes().to_vec()).unwrap_or_default();
         let rows = self.fetch_rows(OPERATION, sql, values![after, limit]).await?;

@@ -127,6 +127,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) consumed_in: Vec<(InboxId, PartitionSet)>,
     pub(crate) outgoing: Vec<Outgoing>,
     pub(crate) recordings: Vec<PreparedRecording>,
+    /// The filter with which `recordings` were prepared.
+    pub(crate) relevance: Relevance,
     /// See [`quorate_flow::StepCommit::abandoned`].
     pub(crate) abandoned: Vec<TxId>,
     pub(crate) deliveries: Vec<quorate_flow::Delivery>,
@@ -168,6 +170,7 @@ pub(crate) struct PreparedUnit {
 impl PreparedUnit {
     pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, schemas: &Schemas) -> Self {
         let mut prepared = Self {
+            relevance: relevance.clone(),
             received: unit.received,
             witnesses: unit.witness.into_iter().collect(),
             consumed_in: unit.consumed_in,

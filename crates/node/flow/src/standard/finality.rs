@@ -341,7 +341,13 @@ async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
     super::consent::check_offer(ctx, &transaction).await?;
     let deposit = ctx.deposit_of(&transaction, states.max(StatesToRecord::OnlyRelevant));
     received.record_receipt(ctx, session, Some(deposit)).await?;
-    record_in_flight(ctx, &transaction).await?;
+    if states == StatesToRecord::AllVisible {
+        // The node must keep all outputs even if this flow ends before the transaction is final.
+        let transactions = vec![transaction.without_unrequired_signatures()];
+        ctx.record_deposited(transactions, states, Finality::InFlight).await?;
+    } else {
+        record_in_flight(ctx, &transaction).await?;
+    }
     ctx.reach_stage(&transaction, Stage::InDoubt);
     Ok(transaction)
 }

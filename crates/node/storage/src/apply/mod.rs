@@ -256,7 +256,7 @@ pub(crate) async fn apply(
     let mut consumed = queues::consumed_ids(units)?;
     queues::receive(batch, units, sequences, &mut consumed, &mut committed).await?;
     let inbox_deletion = queues::consume(batch, units, consumed).await?;
-    recordings::apply(batch, units, recording_reads, &mut committed).await?;
+    let owed = recordings::apply(batch, units, recording_reads, &mut committed).await?;
     let steps = flows::apply(batch, units)?;
     queues::send(batch, units, &responses, outbox_numbers, &mut committed).await?;
     queues::replace(batch, units).await?;
@@ -277,6 +277,9 @@ pub(crate) async fn apply(
     inbox_deletion.check(batch)?;
     steps.check(batch)?;
     schedules::pause_replacements(batch, units).await?;
+    if !owed.is_empty() {
+        Box::pin(recordings::produce_owed(batch, units, owed, &mut committed)).await?;
+    }
     recordings::abandon(batch, units).await?;
     deliveries::apply(batch, units).await?;
     flows::delete_results(batch, units, &mut committed).await?;

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{ClientTag, Finality, StatesToRecord};
+use quorate_flow::{ClientTag, Finality, Recording, StatesToRecord};
 use quorate_ledger::vault::{Cursor, VaultUpdate, page_length};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, TxId};
 
@@ -28,16 +28,19 @@ use crate::unit::{Committed, RejectionError};
 // An archived transaction has the status `ABSENT`, but keeps its visibility, so that its outputs
 // are not produced again.
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
-    "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes
+    "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes,
+        COALESCE(t.accepted, 0)
      FROM {rows} LEFT JOIN transactions t ON t.tx_id = d.tx
      LEFT JOIN archived_transactions a ON a.tx_id = d.tx
      WHERE COALESCE(t.visibility, a.visibility) IS NOT NULL");
-batch!(WRITE_TRANSACTIONS, 2, [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes],
-    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation, client_tag)
-     SELECT d.tx, d.content, d.state, d.sight, $1, $2, d.tag FROM {rows} WHERE true
+batch!(WRITE_TRANSACTIONS, 2,
+    [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes, agreed: Int],
+    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation, client_tag,
+        accepted)
+     SELECT d.tx, d.content, d.state, d.sight, $1, $2, d.tag, d.agreed FROM {rows} WHERE true
      ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = excluded.status,
         visibility = excluded.visibility, recorded_at = excluded.recorded_at,
-        generation = excluded.generation,
+        generation = excluded.generation, accepted = excluded.accepted,
         client_tag = COALESCE(transactions.client_tag, excluded.client_tag)");
 batch!(READ_CONSUMPTIONS, 0, [tx: Bytes],
     "SELECT c.tx_id, c.idx, c.consumed_by FROM {rows} JOIN vault_consumptions c ON c.tx_id = d.tx");
@@ -89,12 +92,18 @@ const FINAL: i64 = 1;
 struct TransactionRow {
     status: i64,
     visibility: i64,
+    /// The outputs that the node has agreed to keep by recording the transaction as in flight.
+    accepted: StatesToRecord,
     /// The encoded transaction. It is decoded only if signatures must be merged.
     bytes: Vec<u8>,
     /// The tag to store, unless the row has one.
     client_tag: Option<ClientTag>,
     changed: bool,
 }
+
+/// For each final transaction whose accepted outputs are not all in the vault: the index of a unit,
+/// and the recording that produces them.
+pub(super) type Owed = BTreeMap<TxId, (usize, Recording)>;
 
 /// The states that a transaction consumes and produces in the vault.
 struct VaultEffect<'a> {
@@ -175,8 +184,8 @@ pub(super) async fn apply(
     units: &[Arc<PreparedUnit>],
     reads: RecordingReads,
     committed: &mut [Committed],
-) -> Result<(), BatchError> {
-    let mut effects = store_transactions(batch, units, reads.transactions).await?;
+) -> Result<Owed, BatchError> {
+    let (mut effects, owed) = store_transactions(batch, units, reads.transactions).await?;
     for (unit, prepared) in units.iter().enumerate() {
         let consumed = prepared.consumed_elsewhere.iter();
         effects.extend(consumed.map(|(state, tx)| VaultEffect {
@@ -189,7 +198,28 @@ pub(super) async fn apply(
     if !effects.is_empty() {
         update_vault(batch, &effects, reads.vault, committed).await?;
     }
-    Ok(())
+    Ok(owed)
+}
+
+/// Produces the outputs that [`apply`] could not, because only the stored row showed that they are
+/// needed. That is rare, so no ordinary recording prepares them. The deferred writes must have run.
+pub(super) async fn produce_owed(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    owed: Owed,
+    committed: &mut [Committed],
+) -> Result<(), BatchError> {
+    let mut further = Vec::new();
+    further.resize_with(units.len(), PreparedUnit::default);
+    for (unit, recording) in owed.into_values() {
+        let prepared = PreparedRecording::new(recording, &units[unit].relevance, batch.schemas);
+        further[unit].recordings.push(prepared);
+    }
+    let further = Vec::from_iter(further.into_iter().map(Arc::new));
+    let reads = queue_reads(batch, &further)?;
+    apply(batch, &further, reads, committed).await?;
+    batch.flush_deferred().await?;
+    super::schedules::pause_replacements(batch, &further).await
 }
 
 /// Marks the in-flight transactions of flows that have ended without a result. The same step may
@@ -207,7 +237,7 @@ async fn store_transactions<'a>(
     batch: &mut Batch<'_>,
     units: &'a [Arc<PreparedUnit>],
     read: ReadHandle,
-) -> Result<Vec<VaultEffect<'a>>, BatchError> {
+) -> Result<(Vec<VaultEffect<'a>>, Owed), BatchError> {
     let operation = "recording transactions";
     let mut recordings = Vec::new();
     for (index, unit) in units.iter().enumerate() {
@@ -218,6 +248,7 @@ async fn store_transactions<'a>(
         let existing = TransactionRow {
             status: row.int(1)?,
             visibility: row.int(2)?,
+            accepted: row.visibility(4)?,
             bytes: row.opt_bytes(3)?.unwrap_or_default(),
             client_tag: None,
             changed: false,
@@ -225,6 +256,7 @@ async fn store_transactions<'a>(
         stored.insert(row.tx_id(0)?, existing);
     }
     let mut effects = Vec::new();
+    let mut owed = Owed::new();
     let mut void_rows = Vec::new();
     for (unit, recording) in recordings {
         if recording.finality == Finality::Void
@@ -234,6 +266,14 @@ async fn store_transactions<'a>(
         }
         let effect = merge(unit, recording, &mut stored);
         effects.extend(effect.map_err(|rejection| BatchError::Unit(unit, rejection))?);
+        if let Some(row) = stored.get(&recording.tx)
+            && row.status == FINAL
+            && row.visibility < visibility_code(row.accepted)
+        {
+            let transaction = recording.transaction.clone();
+            let rest = Recording { transaction, states: row.accepted, finality: Finality::Final };
+            owed.insert(recording.tx, (unit, rest));
+        }
     }
     let mut rows = Vec::new();
     let mut voided = Vec::new();
@@ -242,14 +282,22 @@ async fn store_transactions<'a>(
             voided.extend(values![&tx]);
         } else {
             let tag = stored.client_tag.map(|tag| tag.as_bytes().to_vec());
-            rows.extend(values![&tx, stored.bytes, stored.status, stored.visibility, tag]);
+            let accepted = visibility_code(stored.accepted);
+            rows.extend(values![
+                &tx,
+                stored.bytes,
+                stored.status,
+                stored.visibility,
+                tag,
+                accepted
+            ]);
         }
     }
     let scalars = [batch.now(), int(batch.fence.generation())?.into()];
     batch.defer_write(&WRITE_TRANSACTIONS, &scalars, rows);
     batch.write(operation, &WRITE_VOID, &[], void_rows).await?;
     batch.write(operation, &FORGET_TRANSACTIONS, &[], voided).await?;
-    Ok(effects)
+    Ok((effects, owed))
 }
 
 /// Applies a request to record a transaction to the stored rows, and returns any vault changes.
@@ -263,6 +311,7 @@ fn merge<'a>(
             && existing.status == IN_FLIGHT
         {
             existing.status = ABSENT;
+            existing.accepted = StatesToRecord::None;
             existing.changed = true;
         }
         return Ok(None);
@@ -271,10 +320,16 @@ fn merge<'a>(
     let existing = stored.entry(recording.tx).or_insert_with(|| TransactionRow {
         status: ABSENT,
         visibility: 0,
+        accepted: StatesToRecord::None,
         bytes: Vec::new(),
         client_tag: None,
         changed: true,
     });
+    let accepted = recording.states.max(StatesToRecord::OnlyRelevant);
+    if !is_final && existing.accepted < accepted {
+        existing.accepted = accepted;
+        existing.changed = true;
+    }
     let before = (existing.status, existing.visibility);
     let (status, states) = match (is_final, existing.status) {
         // This node has accepted the transaction. If it now returns in a backchain, nothing else

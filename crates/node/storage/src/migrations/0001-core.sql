@@ -147,6 +147,7 @@ INSERT INTO counters (name, value) VALUES ('vault', 0), ('flow_changes', {now});
 
 -- status: 0 in flight, 1 final.
 -- visibility: which outputs the vault keeps: 0 none, 1 relevant, 2 all.
+-- accepted: the visibility that the node has agreed to by recording it as in flight, or 0.
 -- abandoned: 1 if its flow has ended without a result, so that the node cancels it while in flight.
 -- client_tag: the tag of the client id whose flow made the transaction.
 CREATE TABLE transactions (
@@ -156,6 +157,7 @@ CREATE TABLE transactions (
     visibility BIGINT NOT NULL,
     recorded_at BIGINT NOT NULL,
     generation BIGINT NOT NULL,
+    accepted BIGINT NOT NULL DEFAULT 0,
     abandoned BIGINT NOT NULL DEFAULT 0,
     client_tag {bytes}
 );
