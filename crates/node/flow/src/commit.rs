@@ -251,13 +251,22 @@ pub struct Deposit {
     pub client_tag: Option<ClientTag>,
     /// The deliveries that the node owes once it is final.
     pub deliveries: Vec<Delivery>,
+    /// The parties that must accept it before this node has it notarised. Its signers do not show
+    /// that, because an oracle never gets the whole transaction.
+    pub recipients: BTreeSet<X500Name>,
 }
 
 impl Deposit {
-    /// Creates a deposit without a client tag or deliveries.
+    /// Creates a deposit without a client tag, deliveries or recipients.
     pub fn new(transaction: &SignedTransaction, states: StatesToRecord) -> Self {
         let transaction = transaction.without_unrequired_signatures();
-        Self { transaction, states, client_tag: None, deliveries: Vec::new() }
+        Self {
+            transaction,
+            states,
+            client_tag: None,
+            deliveries: Vec::new(),
+            recipients: BTreeSet::new(),
+        }
     }
 }
 

@@ -289,7 +289,7 @@ impl<'a> DepositRecovery<'a> {
         let mut finals =
             BTreeSet::from_iter(held.iter().filter_map(|(id, it)| it.is_final.then_some(*id)));
         let mut unit = UnitOfWork::new();
-        for Deposit { transaction, states, client_tag, deliveries } in batch {
+        for Deposit { transaction, states, client_tag, deliveries, recipients } in batch {
             let id = transaction.id();
             // A backchain must not be in flight, because its outputs would then enter the vault.
             let is_final = finals.contains(&id)
@@ -314,7 +314,7 @@ impl<'a> DepositRecovery<'a> {
             if states != StatesToRecord::None {
                 unit.client_tags.extend(client_tag.map(|tag| (id, tag)));
                 if is_final {
-                    unit.distributions.extend(self.distributions(&transaction));
+                    unit.distributions.extend(self.distributions(&transaction, &recipients));
                 }
             }
             if is_new && !is_final {
@@ -332,20 +332,24 @@ impl<'a> DepositRecovery<'a> {
 
     /// Derives the distribution records of a final transaction, so that a peer which has lost its own
     /// record too can later recover from this node.
-    fn distributions(&self, transaction: &SignedTransaction) -> Vec<Distribution> {
+    fn distributions(
+        &self,
+        transaction: &SignedTransaction,
+        recipients: &BTreeSet<X500Name>,
+    ) -> Vec<Distribution> {
         let prepared = &self.ledger.node.prepared;
         let me = prepared.keys.legal_identity().key().public();
         let wire = transaction.wire();
         let (direction, keys): (_, BTreeSet<_>) = match wire.submitter() {
-            None => return Vec::new(),
+            None => (Direction::Sent, BTreeSet::new()),
             Some(submitter) if submitter != me => (Direction::Received, [submitter].into()),
             Some(_) => {
                 (Direction::Sent, wire.outputs().iter().flat_map(|it| &it.participants).collect())
             }
         };
         let network = prepared.network.borrow();
-        let peers =
-            network.parties().filter(|it| it.owning_key != *me && keys.contains(&it.owning_key));
+        let is_peer = |it: &Party| keys.contains(&it.owning_key) || recipients.contains(&it.name);
+        let peers = network.parties().filter(|it| it.owning_key != *me && is_peer(it));
         let record = |peer: &Party| Distribution {
             tx: wire.id(),
             peer: peer.name.clone(),

@@ -62,6 +62,7 @@ impl Spool {
             }
             deposit.states = deposit.states.max(earlier.states);
             deposit.client_tag = deposit.client_tag.or(earlier.client_tag);
+            deposit.recipients.extend(earlier.recipients);
             deposit.deliveries.extend(earlier.deliveries);
             deposit.deliveries.sort();
             deposit.deliveries.dedup();

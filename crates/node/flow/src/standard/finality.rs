@@ -139,7 +139,8 @@ async fn distribute_and_notarise(
     deposit: Deposit,
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
-    ctx.deposit(vec![deposit.clone()]).await?;
+    let recipients = sessions.iter().map(Session::counterparty).cloned().collect();
+    ctx.deposit(vec![Deposit { recipients, ..deposit.clone() }]).await?;
     // Record this even if there are no peers. It is the only trace of the transaction if the flow is
     // killed during notarisation.
     record_in_flight(ctx, transaction).await?;
