@@ -74,7 +74,7 @@ fn package_describes_itself_as_the_native_app_does() {
 }
 
 #[test]
-fn package_consents_to_a_recovered_payment_but_not_to_an_issuance() {
+fn package_consents_to_a_recovered_payment_but_not_to_another_partys_issuance() {
     let issuance = super::issue("Alice");
     let mut payment = TransactionBuilder::new(party("Notary"))
         .add_output(issuance.wire().outputs()[0].clone())
@@ -87,7 +87,9 @@ fn package_consents_to_a_recovered_payment_but_not_to_an_issuance() {
     let recovered = Recovered { transaction: &payment, me: &party("Alice"), settings: &json!({}) };
     let app = packaged();
     assert_eq!(app.check_recovered(recovered).unwrap().known_parties, [party("Alice")]);
-    let refused = app.check_recovered(Recovered { transaction: issuance.wire(), ..recovered });
+    let issued = Recovered { transaction: issuance.wire(), ..recovered };
+    assert_eq!(app.check_recovered(issued).unwrap().known_parties, [party("Alice")]);
+    let refused = app.check_recovered(Recovered { me: &party("Bob"), ..issued });
     assert!(refused.unwrap_err().to_string().contains("no command other than cash.Move"));
 }
 
