@@ -74,7 +74,7 @@ pub(crate) async fn wait_until_known(client: &Client, organisation: &str, expect
     until(&description, async || knows(client, organisation).await == expected).await;
 }
 
-async fn wait_for_warning(client: &Client, part: &str) {
+pub(crate) async fn wait_for_warning(client: &Client, part: &str) {
     until(&format!("a warning contains {part:?}"), async || {
         let warnings = format!("{:?}", client.node_overview().await.unwrap().warnings);
         warnings.contains(part).then_some(()).ok_or(warnings)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_cash::cash;
+use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, SigningKey};
 use quorate_ledger::network::{FormerNotary, SignedNetworkParameters};
 use quorate_ledger::notary_history::Index;
@@ -14,13 +15,14 @@ use quorate_node::OfflineNode;
 use quorate_node_admin::notary::{self, RetirementError};
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
+use quorate_storage::UnitOfWork;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::map_server::{Fault, MapServer};
-use crate::map_service::keys_in;
-use crate::notary_recovery::command;
+use crate::map_service::{keys_in, wait_for_warning};
+use crate::notary_recovery::{command, commit};
 use crate::world::*;
 
 pub(crate) async fn retire(
@@ -115,6 +117,9 @@ async fn retired_key_cannot_double_a_coin() {
     std::fs::remove_dir_all(world.directory("PartyA").join(NOTARY_HISTORIES_DIRECTORY)).unwrap();
     let error = status(&world, &stolen.party(), &ids).await.unwrap_err();
     assert_contains(&error, "copy its whole directory");
+    let a = world.start("PartyA").await;
+    wait_for_warning(&a.client().await, "copy its whole directory").await;
+    a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,4 +148,69 @@ async fn node_downloads_checks_and_keeps_a_history() {
         serve(&page, response);
         status(&world, &notary, &[tx]).await.unwrap().signatures[&tx].verify(&tx).unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
+    let mut specs = two_parties_and_notary();
+    specs.extend([node_spec("Thief"), node_spec("Successor").notary()]);
+    let world = TestNetwork::new(specs).await;
+    let [owner, stolen, successor] =
+        ["PartyA", "Notary", "Successor"].map(|it| keys_in(&world.directory(it)));
+    let [a, b, old, new] = world.start_all(["PartyA", "PartyB", "Notary", "Successor"]).await;
+    let client = a.client().await;
+    let issued = issue(&client, "100").await;
+    let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Successor") });
+    run_ok(&client, "quorate.ChangeNotary", change).await;
+    b.stop().await;
+
+    let store = connect_store(&world.directory("PartyA")).await;
+    let mut stored = store.transactions(&[issued]).await.unwrap();
+    store.close().await;
+    let issuance = stored.remove(&issued).unwrap().transaction;
+    let coin = issuance.wire().output(0).unwrap();
+    let key = owner.legal_identity().key();
+    let again = notary_change::build(&[coin], &successor.party(), key.public().clone(), [7; 32]);
+    let forged = signed(again.unwrap(), &[key, stolen.legal_identity().key()]);
+    let spend = |parent: &SignedTransaction| {
+        let coin = parent.wire().output(0).unwrap();
+        let spend = TransactionBuilder::new(successor.party())
+            .add_input(coin.reference)
+            .add_output(coin.state)
+            .add_command(cash::move_command([key.public().clone()]));
+        spend.build([8; 32]).unwrap()
+    };
+    // The successor does not validate, so it would sign these.
+    let child = signed(spend(&forged), &[key, successor.legal_identity().key()]);
+    let grandchild = signed(spend(&child), &[key, successor.legal_identity().key()]);
+    let offered = signed(spend(&grandchild), &[key]);
+    let forged_id = forged.id();
+    let backchain = [issuance, forged, child, grandchild];
+    let offer = json!({ "peer": name("PartyB"), "history": backchain, "transaction": offered });
+    let mut unit = UnitOfWork::new();
+    unit.recordings.extend(backchain.map(|transaction| Recording {
+        transaction,
+        states: StatesToRecord::None,
+        finality: Finality::Final,
+    }));
+    let store = connect_store(&world.directory("PartyB")).await;
+    commit(&store, unit).await;
+    store.close().await;
+
+    let history = retire(&world, "Notary", false).await.unwrap();
+    old.stopped().await.unwrap();
+    world.remove_notary("Notary", history).await;
+    let [b, thief] = world.start_all(["PartyB", "Thief"]).await;
+    let error = run_err(&thief.client().await, "test.Offer", offer).await;
+    assert_contains(&error, "descends from a forgery");
+    // The thief's flow has recorded the forgery without verifying it under the new parameters.
+    wait_for_warning(&thief.client().await, &forged_id.to_string()).await;
+
+    b.stop().await;
+    let b = world.start("PartyB").await;
+    wait_for_warning(&b.client().await, &forged_id.to_string()).await;
+    let mut genuine = payment("100", "PartyB");
+    genuine["notary"] = json!(name("Successor"));
+    run_ok(&client, "cash.Payment", genuine).await;
+    stop_all([a, b, thief, new]).await;
 }
