@@ -36,6 +36,7 @@ use tokio::sync::{SemaphorePermit, broadcast, watch};
 
 use super::contracts::Contracts;
 use super::deposits::{DepositError, Depositor};
+use super::forgeries::Forgeries;
 use super::load_budget::LoadBudget;
 use super::permits::CategoryPermits;
 
@@ -88,6 +89,7 @@ pub struct FlowHost {
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
     depositor: Option<Depositor>,
+    forgeries: Arc<Forgeries>,
     initiator_permits: CategoryPermits,
     responder_permits: CategoryPermits,
     system_permits: CategoryPermits,
@@ -164,6 +166,7 @@ impl FlowHost {
         let keys = keys.into_iter();
         Self {
             selector: Selector::new(store.clone(), writer.clone(), Duration::ZERO),
+            forgeries: Arc::new(Forgeries::new(store.clone(), network.clone(), None)),
             store,
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
@@ -199,6 +202,12 @@ impl FlowHost {
     /// Sets the depositor of the flows' transactions. A notary's own nodes have none.
     pub fn with_depositor(mut self, depositor: Option<Depositor>) -> Self {
         self.depositor = depositor;
+        self
+    }
+
+    /// Shares the instance's audit, which outlives this host.
+    pub fn with_forgeries(mut self, forgeries: Arc<Forgeries>) -> Self {
+        self.forgeries = forgeries;
         self
     }
 
@@ -326,13 +335,23 @@ impl FlowHost {
                 // A peer also chooses the backchain that an initiator receives.
                 let is_for_peer =
                     is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
-                let Some(depositor) = &self.depositor else { return Ok(Reply::Done) };
-                match depositor.deposit(notary.as_ref(), deposits, &attachments, is_for_peer).await
-                {
-                    Ok(()) => Ok(Reply::Done),
-                    Err(DepositError::Unavailable(reason)) => Ok(Reply::Unavailable(reason)),
-                    Err(error) => Err(FlowError::failed(error.to_string()).into()),
+                let transactions = Vec::from_iter(deposits.iter().map(|it| it.transaction.clone()));
+                if let Some(depositor) = &self.depositor {
+                    match depositor
+                        .deposit(notary.as_ref(), deposits, &attachments, is_for_peer)
+                        .await
+                    {
+                        Ok(()) => {}
+                        Err(DepositError::Unavailable(reason)) => {
+                            return Ok(Reply::Unavailable(reason));
+                        }
+                        Err(error) => return Err(FlowError::failed(error.to_string()).into()),
+                    }
                 }
+                if self.forgeries.has_former_notaries() {
+                    Box::pin(self.forgeries.before_recording(&transactions)).await?;
+                }
+                Ok(Reply::Done)
             }
             HostRequest::Staged { transfer, keys } => {
                 let entries = self.store.staged(transfer, keys).await;
@@ -640,7 +659,17 @@ impl FlowHost {
             self.warn_on_parameter_mismatch(request.transaction);
         }
         let network = Arc::clone(&self.network.borrow());
-        verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self)).await
+        let verified =
+            verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self)).await;
+        if verified.is_err() && request.source == Source::Local {
+            // Otherwise one forged coin would make every later payment fail too.
+            for input in request.transaction.wire().inputs() {
+                if matches!(self.forgeries.contains(input.tx).await, Ok(true)) {
+                    self.selector.avoid(vec![*input]);
+                }
+            }
+        }
+        verified
     }
 
     /// Logs one warning if a transaction's signers use different network parameters than this node.
@@ -727,6 +756,10 @@ impl<'a> verifier::Host for VerifierHost<'a> {
         // The box keeps this rare path out of the future of every request.
         let page = Box::pin(network.notary_histories().find(notary, id)).await;
         Ok(page.map_err(|error| HostError::Transient(error_chain(&error)))?.is_some())
+    }
+
+    async fn is_forged(&self, id: TxId) -> Result<bool, HostError> {
+        self.0.forgeries.contains(id).await
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

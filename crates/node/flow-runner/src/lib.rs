@@ -13,6 +13,7 @@
 //! * [`scheduler`] is a singleton job that polls the vault for scheduled states that are due.
 //! * [`deliveries`] is a singleton job that sends final transactions to informed parties.
 //! * [`deposits`] stores encrypted copies of transactions with the notary.
+//! * [`forgeries`] audits the stored transactions against the histories of retired notaries.
 //! * [`http`] makes each configured HTTP endpoint a side effect.
 //! * [`monitor`] reports flows that are stuck.
 //!
@@ -26,6 +27,7 @@ pub mod deliveries;
 pub mod deposits;
 pub mod dispatch;
 pub mod driver;
+pub mod forgeries;
 pub mod host;
 pub mod http;
 pub mod in_flight;

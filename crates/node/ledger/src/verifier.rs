@@ -9,7 +9,8 @@
 //!
 //! 1. A transaction that is not final must satisfy the current size limit and notary list.
 //! 2. All transactions must name current or former notaries, and have valid signatures. If a
-//!    transaction needs a former notary, it must be in that notary's final history.
+//!    transaction needs a former notary, it must be in that notary's final history. No stored
+//!    ancestor may break that rule.
 //! 3. The stored parents and attachments must not exceed
 //!    [`MAX_LOAD_BYTES`](crate::limits::MAX_LOAD_BYTES). Until here, only their sizes were read.
 //! 4. In order of dependency, each transaction is resolved. It is then checked against the

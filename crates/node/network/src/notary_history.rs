@@ -15,7 +15,7 @@ use quorate_ledger::network::FormerNotary;
 use quorate_ledger::notary_history::{Index, MAX_PART_BYTES, Page};
 use quorate_ledger::{DecodeError, TxId};
 use quorate_runtime::http_client::{HttpClient, HttpError, HttpUrl};
-use quorate_runtime::tasks::{TaskFailure, blocking, lock};
+use quorate_runtime::tasks::{TaskFailure, blocking, error_chain, lock};
 
 /// The directory of all parts, in a node's base directory.
 pub const NOTARY_HISTORIES_DIRECTORY: &str = "notary-histories";
@@ -151,16 +151,31 @@ pub struct NotaryHistories {
     directory: PathBuf,
     service: Option<Arc<HistoryService>>,
     indexes: Mutex<BTreeMap<SecureHash, Arc<Index>>>,
+    /// The last error of each history, until all its parts have been read again.
+    failures: Mutex<BTreeMap<SecureHash, String>>,
 }
 
 impl NotaryHistories {
     pub(crate) fn new(base_directory: &Path, service: Option<Arc<HistoryService>>) -> Self {
         let directory = base_directory.join(NOTARY_HISTORIES_DIRECTORY);
-        Self { directory, service, indexes: Mutex::default() }
+        Self { directory, service, indexes: Mutex::default(), failures: Mutex::default() }
     }
 
     /// Returns the page that lists transaction `id`, or `None` if `notary` never committed it.
     pub async fn find(&self, notary: &FormerNotary, id: TxId) -> Result<Option<Page>> {
+        self.find_page(notary, id).await.inspect_err(|error| self.note_failure(notary, error))
+    }
+
+    /// Returns why the history of `notary` is known to be incomplete, if it is.
+    pub fn failure(&self, notary: &FormerNotary) -> Option<String> {
+        lock(&self.failures).get(&notary.history).cloned()
+    }
+
+    fn note_failure(&self, notary: &FormerNotary, error: &HistoryError) {
+        lock(&self.failures).insert(notary.history, error_chain(error));
+    }
+
+    async fn find_page(&self, notary: &FormerNotary, id: TxId) -> Result<Option<Page>> {
         let index = self.index(notary.history).await?;
         for hash in index.pages_for(&id) {
             let page = Page::decode(&self.part(hash).await?)?;
@@ -173,6 +188,12 @@ impl NotaryHistories {
 
     /// Checks all parts of a history, and downloads those that are missing.
     pub(crate) async fn complete(&self, notary: &FormerNotary) -> Result<()> {
+        self.read_all(notary).await.inspect_err(|error| self.note_failure(notary, error))?;
+        lock(&self.failures).remove(&notary.history);
+        Ok(())
+    }
+
+    async fn read_all(&self, notary: &FormerNotary) -> Result<()> {
         let index = self.index(notary.history).await?;
         for hash in index.pages() {
             self.part(hash).await?;

@@ -48,6 +48,7 @@ mod columns;
 mod database;
 mod deliveries;
 mod deposits;
+mod descendants;
 mod distributions;
 mod dump;
 mod error;
@@ -100,6 +101,7 @@ pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Impor
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
 pub use deposits::{DepositAccount, StoredParcel};
+pub use descendants::DescendantSet;
 pub use distributions::{Holding, StoredDistribution};
 pub use dump::{DumpError, RestoreConditions};
 pub use error::{DbMessage, Error, SchemaError};

@@ -10,6 +10,7 @@ use quorate_ledger::{AttachmentId, StateRef, TxId};
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{LEASE_RESOURCE, OfflineNode};
 use quorate_node_flow_runner::contracts::Contracts;
+use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
     DatabaseUrl, Error, Holding, Options, Store, StoredAttachment, StoredTransaction, Writer,
@@ -21,6 +22,7 @@ pub(super) struct Ledger<'a> {
     /// In a dry run, this writes to the temporary database.
     pub(super) writer: &'a Writer,
     pub(super) contracts: Contracts,
+    pub(super) forgeries: Box<Forgeries>,
     temporary: Option<&'a Store>,
 }
 
@@ -60,7 +62,12 @@ pub(super) async fn dry_run<T>(
 impl<'a> Ledger<'a> {
     pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer) -> Self {
         let contracts = node.prepared.contracts(writer, node.peers());
-        Self { node, writer, contracts, temporary: None }
+        let forgeries = Box::new(Forgeries::new(
+            node.prepared.store.clone(),
+            node.prepared.network.clone(),
+            None,
+        ));
+        Self { node, writer, contracts, forgeries, temporary: None }
     }
 
     /// Returns the temporary database, if this is a dry run.

@@ -290,6 +290,10 @@ impl verifier::Host for VerifierHost<'_> {
         Ok(page.map_err(|error| HostError::Transient(error_chain(&error)))?.is_some())
     }
 
+    async fn is_forged(&self, id: TxId) -> Result<bool, Failure> {
+        Ok(self.store.forgeries.contains(id).await?)
+    }
+
     fn is_own_key(&self, key: &PublicKey) -> bool {
         self.contracts.is_own_key(key)
     }

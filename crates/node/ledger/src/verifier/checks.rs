@@ -113,6 +113,9 @@ pub async fn verify<H: Host>(
     for &(transaction, policy, _) in &items {
         check_signatures(transaction, policy, rules.parameters)?;
         check_final_history(transaction.wire(), rules.parameters, host).await?;
+        if !rules.parameters.former_notaries.is_empty() {
+            check_parents_not_forged(transaction.wire(), host).await?;
+        }
         host.yield_now().await;
     }
 
@@ -206,6 +209,26 @@ async fn check_final_history<H: Host>(
     }
     let reason = InvalidTransaction::NotInFinalHistory(Box::new(former.identity.clone()));
     Err(Rejection::new(wire.id(), reason).into())
+}
+
+/// Checks the parents that the node may have stored while it still trusted a former notary's key.
+async fn check_parents_not_forged<H: Host>(
+    wire: &WireTransaction,
+    host: &H,
+) -> Result<(), H::Error> {
+    let parents =
+        BTreeSet::from_iter(wire.inputs().iter().chain(wire.references()).map(|it| it.tx));
+    for parent in parents {
+        if !host.is_forged(parent).await? {
+            continue;
+        }
+        // The outcome of a transaction that this node has already accepted must follow its notary.
+        if host.status(wire.id()).await? == Some(StoredStatus::InFlight) {
+            break;
+        }
+        return Err(Rejection::new(wire.id(), InvalidTransaction::ForgedParent(parent)).into());
+    }
+    Ok(())
 }
 
 /// Checks that `is_trusted` accepts the transaction's notary and the notary of every output. A

@@ -118,6 +118,10 @@ pub trait Host: Sync {
         id: TxId,
     ) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
+    /// Returns whether a stored transaction, or one of its ancestors, has the signature of a former
+    /// notary whose final history does not list it.
+    fn is_forged(&self, id: TxId) -> impl Future<Output = Result<bool, Self::Error>> + Send;
+
     /// Returns whether `key` belongs to one of the node's identities.
     fn is_own_key(&self, key: &PublicKey) -> bool;
 

@@ -93,6 +93,10 @@ impl Host for MemoryHost<'_> {
         Ok(false)
     }
 
+    async fn is_forged(&self, _: TxId) -> Result<bool, Rejection> {
+        Ok(false)
+    }
+
     fn is_own_key(&self, key: &PublicKey) -> bool {
         self.own_keys.contains(key)
     }

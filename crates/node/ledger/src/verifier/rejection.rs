@@ -71,6 +71,12 @@ pub enum InvalidTransaction {
          notary's signature, report a misuse of the retired key to the network operator"
     )]
     NotInFinalHistory(Box<Party>),
+    /// The transaction uses an output of a forgery that was stored before the notary retired.
+    #[error(
+        "it descends from a forgery: transaction {0} or one of its ancestors is not in the final \
+         history of its retired notary; use other states, and report it to the network operator"
+    )]
+    ForgedParent(TxId),
     /// A signature is missing or invalid.
     #[error(transparent)]
     Signatures(#[from] SignaturesError),

@@ -19,7 +19,9 @@ pub(super) async fn keep_complete(mut snapshots: watch::Receiver<Arc<NetworkSnap
         let network = Arc::clone(&snapshots.borrow_and_update());
         let mut has_failed = false;
         for former in &network.parameters().former_notaries {
-            if complete.contains(&former.history) {
+            if complete.contains(&former.history)
+                && network.notary_histories().failure(former).is_none()
+            {
                 continue;
             }
             if let Err(error) = network.notary_histories().complete(former).await {
@@ -32,7 +34,7 @@ pub(super) async fn keep_complete(mut snapshots: watch::Receiver<Arc<NetworkSnap
         }
         if has_failed {
             tokio::time::sleep(RETRY_INTERVAL).await;
-        } else if snapshots.changed().await.is_err() {
+        } else if let Ok(Err(_)) = tokio::time::timeout(RETRY_INTERVAL, snapshots.changed()).await {
             return;
         }
     }

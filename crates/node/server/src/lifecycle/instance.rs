@@ -261,6 +261,7 @@ impl Node {
                 metrics: options.metrics,
                 instance_info: Arc::new(instance_info),
                 instance_operations: None,
+                forgeries: std::sync::OnceLock::new(),
                 serving: Arc::default(),
                 console: None,
                 login_key,

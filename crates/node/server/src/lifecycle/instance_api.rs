@@ -38,7 +38,13 @@ pub(crate) struct InstanceOperations {
 impl InstanceOperations {
     pub(super) fn new(node: &Node, tasks: &Tasks) -> Self {
         Self {
-            overview: Overview::start(&node.prepared, &node.control, node.holder.clone(), tasks),
+            overview: Overview::start(
+                &node.prepared,
+                &node.control,
+                &node.health,
+                node.holder.clone(),
+                tasks,
+            ),
             is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
             serving: Arc::clone(&node.prepared.serving),
             control: ControlOperations::new(node.control.clone()),

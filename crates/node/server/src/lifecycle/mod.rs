@@ -42,6 +42,7 @@ mod quarantine;
 mod renewal;
 mod reporting;
 pub mod restore;
+mod retired_notaries;
 mod roles;
 mod rpc_servers;
 pub mod seal;

@@ -19,6 +19,7 @@ use quorate_ledger::Timestamp;
 use quorate_node_flow_runner::system::notary_workers;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_rpc::api;
+use quorate_runtime::operations::Health;
 use quorate_runtime::{Clock, Tasks};
 use quorate_storage::lease::Holder;
 use tokio::sync::watch;
@@ -54,13 +55,15 @@ pub(super) struct Overview {
     assessor: Assessor,
     prober: Arc<Prober>,
     activity: Arc<Activity>,
+    retirement_warnings: watch::Receiver<Vec<api::NodeWarning>>,
 }
 
 impl Overview {
-    /// Spawns the sampler and the prober in `tasks`, and exports the certificates' expiry times.
+    /// Spawns the background sources in `tasks`, and exports the certificates' expiry times.
     pub(super) fn start(
         prepared: &PreparedNode,
         control: &NodeControl,
+        health: &Health,
         holder: Holder,
         tasks: &Tasks,
     ) -> Self {
@@ -88,6 +91,7 @@ impl Overview {
             assessor,
             prober: Prober::start(control.clone(), prepared.network.clone(), notary.clone(), tasks),
             activity: Activity::start(prepared, control.clone(), tasks),
+            retirement_warnings: super::retired_notaries::monitor(prepared, health, tasks),
             notary: notary.map(|name| (name, kind)),
         }
     }
@@ -136,6 +140,12 @@ impl Overview {
                     .to_owned(),
             });
         }
+        let warnings = self.retirement_warnings.borrow().clone();
+        if !warnings.is_empty() && overview.health == api::NodeHealth::Healthy {
+            overview.health = api::NodeHealth::Degraded;
+            overview.summary = "Transactions of a retired notary are forged or unchecked.".into();
+        }
+        overview.warnings.extend(warnings);
         for package in self.control.apps().unwrap_or_default().rejected {
             overview.warnings.push(api::NodeWarning {
                 code: "package-rejected".to_owned(),

@@ -3,7 +3,7 @@
 
 use std::net::ToSocketAddrs;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
@@ -12,6 +12,7 @@ use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::contracts::Contracts;
+use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::http::HttpEffect;
 use quorate_node_keys::describe_identity;
 use quorate_node_network::agreement::AgreementFollower;
@@ -68,6 +69,7 @@ pub struct PreparedNode {
     pub(crate) instance_info: Arc<InstanceInfo>,
     /// The RPC methods that work in every role. They exist once the node runs.
     pub(super) instance_operations: Option<Arc<dyn Operations<Caller>>>,
+    pub(super) forgeries: OnceLock<Arc<Forgeries>>,
     pub(super) serving: Arc<ServingOperations>,
     pub(super) console: Option<ConsoleHost>,
     /// The key of the console's login sessions. It is read at startup, so that users can log in
@@ -120,6 +122,15 @@ impl PreparedNode {
             writer.clone(),
             peers.clone(),
         )
+    }
+
+    /// Returns this instance's audit of the stored transactions.
+    pub(super) fn forgeries(&self) -> Arc<Forgeries> {
+        Arc::clone(self.forgeries.get_or_init(|| {
+            let may_write = !self.configuration.read_only;
+            let instance = may_write.then(|| self.instance_info.instance.clone());
+            Arc::new(Forgeries::new(self.store.clone(), self.network.clone(), instance))
+        }))
     }
 
     pub(crate) fn queries(&self) -> Queries {

@@ -243,6 +243,7 @@ impl<'a> Startup<'a> {
         let failing = failing_deposits_gauge(&prepared.metrics);
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
         let host = host.with_depositor(depositor);
+        let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let signatures =
             MissingSignatures { peers: self.peers.clone(), network: prepared.network.clone() };
