@@ -19,6 +19,7 @@ mod join_form;
 mod key_file;
 mod network_services;
 mod notary_chain;
+mod notary_history;
 mod notary_records;
 mod oidc;
 mod package;
@@ -60,6 +61,7 @@ pub static TARGETS: &[Target] = &[
     Target { name: "key_file", run: key_file::run, seeds: key_file::seeds },
     Target { name: "network_services", run: network_services::run, seeds: network_services::seeds },
     Target { name: "notary_chain", run: notary_chain::run, seeds: notary_chain::seeds },
+    Target { name: "notary_history", run: notary_history::run, seeds: notary_history::seeds },
     Target { name: "notary_records", run: notary_records::run, seeds: notary_records::seeds },
     Target { name: "oidc", run: oidc::run, seeds: oidc::seeds },
     Target { name: "package", run: package::run, seeds: package::seeds },

@@ -13,6 +13,7 @@ use quorate_ledger::{
         SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo, SignedParametersAck,
         SignedParametersUpdate,
     },
+    notary_history::{Index, Page},
     sign_batch, sign_transaction, signable,
 };
 
@@ -179,6 +180,19 @@ fn network_parameters() {
     let former = borsh::to_vec(&parameters.former_notaries).unwrap();
     let expected = [&empty[..empty.len() - 12], &former[..], &[0; 8]].concat();
     assert_eq!(parameters.encode(), expected);
+}
+
+#[test]
+fn notary_history() {
+    let mut ids = [issue(1).id(), payment().id(), full().id()];
+    ids.sort();
+    let mut index = Index::new(party("Notary"));
+    let page = index.push(&key("Notary").into(), &ids).unwrap();
+    insta::assert_snapshot!("notary_history_page", dump(&page));
+    insta::assert_snapshot!("notary_history_index", dump(&index.encode()));
+    let index = Index::decode(&index.encode()).unwrap();
+    assert_eq!(index.pages_for(&ids[1]), [SecureHash::sha256(&page)]);
+    Page::decode(&page).unwrap().signature(&ids[1]).unwrap().verify(&ids[1]).unwrap();
 }
 
 /// The other tests check encoding against the snapshots. This test decodes the same snapshots.

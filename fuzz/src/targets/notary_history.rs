@@ -1,0 +1,32 @@
+//! The index (`i`) or a page (`p`) of a retired notary's final history.
+
+use quorate_identity::{Party, SecureHash};
+use quorate_ledger::TxId;
+use quorate_ledger::notary_history::{Index, Page};
+
+use crate::support::{input, key, name};
+
+fn id(number: u8) -> TxId {
+    TxId::new(SecureHash::sha256(&[number]))
+}
+
+pub(crate) fn run(bytes: &[u8]) -> Option<()> {
+    match bytes {
+        [b'i', rest @ ..] => {
+            let index = Index::decode(rest).ok()?;
+            assert_eq!(index.digest(), SecureHash::sha256(rest));
+            assert!(index.pages_for(&id(0)).len() <= index.pages().len());
+            Some(())
+        }
+        [b'p', rest @ ..] => Page::decode(rest).ok()?.signature(&id(0))?.verify(&id(0)).ok(),
+        _ => None,
+    }
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let mut ids = [0, 1, 2].map(id);
+    ids.sort();
+    let mut index = Index::new(Party::new(name("Notary"), key(4).public().clone()));
+    let page = index.push(&key(4).into(), &ids).unwrap();
+    vec![input(b'i', &[index.encode()]), input(b'p', &[page])]
+}
