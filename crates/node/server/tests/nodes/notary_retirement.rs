@@ -11,8 +11,9 @@ use quorate_ledger::{
     NotaryStatus, SignedTransaction, StateRef, TransactionBuilder, TxId, WireTransaction,
     notary_change, try_sign_transaction,
 };
-use quorate_node::OfflineNode;
+use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::notary::{self, RetirementError};
+use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
 use quorate_storage::UnitOfWork;
@@ -20,6 +21,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
+use crate::ledger_recovery::recover;
 use crate::map_server::{Fault, MapServer};
 use crate::map_service::{keys_in, wait_for_warning};
 use crate::notary_recovery::{command, commit};
@@ -213,4 +215,31 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     genuine["notary"] = json!(name("Successor"));
     run_ok(&client, "cash.Payment", genuine).await;
     stop_all([a, b, thief, new]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledged() {
+    let notaries = ["Notary", "Successor"].map(|it| node_spec(it).notary());
+    let world = TestNetwork::new([node_spec("PartyA")].into_iter().chain(notaries).collect()).await;
+    let [a, old, new] = world.start_all(["PartyA", "Notary", "Successor"]).await;
+    issue(&a.client().await, "100").await;
+    a.stop().await;
+    let history = retire(&world, "Notary", false).await.unwrap();
+    old.stopped().await.unwrap();
+    // The notary's node stays in PartyA's map, as it does with network services.
+    let aside = tempfile::tempdir_in(world.directory("PartyA")).unwrap();
+    let node_infos = take_node_info(&world.directory("PartyA"), "Notary", aside.path());
+    world.remove_notary("Notary", history).await;
+    for (from, to) in node_infos {
+        std::fs::rename(from, to).unwrap();
+    }
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let asked = Vec::from_iter(report.members.iter().map(|it| it.name.clone()));
+    assert_eq!(asked, [name("Successor")]);
+    assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
+    command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.is_complete(), "{report:?}");
+    new.stop().await;
 }
