@@ -189,6 +189,11 @@ fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
 }
 
 fn print_notary_failures(notaries: &NotaryReport) {
+    for notary in &notaries.retired {
+        show!(
+            "{notary}: has RETIRED, so its states in the vault are unchecked and cannot be spent"
+        );
+    }
     for (notary, reason) in &notaries.failures {
         show!("{notary}: DID NOT RESPOND as a notary, so its states are unchecked: {reason}");
     }

@@ -137,6 +137,9 @@ impl RecoveryReport {
         if let Some((notary, _)) = self.notaries.failures.first() {
             problems.push(format!("the notary {notary} did not check the vault"));
         }
+        if let Some(notary) = self.notaries.retired.first() {
+            problems.push(format!("the states of the retired notary {notary} are unchecked"));
+        }
         if let Some((_, first)) = self.deposits.unrecovered.first.first() {
             problems.push(format!("deposits could not be recorded, such as: {first}"));
         }
@@ -231,6 +234,9 @@ pub struct NotaryReport {
     pub lost: StateTotals,
     /// In a dry run, the vault states that were spent by transactions that will be recovered.
     pub recoverable: StateTotals,
+    /// The retired notaries of unconsumed states, unless the operator has acknowledged them. A lost
+    /// transaction may have spent such a state before the retirement.
+    pub retired: BTreeSet<X500Name>,
     /// The notaries that did not respond, each with the reason.
     pub failures: Vec<(X500Name, String)>,
 }
@@ -335,6 +341,7 @@ async fn recover(
         findings.unrepaired.clone_from(&report.deposits.unrepaired);
         let since = findings.unread_since.unwrap_or(store.recording_time().await?);
         findings.unread_since = (!report.deposits.failures.is_empty()).then_some(since);
+        findings.retired_notaries.clone_from(&report.notaries.retired);
         findings.held = report.held.keys().copied().collect();
         restore::finish_with(node, &writer, findings.into_unit()).await?;
         Ok(report)
@@ -393,6 +400,6 @@ async fn fetch(
         members,
         held,
         unasked,
-        notaries: notaries::compare(ledger, findings.acknowledged_position, on_progress).await?,
+        notaries: notaries::compare(ledger, findings, on_progress).await?,
     })
 }

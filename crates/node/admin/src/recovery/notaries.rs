@@ -8,8 +8,8 @@ use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::vault::Cursor;
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TxId};
-use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
+use quorate_node::{Findings, OfflineNode};
 use quorate_node_flow_runner::notary_status::{NotaryStatus, ask_notary, missing_signatures};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, UnitOfWork};
@@ -24,11 +24,10 @@ const TRANSACTIONS_PER_PAGE: u32 = 16;
 /// The number of vault states per database query.
 const STATES_PER_PAGE: u32 = 2_000;
 
-/// Compares the database with the notaries' records. The operator has acknowledged the losses up to
-/// the vault position `acknowledged`.
+/// Compares the database with the notaries' records. Omits what the operator has acknowledged.
 pub(super) async fn compare(
     ledger: &Ledger<'_>,
-    acknowledged: u64,
+    findings: &Findings,
     on_progress: OnProgress<'_>,
 ) -> Result<NotaryReport, RecoveryError> {
     let node = ledger.node;
@@ -38,11 +37,12 @@ pub(super) async fn compare(
         comparison.settle_in_flight(store, on_progress).await?;
     }
     // This precedes `check_vault`, so that the states which that marks are not counted twice.
-    comparison.check_consumed(acknowledged, on_progress).await?;
+    comparison.check_consumed(findings.acknowledged_position, on_progress).await?;
     comparison.check_vault(None, on_progress).await?;
     if let Some(temporary) = ledger.temporary() {
         comparison.check_vault(Some(temporary), on_progress).await?;
     }
+    comparison.report.retired.retain(|name| !findings.acknowledged_notaries.contains(name));
     Ok(comparison.report)
 }
 
@@ -223,8 +223,14 @@ impl Comparison<'_> {
         }
         let network = Arc::clone(&self.node.prepared.network.borrow());
         let current = network.party(name).filter(|it| network.parameters().is_notary(it));
+        let has_retired = network.parameters().notary(name).is_none()
+            && network.parameters().former_notaries.iter().any(|it| it.identity.name == *name);
         let reason = match identity.or(current) {
-            None => "it is not in the network map, or has retired".to_owned(),
+            None if has_retired => {
+                self.report.retired.insert(name.clone());
+                return NotaryStatus::default();
+            }
+            None => "it is not in the network map, or is distrusted".to_owned(),
             Some(notary) => {
                 match ask_notary(self.node.peers(), &network, notary, states, ids).await {
                     Ok(status) => return status,

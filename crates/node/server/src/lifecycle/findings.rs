@@ -51,6 +51,10 @@ pub struct Findings {
     pub unrepaired: BTreeSet<X500Name>,
     /// Since when recoveries have failed to read all deposits.
     pub unread_since: Option<Timestamp>,
+    /// The retired notaries whose states the last recovery has reported as unchecked.
+    pub retired_notaries: BTreeSet<X500Name>,
+    /// The retired notaries whose unchecked states the operator has acknowledged.
+    pub acknowledged_notaries: BTreeSet<X500Name>,
 }
 
 impl Findings {
@@ -75,6 +79,7 @@ impl Findings {
         findings.expired_before = None;
         findings.unrepaired.clear();
         findings.unread_since = None;
+        findings.acknowledged_notaries.append(&mut findings.retired_notaries);
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         store.acknowledge(&findings.into_settings()).await?;
