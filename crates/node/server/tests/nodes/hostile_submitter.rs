@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use quorate_cash::cash::{self, Cash};
-use quorate_flow::standard::{collect_signatures, notarise, receive_finality, sign_transaction};
+use quorate_flow::standard::{
+    collect_signatures, finalise, notarise, receive_finality, sign_transaction,
+};
 use quorate_flow::{
     App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
 };
@@ -80,6 +82,29 @@ impl Flow for PayInSecret {
     }
 }
 
+/// Replaces a coin by one whose backchain has a reference state.
+#[derive(Serialize, Deserialize)]
+struct AddReference {
+    coin: StateRef,
+    reference: StateRef,
+}
+
+impl Flow for AddReference {
+    const NAME: &'static str = "secret.AddReference";
+    type Output = StateRef;
+
+    async fn call(self, ctx: Context) -> Result<StateRef, FlowError> {
+        let coin = ctx.states(vec![self.coin]).await?.remove(0);
+        let builder = TransactionBuilder::new(coin.state.notary.clone())
+            .add_input(&coin)
+            .add_reference(self.reference)
+            .add_output(coin.state.clone())
+            .add_command(cash::move_command([ctx.me().owning_key]));
+        let signed = sign(&ctx, builder).await?;
+        Ok(StateRef::new(finalise(&ctx, &signed, &[]).await?.id(), 0))
+    }
+}
+
 struct Cosign;
 
 impl Responder for Cosign {
@@ -112,7 +137,7 @@ impl App for SecretApp {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<PayInSecret>().responder::<Cosign>();
+        registry.flow::<PayInSecret>().flow::<AddReference>().responder::<Cosign>();
     }
 }
 
@@ -123,9 +148,13 @@ async fn start_party(world: &TestNetwork, organisation: &'static str) -> ActiveN
     node.unwrap().wait_until_active().await.unwrap()
 }
 
-async fn start() -> (TestNetwork, [ActiveNode; 3]) {
+fn specs() -> Vec<NodeSpec> {
     let notary = node_spec("Notary").with("notary.validating = true");
-    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB"), notary]).await;
+    vec![node_spec("PartyA"), node_spec("PartyB"), notary]
+}
+
+async fn start() -> (TestNetwork, [ActiveNode; 3]) {
+    let world = TestNetwork::new(specs()).await;
     let notary = world.start("Notary").await;
     let a = start_party(&world, "PartyA").await;
     let b = start_party(&world, "PartyB").await;
@@ -186,4 +215,56 @@ async fn transaction_id_reveals_neither_contents_nor_signers() {
     }
     spy.close().await;
     stop_all([a, b, notary]).await;
+}
+
+/// Recovers PartyB, which must be stopped, and returns its balance.
+async fn recovered_balance(world: &TestNetwork) -> i64 {
+    let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    recover(world, "PartyB", options).await;
+    let b = start_party(world, "PartyB").await;
+    let recovered = balance(&b.client().await).await;
+    b.stop().await;
+    recovered
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_recovers_a_payment_from_before_the_notary_knew_it() {
+    let world = TestNetwork::new(specs()).await;
+    let aside = tempfile::tempdir().unwrap();
+    let taken = take_node_info(&world.directory("Notary"), "PartyB", aside.path());
+    let notary = world.start("Notary").await;
+    let a = start_party(&world, "PartyA").await;
+    let attacker = a.client().await;
+    let coin = StateRef::new(issue(&attacker, "1").await, 0);
+    run_ok(&attacker, PayInSecret::NAME, json!({ "coin": coin })).await;
+
+    notary.stop().await;
+    for (from, to) in taken {
+        std::fs::rename(from, to).unwrap();
+    }
+    let notary = world.start("Notary").await;
+    assert_eq!(recovered_balance(&world).await, 100);
+    stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_recovers_references_under_a_non_validating_notary() {
+    let mut specs = specs();
+    specs.push(node_spec("Other").notary());
+    let world = TestNetwork::new(specs).await;
+    let [notary, other] = world.start_all(["Notary", "Other"]).await;
+    let a = start_party(&world, "PartyA").await;
+    let attacker = a.client().await;
+    let issuance = json!({ "amount": "1", "currency": "GBP", "notary": name("Other") });
+    let coin = run_ok(&attacker, "cash.Issue", issuance.clone()).await;
+    let reference = run_ok(&attacker, "cash.Issue", issuance).await;
+    let arguments = json!({ "coin": coin["state"], "reference": reference["state"] });
+    let coin = run_ok(&attacker, AddReference::NAME, arguments).await;
+    let change = json!({ "states": [coin], "notary": name("Notary") });
+    let moved = run_ok(&attacker, "quorate.ChangeNotary", change).await;
+    let coin = StateRef::new(serde_json::from_value(moved).unwrap(), 0);
+    run_ok(&attacker, PayInSecret::NAME, json!({ "coin": coin })).await;
+
+    assert_eq!(recovered_balance(&world).await, 100);
+    stop_all([a, notary, other]).await;
 }
