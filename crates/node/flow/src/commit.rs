@@ -196,6 +196,15 @@ pub enum Direction {
     Sent,
 }
 
+/// The members to which a [`Distribution`] applies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Audience {
+    /// The node with this legal name.
+    Node(X500Name),
+    /// The nodes that have this key when they ask. It need not be in the network map before that.
+    Owner(PublicKey),
+}
+
 /// A distribution record, which notes that a transaction was exchanged with a peer. A peer that has
 /// lost data gets back exactly the transactions that these records name.
 ///
@@ -205,8 +214,8 @@ pub enum Direction {
 pub struct Distribution {
     /// The ID of the transaction. The transaction itself may be recorded later, or never.
     pub tx: TxId,
-    /// The legal name of the peer.
-    pub peer: X500Name,
+    /// The peer that may recover the transaction.
+    pub peer: Audience,
     /// Which side sent the transaction.
     pub direction: Direction,
     /// Which outputs the *peer* keeps in its vault once the transaction is final.

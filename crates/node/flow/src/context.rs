@@ -15,7 +15,9 @@ use quorate_ledger::{
 };
 
 use crate::availability::Backoff;
-use crate::commit::{Delivery, Direction, Distribution, Finality, Recording, StatesToRecord};
+use crate::commit::{
+    Audience, Delivery, Direction, Distribution, Finality, Recording, StatesToRecord,
+};
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{
@@ -533,7 +535,7 @@ impl Session {
         let is_result = visibility != StatesToRecord::None;
         let distribution = Distribution {
             tx,
-            peer: self.peer.clone(),
+            peer: Audience::Node(self.peer.clone()),
             direction,
             visibility,
             client_tag: self.peer_client_tag().filter(|_| is_result),

@@ -88,9 +88,9 @@ pub use values::{
 #[cfg(not(target_family = "wasm"))]
 pub use {
     commit::{
-        Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus,
-        InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit, TimelineEvent,
-        TimelineKind,
+        Audience, Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart,
+        FlowStatus, InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit,
+        TimelineEvent, TimelineKind,
     },
     context::supervisor::Supervisor,
     header::{API_VERSION, pinned_package},

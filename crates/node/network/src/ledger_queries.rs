@@ -7,11 +7,11 @@
 //!
 //! A validating notary also has an exchange with each owner of an output that it has notarised.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::{ClientTag, Direction, StatesToRecord};
+use quorate_flow::{Audience, ClientTag, Direction, StatesToRecord};
 use quorate_identity::{HmacKey, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::{AttachmentId, SignedTransaction, TransactionSignature, TxId, canonical};
@@ -236,12 +236,24 @@ struct LedgerServer {
 }
 
 impl LedgerServer {
+    /// Returns the name and the keys under which `peer` can have distribution records.
+    fn audiences(&self, peer: &X500Name) -> Vec<Audience> {
+        let network = self.network.borrow();
+        let identities = network.parties().filter(|party| network.can_act_for(peer, &party.name));
+        let keys = identities.map(|party| Audience::Owner(party.owning_key.clone()));
+        keys.chain([Audience::Node(peer.clone())]).collect()
+    }
+
     async fn count(
         self: Arc<Self>,
         peer: X500Name,
         query: CountExchanges,
     ) -> Result<u64, QueryFailure> {
-        Ok(self.store.count_distributions(&peer, query.after).await?)
+        let mut count = 0;
+        for audience in self.audiences(&peer) {
+            count += self.store.count_distributions(&audience, query.after).await?;
+        }
+        Ok(count)
     }
 
     async fn list(
@@ -249,8 +261,12 @@ impl LedgerServer {
         peer: X500Name,
         query: ListExchanges,
     ) -> Result<Vec<Exchange>, QueryFailure> {
-        let page = self.store.distributions(&peer, query.after, MAX_EXCHANGES);
-        let exchanges = page.await?.into_iter().map(|stored| Exchange {
+        let mut merged = BTreeMap::new();
+        for audience in self.audiences(&peer) {
+            let page = self.store.distributions(&audience, query.after, MAX_EXCHANGES).await?;
+            merged.extend(page.into_iter().map(|it| ((it.position, it.distribution.tx), it)));
+        }
+        let exchanges = merged.into_values().take(MAX_EXCHANGES as usize).map(|stored| Exchange {
             position: stored.position,
             tx: stored.distribution.tx,
             direction: stored.distribution.direction,
@@ -269,8 +285,11 @@ impl LedgerServer {
         query: FindArchived,
     ) -> Result<Vec<TxId>, QueryFailure> {
         check_count(query.transactions.len())?;
-        let archived = self.store.archived_exchanges(&peer, &query.transactions);
-        Ok(archived.await?)
+        let mut archived = BTreeSet::new();
+        for audience in self.audiences(&peer) {
+            archived.extend(self.store.archived_exchanges(&audience, &query.transactions).await?);
+        }
+        Ok(archived.into_iter().collect())
     }
 
     async fn fetch(
@@ -348,10 +367,15 @@ impl LedgerServer {
         wanted: &[(TxId, Option<Ticket>)],
     ) -> Result<VecDeque<(TxId, Option<Scope>)>, QueryFailure> {
         let ids: Vec<TxId> = wanted.iter().map(|(id, _)| *id).collect();
-        let holdings = self.store.holdings(peer, &ids).await?;
+        let mut directions = BTreeMap::new();
+        // The name comes last, and only its record can have the wider scope.
+        for audience in self.audiences(peer) {
+            let holdings = self.store.holdings(&audience, &ids).await?;
+            directions
+                .extend(holdings.into_iter().filter_map(|(id, it)| Some((id, it.exchanged?))));
+        }
         let scopes = wanted.iter().map(|(id, ticket)| {
-            let direction = holdings.get(id).and_then(|holding| holding.exchanged);
-            let by_record = direction.map(|direction| match direction {
+            let by_record = directions.get(id).map(|direction| match direction {
                 Direction::Sent => Scope::All,
                 Direction::Received => Scope::SignedInputs,
             });

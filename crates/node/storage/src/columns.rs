@@ -1,6 +1,6 @@
 //! Converts ids, times and states to bind parameters, and decodes them from result rows.
 
-use quorate_flow::{FlowId, StatesToRecord};
+use quorate_flow::{Audience, FlowId, StatesToRecord};
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TransactionState, TxId};
@@ -17,6 +17,16 @@ impl From<&FlowId> for Value {
 impl From<&TxId> for Value {
     fn from(tx: &TxId) -> Self {
         tx.as_bytes().into()
+    }
+}
+
+/// Every legal name contains `=`, so the other forms cannot collide with one.
+impl From<&Audience> for Value {
+    fn from(audience: &Audience) -> Self {
+        match audience {
+            Audience::Node(name) => name.into(),
+            Audience::Owner(key) => key.to_string().into(),
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::{ClientTag, Direction, Distribution, StatesToRecord};
+use quorate_flow::{Audience, ClientTag, Direction, Distribution, StatesToRecord};
 use quorate_identity::X500Name;
 use quorate_ledger::vault::Cursor;
 use quorate_ledger::{StateRef, TxId};
@@ -55,7 +55,7 @@ impl Store {
     /// stored nor archived.
     pub async fn distributions(
         &self,
-        peer: &X500Name,
+        peer: &Audience,
         after: Option<(i64, TxId)>,
         limit: u32,
     ) -> Result<Vec<StoredDistribution>, Error> {
@@ -91,7 +91,7 @@ impl Store {
     /// is not stored.
     pub async fn count_distributions(
         &self,
-        peer: &X500Name,
+        peer: &Audience,
         after: Option<(i64, TxId)>,
     ) -> Result<u64, Error> {
         let sql = "SELECT COUNT(*) FROM distributions
@@ -104,7 +104,7 @@ impl Store {
     /// Returns how the stored transactions among `ids` are held, without loading them.
     pub async fn holdings(
         &self,
-        peer: &X500Name,
+        peer: &Audience,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, Holding>, Error> {
         let mut reader = self.database().reader().await?;

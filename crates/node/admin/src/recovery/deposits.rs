@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::dependencies_of;
-use quorate_flow::{Deposit, Direction, Distribution, Finality, Recording, StatesToRecord};
+use quorate_flow::{
+    Audience, Deposit, Direction, Distribution, Finality, Recording, StatesToRecord,
+};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
@@ -352,7 +354,7 @@ impl<'a> DepositRecovery<'a> {
         let peers = network.parties().filter(|it| it.owning_key != *me && is_peer(it));
         let record = |peer: &Party| Distribution {
             tx: wire.id(),
-            peer: peer.name.clone(),
+            peer: Audience::Node(peer.name.clone()),
             direction,
             visibility: StatesToRecord::OnlyRelevant,
             client_tag: None,

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_flow::Audience;
 use quorate_identity::X500Name;
 use quorate_ledger::{AttachmentId, StateRef, TxId};
 use quorate_node::restore::{self, RecoveryError};
@@ -98,7 +99,7 @@ impl<'a> Ledger<'a> {
     ) -> Result<BTreeMap<TxId, Holding>, Error> {
         let mut all = BTreeMap::new();
         for store in self.stores() {
-            for (id, holding) in store.holdings(peer, ids).await? {
+            for (id, holding) in store.holdings(&Audience::Node(peer.clone()), ids).await? {
                 let merged = all.entry(id).or_insert(holding);
                 merged.is_final |= holding.is_final;
                 merged.states = merged.states.max(holding.states);

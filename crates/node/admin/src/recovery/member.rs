@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use quorate_flow::standard::{
     MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, topological_sort,
 };
-use quorate_flow::{Direction, Distribution, StatesToRecord};
+use quorate_flow::{Audience, Direction, Distribution, StatesToRecord};
 use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, TxId};
 use quorate_node::OfflineNode;
@@ -529,7 +529,7 @@ impl<'a> MemberRecovery<'a> {
         let least = exchange.caller_states.min(StatesToRecord::OnlyRelevant);
         Distribution {
             tx: exchange.tx,
-            peer: self.report.name.clone(),
+            peer: Audience::Node(self.report.name.clone()),
             direction,
             visibility: exchange.server_states.max(least),
             client_tag: None,

@@ -403,14 +403,14 @@ impl Responder for ValidatingNotarise {
         };
         let is_verified = invalid.is_none();
         let requester = ctx.party(session.counterparty()).await?;
-        let response = match is_verified && has_several_parties(transaction.wire()) {
+        let response = match is_verified && has_other_parties(transaction.wire(), &requester) {
             true => commit_until_decided(&ctx, &requester, &message).await?,
-            false => ctx.commit_as_notary(requester, message, invalid).await?,
+            false => ctx.commit_as_notary(requester.clone(), message, invalid).await?,
         };
         if is_verified && let NotarisationResponse::Signed(signatures) = &response {
             // Record the transaction, so that its successors can be verified later.
             let notarised = add_signatures(&transaction, signatures.clone())?;
-            ctx.record_owners(notarised.wire(), session.counterparty());
+            ctx.record_owners(notarised.wire(), &requester.owning_key);
             ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await?;
         }
         session.send_bytes(response.encode()).await
@@ -432,12 +432,10 @@ async fn check_reference_salts(
     Ok((!is_proven).then(|| reason.to_owned()))
 }
 
-fn has_several_parties(transaction: &WireTransaction) -> bool {
+fn has_other_parties(transaction: &WireTransaction, requester: &Party) -> bool {
     let participants = transaction.outputs().iter().flat_map(|output| &output.participants);
     let signers = transaction.commands().iter().flat_map(|command| &command.signers);
-    let mut keys = participants.chain(signers);
-    let first = keys.next();
-    keys.any(|key| Some(key) != first)
+    participants.chain(signers).any(|key| *key != requester.owning_key)
 }
 
 /// Repeats a request while the notary is overloaded. This attempt or one before a crash may be

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_flow::standard::{VALIDATING_NOTARISE, dependencies_of};
 use quorate_flow::{
-    Checkpoint, ClientId, ClientTag, Envelope, Finality, FlowError, FlowId, FlowOutcome, FlowStart,
-    InboxId, LockTarget, PartitionSet, Recording, StatesToRecord, StepCommit,
+    Audience, Checkpoint, ClientId, ClientTag, Envelope, Finality, FlowError, FlowId, FlowOutcome,
+    FlowStart, InboxId, LockTarget, PartitionSet, Recording, StatesToRecord, StepCommit,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::verifier::MemoryStore;
@@ -18,7 +18,7 @@ use quorate_ledger::{
 };
 
 use crate::app::Coin;
-use crate::host::is_signed_by_parties;
+use crate::host::{is_signed_by_parties, participants};
 use crate::transfers::StagingArea;
 
 pub(crate) struct FinishedFlow {
@@ -121,7 +121,11 @@ impl Store {
         row.header.clone_from(&step.checkpoint);
         row.progress = step.progress.clone().or(row.progress.take());
         if row.start.class == VALIDATING_NOTARISE {
-            self.served.extend(step.distributions.iter().map(|it| (it.tx, it.peer.clone())));
+            for party in &participants().parties {
+                let owner = Audience::Owner(party.owning_key.clone());
+                let records = step.distributions.iter().filter(|it| it.peer == owner);
+                self.served.extend(records.map(|it| (it.tx, party.name.clone())));
+            }
         }
         for id in &step.consumed {
             assert!(self.inbox.remove(id).is_some(), "{id:?} is consumed twice");

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use quorate_cash::cash;
 use quorate_flow::{
-    App, Context, Direction, Distribution, Finality, Flow, FlowError, FlowRegistry, StatesToRecord,
+    App, Audience, Context, Direction, Distribution, Finality, Flow, FlowError, FlowRegistry,
+    StatesToRecord,
 };
 use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD,
@@ -280,7 +281,7 @@ async fn ledger_recovery_fetches_a_long_backchain_in_segments() {
     let mut unit = UnitOfWork::new();
     unit.distributions.push(Distribution {
         tx: coin.tx,
-        peer: name("PartyB"),
+        peer: Audience::Node(name("PartyB")),
         direction: Direction::Sent,
         visibility: StatesToRecord::OnlyRelevant,
         client_tag: None,

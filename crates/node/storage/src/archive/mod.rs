@@ -13,8 +13,8 @@ mod plan;
 
 use std::collections::BTreeMap;
 
-use quorate_flow::StatesToRecord;
-use quorate_identity::{SecureHash, X500Name};
+use quorate_flow::{Audience, StatesToRecord};
+use quorate_identity::SecureHash;
 use quorate_ledger::TxId;
 
 pub use self::plan::{ArchiveBatch, ArchivePlan, ArchiveSummary};
@@ -122,7 +122,7 @@ impl Store {
     /// Returns those of `ids` that were exchanged with `peer` and are now only in an archive.
     pub async fn archived_exchanges(
         &self,
-        peer: &X500Name,
+        peer: &Audience,
         ids: &[TxId],
     ) -> Result<Vec<TxId>, Error> {
         let mut reader = self.database().reader().await?;

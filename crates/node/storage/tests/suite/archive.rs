@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_flow::{Direction, Distribution, Finality, StatesToRecord};
+use quorate_flow::{Audience, Direction, Distribution, Finality, StatesToRecord};
 use quorate_identity::SecureHash;
 use quorate_ledger::vault::Cursor;
 use quorate_ledger::{
@@ -112,7 +112,7 @@ async fn only_old_unneeded_history_is_planned(#[values(Sqlite, Postgres)] engine
     let mut unit = UnitOfWork::new();
     unit.distributions.push(Distribution {
         tx: resent.id(),
-        peer: them().name,
+        peer: Audience::Node(them().name),
         direction: Direction::Sent,
         visibility: StatesToRecord::None,
         client_tag: None,

@@ -1,7 +1,8 @@
 //! Tests the staging area of backchain transfers, and the read of ancestors.
 
 use quorate_flow::{
-    Direction, Distribution, StagedWrites, StatesToRecord, StepCommit, TransferId, TransferStatus,
+    Audience, Direction, Distribution, StagedWrites, StatesToRecord, StepCommit, TransferId,
+    TransferStatus,
 };
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{Engine, MAX_CLEANUP_ROWS, UnitOfWork};
@@ -93,7 +94,7 @@ async fn read_of_ancestors_skips_what_the_peer_has_and_what_is_large(
     let mut unit = UnitOfWork::new();
     unit.distributions.push(Distribution {
         tx: small.id(),
-        peer: them().name,
+        peer: Audience::Node(them().name),
         direction: Direction::Received,
         visibility: StatesToRecord::None,
         client_tag: None,
