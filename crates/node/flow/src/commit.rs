@@ -203,6 +203,9 @@ pub enum Audience {
     Node(X500Name),
     /// The nodes that have this key when they ask. It need not be in the network map before that.
     Owner(PublicKey),
+    /// Every node that may fetch the transaction anyway. The record lets it fetch the referenced
+    /// transactions too, because a submitter has proved that it has them.
+    Readers,
 }
 
 /// A distribution record, which notes that a transaction was exchanged with a peer. A peer that has

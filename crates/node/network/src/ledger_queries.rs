@@ -311,10 +311,15 @@ impl LedgerServer {
             let permitted = batch.iter().filter_map(|(id, scope)| scope.map(|_| *id));
             let ids: Vec<TxId> = permitted.collect();
             let mut stored = self.store.transactions(&ids).await?;
+            let proofs = self.store.holdings(&Audience::Readers, &ids).await?;
             for (id, scope) in batch {
                 if let Some((scope, stored)) = scope.and_then(|it| Some((it, stored.remove(&id)?)))
                 {
-                    let parents = permitted_parents(&stored.transaction, scope, network.notaries());
+                    // A proof covers only this transaction, so the tickets keep their scope.
+                    let is_proven = proofs.get(&id).is_some_and(|it| it.exchanged.is_some());
+                    let own_scope = if is_proven { Scope::All } else { scope };
+                    let parents =
+                        permitted_parents(&stored.transaction, own_scope, network.notaries());
                     let tickets = parents.into_iter().map(|tx| (tx, self.ticket(&peer, tx, scope)));
                     let item = (stored.transaction, tickets.collect::<Vec<_>>());
                     bytes += canonical::encode(&item).len() as u64;

@@ -26,6 +26,7 @@ impl From<&Audience> for Value {
         match audience {
             Audience::Node(name) => name.into(),
             Audience::Owner(key) => key.to_string().into(),
+            Audience::Readers => "readers".into(),
         }
     }
 }

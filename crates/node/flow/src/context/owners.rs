@@ -3,12 +3,23 @@
 use std::collections::BTreeSet;
 
 use quorate_identity::PublicKey;
-use quorate_ledger::WireTransaction;
+use quorate_ledger::{TxId, WireTransaction};
 
 use super::Context;
 use crate::commit::{Audience, Direction, Distribution, StatesToRecord};
 
 impl Context {
+    /// Lets the nodes that may fetch `tx` fetch the transactions of its reference states too.
+    pub(crate) fn record_proven_references(&self, tx: TxId) {
+        self.state.lock().record_distribution(Distribution {
+            tx,
+            peer: Audience::Readers,
+            direction: Direction::Received,
+            visibility: StatesToRecord::None,
+            client_tag: None,
+        });
+    }
+
     /// Writes a distribution record for each key that owns an output, except `submitter`.
     pub(crate) fn record_owners(&self, transaction: &WireTransaction, submitter: &PublicKey) {
         let keys: BTreeSet<_> =

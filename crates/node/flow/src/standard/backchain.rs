@@ -14,6 +14,7 @@
 
 mod download;
 mod pages;
+mod proofs;
 mod receive;
 mod send;
 mod staging;
@@ -67,6 +68,9 @@ enum ExchangeMessage {
     Accepted,
     /// Like `Accepted`, from a receiver that keeps all outputs in its vault.
     AcceptedAsObserver,
+    /// From a validating notary, for delivered transactions with reference states. See [`proofs`].
+    RequestProof(Vec<TxId>),
+    DeliverProof(Vec<u8>),
 }
 
 /// Requests transactions and their nearest ancestors.

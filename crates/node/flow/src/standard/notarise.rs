@@ -337,7 +337,7 @@ async fn await_response(
     validating: bool,
 ) -> Result<Vec<u8>, FlowError> {
     if validating {
-        ServedBackchain::new(transaction).serve(ctx, session).await?;
+        ServedBackchain::for_notary(transaction).serve(ctx, session).await?;
     }
     session.receive_bytes().await
 }
@@ -390,6 +390,7 @@ impl Responder for ValidatingNotarise {
             return Err(session.malformed("a notarisation request", detail));
         }
         let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
+        resolved.require_proofs();
         let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
         accept(&session).await?;
         let invalid = match verification {

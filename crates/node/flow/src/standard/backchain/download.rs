@@ -12,8 +12,10 @@ use std::mem;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
 
+use super::proofs::compute_proof;
 use super::staging::{Key, Staging, corrupt, round};
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, PageRequest,
@@ -113,6 +115,8 @@ struct State {
     attachments: Vec<AttachmentId>,
     /// Whether the transfer is one of the [`MAX_CONCURRENT_DOWNLOADS`].
     is_admitted: bool,
+    /// The transactions that the last round has verified, and whose references need a proof.
+    unproven: Vec<TxId>,
 }
 
 /// The receiving side of a paged transfer.
@@ -122,6 +126,7 @@ pub(super) struct Download {
     offered: SignedTransaction,
     staging: Staging,
     state: State,
+    pub(super) requires_proofs: bool,
 }
 
 // Fetching.
@@ -133,6 +138,7 @@ impl Download {
             offered: offered.clone(),
             staging: Staging::new(ctx, session, TransferStatus::Receiving),
             state: State::default(),
+            requires_proofs: false,
         }
     }
 
@@ -324,8 +330,30 @@ impl Download {
     pub(super) async fn verify(&mut self, policy: SignaturePolicy) -> Result<(), FlowError> {
         while self.state.unverified > 0 {
             round!(self, self.verify_next());
+            if !self.state.unproven.is_empty() {
+                let request = ExchangeMessage::RequestProof(self.state.unproven.clone());
+                send_message(&self.session, &request).await?;
+                round!(self, self.receive_proof());
+            }
         }
         round!(self, self.verify_with_parents(&self.offered, Vec::new(), policy));
+        Ok(())
+    }
+
+    async fn receive_proof(&mut self) -> Result<(), FlowError> {
+        const EXPECTED: &str = "a proof of the backchain's reference states";
+        let ExchangeMessage::DeliverProof(proof) = receive_message(&self.session).await? else {
+            return Err(self.session.malformed(EXPECTED, WRONG_TYPE));
+        };
+        let ids = mem::take(&mut self.state.unproven);
+        let expected = compute_proof(&self.ctx, Some(&self.staging), &ids).await?;
+        // The duration of a comparison of hashes does not reveal the expected proof.
+        if SecureHash::sha256(&proof) != SecureHash::sha256(&expected) {
+            return Err(self.session.malformed(EXPECTED, "the peer lacks their transactions"));
+        }
+        for id in ids {
+            self.ctx.record_proven_references(id);
+        }
         Ok(())
     }
 
@@ -345,6 +373,9 @@ impl Download {
             let is_verified = true;
             let key = Key::Summary(transaction.id());
             self.staging.put(key, &Summary { bytes, is_verified });
+            if self.requires_proofs && !transaction.wire().references().is_empty() {
+                self.state.unproven.push(transaction.id());
+            }
         }
         let Some(last) = ready.pop() else {
             return Ok(());
@@ -535,14 +566,15 @@ mod tests {
             last_page_needed: 7,
             attachments: Vec::new(),
             is_admitted: true,
+            unproven: Vec::new(),
         };
-        let fields = ([1_u32, 2, 3, 4], [5_u64, 6], [7_u32, 0], 1_u8);
+        let fields = ([1_u32, 2, 3, 4], [5_u64, 6], [7_u32, 0], 1_u8, 0_u32);
         assert_eq!(encode(&state), encode(&fields));
         let bytes = 8;
         let is_verified = true;
         let summary = Summary { bytes, is_verified };
         assert_eq!(encode(&summary), encode(&(8_u64, 1_u8)));
-        let id = TxId::new(quorate_identity::SecureHash::ZERO);
+        let id = TxId::new(SecureHash::ZERO);
         let keys = [
             Key::Transaction(id),
             Key::Summary(id),

@@ -103,6 +103,14 @@ pub(in crate::standard) async fn resolve_backchain(
 }
 
 impl ResolvedOffer {
+    /// Makes [`Self::verify`] demand [proofs](super::proofs) for the ancestors that were fetched. A
+    /// notarisation request brings no others.
+    pub(in crate::standard) fn require_proofs(&mut self) {
+        if let Backchain::Staged(download) = &mut self.backchain {
+            download.requires_proofs = true;
+        }
+    }
+
     /// Verifies the backchain, and then the transaction according to `policy`.
     pub(in crate::standard) async fn verify(
         &mut self,

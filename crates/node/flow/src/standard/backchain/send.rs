@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
+use super::proofs::send_proof;
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, Origins, WRONG_TYPE, attachments_of, dependencies_of,
     receive_message, send_message,
@@ -81,10 +82,12 @@ pub(in crate::standard) struct ServedBackchain {
     attachment_bytes: usize,
     /// The size of the delivered attachments of each origin, in bytes.
     shares: BTreeMap<TxId, usize>,
+    /// Only a notary may request proofs, because they reveal which transactions this node has.
+    is_for_notary: bool,
 }
 
 impl ServedBackchain {
-    pub(in crate::standard) fn new(transaction: &SignedTransaction) -> Self {
+    fn new(transaction: &SignedTransaction) -> Self {
         let offered = transaction.id();
         let parents = dependencies_of(transaction).into_iter();
         let attachments = attachments_of(transaction).into_iter();
@@ -94,7 +97,12 @@ impl ServedBackchain {
             attachments: attachments.map(|id| (id, offered)).collect(),
             attachment_bytes: 0,
             shares: BTreeMap::new(),
+            is_for_notary: false,
         }
+    }
+
+    pub(in crate::standard) fn for_notary(transaction: &SignedTransaction) -> Self {
+        Self { is_for_notary: true, ..Self::new(transaction) }
     }
 
     /// Allows the peer to request what an ancestor in the offer refers to.
@@ -175,6 +183,9 @@ impl ServedBackchain {
                     self.add_attachment(parent, data.len())?;
                     send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
                 }
+                ExchangeMessage::RequestProof(ids) if self.is_for_notary => {
+                    Box::pin(send_proof(ctx, session, &ids)).await?;
+                }
                 _ => return Err(session.malformed("a backchain request", WRONG_TYPE)),
             }
         }
@@ -196,6 +207,7 @@ mod tests {
             attachments: BTreeMap::new(),
             attachment_bytes: 0,
             shares: BTreeMap::new(),
+            is_for_notary: false,
         };
         assert_eq!(served.add_attachment(large, MAX_DEPENDENCY_BYTES), Ok(()));
         let error = FlowError::BackchainTooLarge { tx, parent: large };
