@@ -87,6 +87,7 @@ pub(crate) fn decode(
     let number = |key, default: usize, range| jpa.integer_or(key, default as u64, range) as usize;
     let service = Options {
         validating,
+        closed: section.boolean_or("closed", false),
         batch_size: number("maxBatchSize", BATCH_SIZE, 1..=10_000),
         batch_input_states: number("maxBatchInputStates", BATCH_INPUT_STATES, 1..=1_000_000),
         queue_size: number("maxQueueSize", QUEUE_SIZE, 1..=1_000_000),

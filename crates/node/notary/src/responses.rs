@@ -153,7 +153,7 @@ impl BatchResponder {
             (NotaryResult::OutsideTimeWindow, Some(window)) => {
                 NotaryError::TimeWindowInvalid { window: *window, now: self.now }
             }
-            // Without a window, this is a cancellation whose first entry was not decided.
+            // Without a window, the worker is closed, or a cancellation's first entry was not decided.
             (NotaryResult::OutsideTimeWindow, None) | (NotaryResult::Undecided, _) => retry,
         };
         NotarisationResponse::Refused(error)

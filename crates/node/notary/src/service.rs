@@ -63,6 +63,8 @@ pub struct Options {
     /// True for a validating notary, whose requests must contain the whole transaction and be
     /// verified by a flow first.
     pub validating: bool,
+    /// True if this worker commits no new transactions. It still cancels, and repeats signatures.
+    pub closed: bool,
     /// The maximum number of notarisation requests in a batch. See [`BATCH_SIZE`].
     pub batch_size: usize,
     /// The maximum number of states in a notary batch. See [`BATCH_INPUT_STATES`].
@@ -81,6 +83,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             validating: false,
+            closed: false,
             batch_size: BATCH_SIZE,
             batch_input_states: BATCH_INPUT_STATES,
             queue_size: QUEUE_SIZE,
@@ -436,7 +439,9 @@ impl Service {
                     } else {
                         notarisations.push(entries.len());
                     }
-                    let is_valid = request.invalid.is_none() && checked.cancellation.is_none();
+                    let is_valid = request.invalid.is_none()
+                        && checked.cancellation.is_none()
+                        && !self.options.closed;
                     let mut entry = checked.entry_at(now);
                     // Outside its time window, only an already committed transaction succeeds.
                     entry.within_time_window &= is_valid;

@@ -50,6 +50,13 @@ pub enum MigrationError {
          states; transfer them to another node first"
     )]
     VaultNotEmpty,
+    /// A submitter could have a transaction notarised at the last moment, and withhold it.
+    #[error(
+        "members may still need transactions that only this validating notary can supply; restart \
+         all its instances with notary.closed = true, and have every member run `quorate node \
+         recover --fetch-only` first"
+    )]
+    NotClosed,
     /// The directory may be a copy that lacks spent states, such as the network directory's.
     #[error(
         "the notary is not active in {}, so this may be a copy that lacks spent states; run the \
@@ -128,6 +135,7 @@ pub async fn migrate(
     if notary.is_none_or(|notary| notary.ordering.is_some()) {
         return Err(MigrationError::NotADatabaseNotary);
     }
+    check_closed(&options.configuration)?;
     let node = Box::pin(OfflineNode::open(options)).await?;
     // This process responds to no queries, and an instance that is restarting needs the port.
     node.close().await;
@@ -148,6 +156,14 @@ pub async fn migrate(
     spent.store.close().await;
     node.prepared.store.close().await;
     result
+}
+
+/// Fails for a validating notary that still commits transactions.
+pub(super) fn check_closed(configuration: &NodeConfiguration) -> Result<()> {
+    match &configuration.notary {
+        Some(it) if it.service.validating && !it.service.closed => Err(MigrationError::NotClosed),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the cluster of `worker` can continue this notary. Returns its settings.

@@ -16,7 +16,7 @@ use quorate_notary::cluster::snapshot::{OnProgress, SnapshotError, complete_chec
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use quorate_storage::Error as StoreError;
 
-use super::migrate::{MigrationError, is_sealed, seal};
+use super::migrate::{MigrationError, check_closed, is_sealed, seal};
 
 /// The reason why a notary's final history was not exported.
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +74,7 @@ pub async fn retire(
     abandon_vault: bool,
     progress: OnProgress<'_>,
 ) -> Result<Export> {
+    check_closed(&options.configuration)?;
     let node = Box::pin(OfflineNode::open(options)).await.map_err(RecoveryError::from)?;
     // This process responds to no queries.
     node.close().await;

@@ -22,6 +22,7 @@ use serde_json::json;
 
 use crate::app::sign;
 use crate::ledger_recovery::recover;
+use crate::notary_retirement::retire;
 use crate::world::*;
 
 /// What the payee's flow does after it has signed.
@@ -267,4 +268,27 @@ async fn owner_recovers_references_under_a_non_validating_notary() {
 
     assert_eq!(recovered_balance(&world).await, 100);
     stop_all([a, notary, other]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
+    let (world, [a, b, notary]) = start().await;
+    let attacker = a.client().await;
+    let last = StateRef::new(issue(&attacker, "1").await, 0);
+    let late = StateRef::new(issue(&attacker, "1").await, 0);
+    run_ok(&attacker, PayInSecret::NAME, json!({ "coin": last })).await;
+    assert_contains(&retire(&world, "Notary", false).await.unwrap_err(), "notary.closed");
+    stop_all([b, notary]).await;
+
+    let mut configuration = load_configuration(&world.directory("Notary"));
+    configuration.notary.as_mut().unwrap().service.closed = true;
+    let apps = world.apps("Notary");
+    let notary = TestNetwork::launch_configured("Notary", configuration, apps, "1.2.3").await;
+    let notary = notary.unwrap().wait_until_active().await.unwrap();
+    let _waiting = start_flow(&attacker, PayInSecret::NAME, json!({ "coin": late })).await;
+    let worker = notary.client().await;
+    until("the request is verified", async || worker.transaction(late.tx).await.is_ok()).await;
+
+    assert_eq!(recovered_balance(&world).await, 100);
+    stop_all([a, notary]).await;
 }
