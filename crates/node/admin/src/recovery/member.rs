@@ -17,6 +17,7 @@ use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, TxId};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
+use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, ExchangeKey, FetchAttachment, FetchTransactions,
     FindArchived, ListExchanges, MAX_TRANSACTIONS, Ticket,
@@ -122,6 +123,8 @@ pub(super) struct MemberRecovery<'a> {
     deposited: &'a BTreeSet<TxId>,
     held: BTreeMap<TxId, String>,
     is_observed: bool,
+    /// Any member can add to a notary's list, so failed entries must not hide the later ones.
+    is_notary: bool,
     timeout: Duration,
     time_used: Duration,
     /// Nothing up to and including this exchange is missing.
@@ -145,6 +148,7 @@ impl<'a> MemberRecovery<'a> {
         let node = ledger.node;
         let stored = node.prepared.store.setting(&cursor_setting(&name)).await?;
         let cursor = stored.and_then(|text| serde_json::from_str(&text).ok());
+        let is_notary = all_workers(&node.prepared.network.borrow()).contains(&name);
         let mut member = Self {
             node,
             ledger,
@@ -153,6 +157,7 @@ impl<'a> MemberRecovery<'a> {
             deposited,
             held: BTreeMap::new(),
             is_observed: options.observed.contains(&name),
+            is_notary,
             timeout: options.member_timeout,
             time_used: Duration::ZERO,
             cursor,
@@ -243,7 +248,7 @@ impl<'a> MemberRecovery<'a> {
                 done += exchanges.len() as u64;
             }
             let report = &self.report;
-            if report.unrecovered.count >= MAX_UNRECOVERED {
+            if report.unrecovered.count >= MAX_UNRECOVERED && !self.is_notary {
                 return Err(PassError::TooManyFailures);
             }
             if report.lacks_nothing() && self.held.is_empty() {
@@ -320,7 +325,15 @@ impl<'a> MemberRecovery<'a> {
             match self.fetch_with_backchain(wanted).await? {
                 Backchain::TooLong(_) if batch.len() > 1 => batch_size = 1,
                 // The next iteration fetches the same transaction, and lacks fewer ancestors.
-                Backchain::TooLong(frontier) => self.recover_frontier(frontier).await?,
+                Backchain::TooLong(frontier) => match self.recover_frontier(frontier).await {
+                    Err(
+                        error @ (PassError::BackchainTooLarge | PassError::BrokenBackchain { .. }),
+                    ) if self.is_notary => {
+                        self.report.unrecovered.add((batch[0].tx, error_chain(&error)));
+                        rest = &rest[1..];
+                    }
+                    result => result?,
+                },
                 Backchain::Fetched { covered, fetched } => {
                     self.record(&batch[..covered], fetched).await?;
                     rest = &rest[covered..];

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_cash::{CashContract, IssuanceReference, Token, cash};
 use quorate_flow::{Direction, StatesToRecord};
-use quorate_identity::{KeyPair, Party, SignatureScheme};
+use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme};
 use quorate_ledger::{
     AttachmentId, Command, Contract, SignedTransaction, StateRef, TransactionBuilder,
     TransactionState, TxId, try_sign_transaction,
@@ -390,4 +390,27 @@ async fn invalid_old_segment_ends_the_recovery_of_a_long_backchain() {
     assert_eq!(member.recovered, 1);
     hostile.close().await;
     notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_do_not_hide_the_rest_of_a_notarys_list() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    stop_all(world.start_all(["PartyA", "Notary"]).await).await;
+    let mut router = QueryRouter::new();
+    router.register(|_, _: CountExchanges| ready(Ok(10_001)));
+    router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
+    router.register(|_, query: ListExchanges| {
+        let first = query.after.map_or(0, |(position, _)| position + 1);
+        let id = |position: i64| TxId::new(SecureHash::sha256(&position.to_le_bytes()));
+        ready(Ok(Vec::from_iter((first..10_001).take(1_000).map(|it| exchange(it, id(it))))))
+    });
+    router.register(|_, query: FetchTransactions| {
+        ready(Ok(Delivery { covered: query.wanted.len() as u32, transactions: Vec::new() }))
+    });
+    let notary = OfflineNode::open(world.node_options("Notary")).await.unwrap();
+    notary.serve(router);
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_eq!(report.members[0].unrecovered.count, 10_001, "{report:?}");
+    notary.close().await;
 }
