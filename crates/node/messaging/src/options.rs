@@ -8,6 +8,9 @@ use quorate_identity::X500Name;
 /// Maximum size in bytes of the parts of an encoded AMQP message other than its body: the header,
 /// properties, and annotations that a broker may add.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 16 * 1024;
+/// The bytes by which a query's response may exceed a message. A transaction that arrived in a message
+/// must fit together with a 65-byte ticket for each of up to 8,192 parents.
+pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 528 * 1024;
 /// The default of [`Options::idle_timeout`], after which a silent connection is considered dead.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses that are kept for one peer.
@@ -129,6 +132,11 @@ impl Options {
     /// Returns the maximum size in bytes of an encoded message, including its header.
     pub(crate) fn max_encoded_bytes(&self) -> u64 {
         (self.max_message_bytes + MESSAGE_OVERHEAD_BYTES) as u64
+    }
+
+    /// Returns the maximum size in bytes of the response to a query.
+    pub(crate) fn max_response_bytes(&self) -> usize {
+        self.max_message_bytes + MESSAGE_OVERHEAD_BYTES + RESPONSE_OVERHEAD_BYTES
     }
 
     /// Returns the connection idle timeout in milliseconds, as announced to AMQP peers.

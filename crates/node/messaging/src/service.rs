@@ -97,7 +97,7 @@ impl Messaging {
     /// Serves the queries of peers with `handler`. Without one, query connections are closed.
     #[must_use]
     pub fn with_queries(mut self, handler: Arc<dyn QueryHandler>) -> Self {
-        let limit = self.context.options.max_encoded_bytes() as usize;
+        let limit = self.context.options.max_response_bytes();
         self.queries = Some(Arc::new(QueryServer::new(handler, limit)));
         self
     }

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 
 use quorate_runtime::tasks::lock;
 
+use crate::options::RESPONSE_OVERHEAD_BYTES;
 use crate::transport::query_frame::{MAX_QUERY_BYTES, QUERY_HEADER, QueryGuard};
 
 /// Maximum AMQP frame size in bytes, in both directions. It is small enough for heartbeats and
@@ -183,7 +184,7 @@ impl FrameGuard {
         let is_start_of_relay = self.read_ahead.is_none() && self.protocol_headers == 0;
         if is_start_of_relay && self.query.is_none() && bytes.starts_with(&QUERY_HEADER) {
             self.query = Some(QueryGuard::new(match self.side {
-                Side::Sender => self.max_message,
+                Side::Sender => self.max_message.saturating_add(RESPONSE_OVERHEAD_BYTES as u64),
                 Side::Receiver => MAX_QUERY_BYTES as u64,
             }));
         }

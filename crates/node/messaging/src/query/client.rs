@@ -126,7 +126,7 @@ impl QueryClient {
         if request.len() > MAX_QUERY_BYTES {
             return Err(Failure::TooLarge(request.len()));
         }
-        let limit = limit.min(context.options.max_encoded_bytes() as usize);
+        let limit = limit.min(context.options.max_response_bytes());
         loop {
             let idle = lock(&pool).get_mut(peer).and_then(Vec::pop);
             let is_reused = idle.is_some();

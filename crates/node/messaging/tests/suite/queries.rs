@@ -63,7 +63,7 @@ async fn queries_reuse_one_connection_beside_the_amqp_link() {
     a.add_peer(&b);
     a.deliver(&b.name, 1).await;
     let mut events = b.handle.events();
-    let largest = b.options.max_message_bytes + 16 * 1024;
+    let largest = b.options.max_message_bytes + 544 * 1024;
     for size in (1..1000).chain([largest]) {
         assert_eq!(ask(&a, &b.name, &[b.address], size).await.unwrap(), size);
     }

@@ -22,7 +22,7 @@ async fn queries_pass_float_and_bridge_both_ways() {
     let public = float.listening().await;
     assert_bad_frames_are_rejected(&outside.keys, &inside, public).await;
     float.wait_for_audit("inbound", "disconnected", "oversized query frame").await;
-    for size in [1, inside.options.max_message_bytes, 2] {
+    for size in [1, inside.options.max_message_bytes + 544 * 1024, 2] {
         let inward = ask(&outside, &inside.name, &[public], size).await;
         let outward = ask(&inside, &outside.name, &direct, size).await;
         assert_eq!((inward.unwrap(), outward.unwrap()), (size, size));
