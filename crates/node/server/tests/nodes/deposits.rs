@@ -524,6 +524,38 @@ async fn last_eighth_of_the_quota_is_reserved_for_own_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_peer_cannot_use_up_the_quota_for_the_others() {
+    let mut specs = two_parties_and_notary();
+    specs[2] = node_spec("Notary").notary().with("notary.maxMemberDepositSize = 1MiB");
+    specs.push(node_spec("PartyC"));
+    let world = TestNetwork::new(specs).await;
+    let [b, c, notary] = world.start_all(["PartyB", "PartyC", "Notary"]).await;
+    let a = start_giver(&world).await;
+    let client_a = a.client().await;
+    let client_c = c.client().await;
+    let coin = StateRef::new(issue(&client_a, "10").await, 0);
+    issue(&client_c, "10").await;
+
+    // This is more than seven eighths of the quota.
+    let content = vec![7; 900 * 1024];
+    let attachment = client_a.upload_attachment(&content).await.unwrap();
+    let gift = Give { coin, attachment: Some(attachment), is_informed: false };
+    let result = run(&client_a, Give::NAME, json!(gift)).await;
+    pay(&client_c, "1", "PartyB").await.unwrap();
+    assert_contains(&result.unwrap_err(), "has used its share");
+
+    b.stop().await;
+    let b = world.start("PartyB").await;
+    pay(&client_c, "1", "PartyB").await.unwrap();
+    assert_contains(&pay(&client_a, "1", "PartyB").await.unwrap_err(), "has used its share");
+
+    // This frees the space, as an expiry does.
+    edit_notary(&world, "DELETE FROM deposits").await;
+    pay(&client_a, "1", "PartyB").await.unwrap();
+    stop_all([a, b, c, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn expired_deposits_make_the_recovery_of_an_older_database_incomplete() {
     let world = party_and_notary().await;
     let notary = world.start("Notary").await;
