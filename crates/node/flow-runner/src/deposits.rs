@@ -7,6 +7,7 @@
 pub mod parcel;
 pub mod repair;
 mod sender;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -44,6 +45,19 @@ pub(crate) enum DepositError {
          close to their quota; the notary's operator can raise notary.maxMemberDepositSize"
     )]
     Reserved,
+    #[error(
+        "this node accepts no transactions from {0}, which has used its share of the node's quota \
+         for deposits; the notary's operator can raise notary.maxMemberDepositSize"
+    )]
+    ShareUsed(String),
+}
+
+/// Who has caused a deposit, which decides how much of the quota it may use.
+#[derive(Clone, Copy)]
+pub(crate) enum Cause<'a> {
+    Own,
+    /// The name is unknown if a locally started flow records another party's transaction itself.
+    Peer(Option<&'a X500Name>),
 }
 
 /// What all tasks of this module use.
@@ -93,7 +107,7 @@ impl Depositor {
         notary: Option<&X500Name>,
         deposits: Vec<Deposit>,
         held: &[Attachment],
-        is_for_peer: bool,
+        cause: Cause<'_>,
     ) -> Result<(), DepositError> {
         let Some(sender) = self.sender(notary) else {
             return Ok(());
@@ -121,12 +135,12 @@ impl Depositor {
             };
             let mut pieces = Packer::default();
             pieces.add_item(&Item::Attachment(content));
-            send(&sender, pieces, is_for_peer).await?;
+            send(&sender, pieces, cause).await?;
             if held.is_none() {
                 remember(&mut lock(&self.known_attachments), id);
             }
         }
-        send(&sender, packer, is_for_peer).await
+        send(&sender, packer, cause).await
     }
 
     /// Returns the sender for `preferred` if that is a notary, and otherwise for the first notary.
@@ -144,18 +158,21 @@ impl Depositor {
 }
 
 /// Queues a few parcels at a time, so that a large deposit does not delay those of other flows.
-async fn send(
-    sender: &SenderHandle,
-    packer: Packer,
-    is_for_peer: bool,
-) -> Result<(), DepositError> {
+async fn send(sender: &SenderHandle, packer: Packer, cause: Cause<'_>) -> Result<(), DepositError> {
+    let shares = &sender.shares;
     for group in packer.0.chunks(MAX_PARCELS - 1) {
-        // Peers must not use up the space that the node needs to spend its own money.
-        if is_for_peer && sender.is_nearly_full().await? {
-            return Err(DepositError::Reserved);
+        if let Cause::Peer(peer) = cause
+            && shares.may_be_exhausted(peer)
+        {
+            // Obtain a new receipt, because parcels may have expired or the quota may be higher.
+            sender.send(Vec::new()).await?;
+            shares.check(peer).await?;
         }
         let sending = try_join_all(group.iter().cloned().map(|pieces| sender.send(pieces)));
         sending.await?;
+        if let Cause::Peer(Some(peer)) = cause {
+            shares.charge(peer, group).await;
+        }
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ use quorate_storage::{
 use tokio::sync::{SemaphorePermit, broadcast, watch};
 
 use super::contracts::Contracts;
-use super::deposits::{DepositError, Depositor};
+use super::deposits::{Cause, DepositError, Depositor};
 use super::forgeries::Forgeries;
 use super::load_budget::LoadBudget;
 use super::permits::CategoryPermits;
@@ -331,16 +331,14 @@ impl FlowHost {
                 Ok(Reply::Transactions(found))
             }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
-            HostRequest::Deposit { notary, deposits, attachments, .. } => {
+            HostRequest::Deposit { notary, peer, deposits, attachments, .. } => {
                 // A peer also chooses the backchain that an initiator receives.
                 let is_for_peer =
                     is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
+                let cause = if is_for_peer { Cause::Peer(peer.as_ref()) } else { Cause::Own };
                 let transactions = Vec::from_iter(deposits.iter().map(|it| it.transaction.clone()));
                 if let Some(depositor) = &self.depositor {
-                    match depositor
-                        .deposit(notary.as_ref(), deposits, &attachments, is_for_peer)
-                        .await
-                    {
+                    match depositor.deposit(notary.as_ref(), deposits, &attachments, cause).await {
                         Ok(()) => {}
                         Err(DepositError::Unavailable(reason)) => {
                             return Ok(Reply::Unavailable(reason));

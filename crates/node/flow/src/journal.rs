@@ -113,6 +113,8 @@ pub enum HostRequest {
     Deposit {
         /// The preferred notary.
         notary: Option<X500Name>,
+        /// The peer whose share of the node's quota the deposits use.
+        peer: Option<X500Name>,
         /// The transactions.
         deposits: Vec<Deposit>,
         /// Those of their attachments that may not be in the store yet.

@@ -54,7 +54,12 @@ impl Receipt {
     /// Returns whether only the last eighth of the quota is left. The caller reserves that for its
     /// own new transactions.
     pub fn is_nearly_full(&self) -> bool {
-        self.used >= self.quota - self.quota / 8
+        self.unreserved_bytes() == 0
+    }
+
+    /// Returns the free space before the last eighth of the quota.
+    pub fn unreserved_bytes(&self) -> u64 {
+        (self.quota - self.quota / 8).saturating_sub(self.used)
     }
 }
 

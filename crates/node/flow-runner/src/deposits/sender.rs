@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -19,6 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::parcel::Packer;
+use super::shares::Shares;
 use super::{DepositContext, DepositError, repair};
 
 /// The number of workers that store each parcel, if that many respond.
@@ -43,7 +43,7 @@ type Submission = (Vec<u8>, oneshot::Sender<Result<(), DepositError>>);
 #[derive(Clone)]
 pub(super) struct SenderHandle {
     queue: mpsc::Sender<Submission>,
-    is_nearly_full: Arc<AtomicBool>,
+    pub(super) shares: Arc<Shares>,
 }
 
 impl SenderHandle {
@@ -53,14 +53,6 @@ impl SenderHandle {
         // A failure drops `reply`.
         let _ = self.queue.send((pieces, reply)).await;
         result.await.map_err(|_| DepositError::Unavailable("the node is stopping".to_owned()))?
-    }
-
-    /// Returns whether most of the quota is used. If it was, the workers are asked again.
-    pub(super) async fn is_nearly_full(&self) -> Result<bool, DepositError> {
-        if self.is_nearly_full.load(Ordering::Relaxed) {
-            self.send(Vec::new()).await?;
-        }
-        Ok(self.is_nearly_full.load(Ordering::Relaxed))
     }
 }
 
@@ -72,19 +64,19 @@ pub(super) fn start(
     tasks: &Tasks,
 ) -> SenderHandle {
     let (queue, submissions) = mpsc::channel(QUEUE_CAPACITY);
-    let is_nearly_full = Arc::<AtomicBool>::default();
+    let shares = Arc::new(Shares::new(&context, notary.clone()));
     let sender = Sender {
         context,
         notary,
         rotation: usize::from_le_bytes(Entropy::system().bytes()),
         failed_at: BTreeMap::new(),
-        is_nearly_full: Arc::clone(&is_nearly_full),
+        shares: Arc::clone(&shares),
     };
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("deposits", async move {
         shutdown.run(sender.run(submissions, failing)).await;
     });
-    SenderHandle { queue, is_nearly_full }
+    SenderHandle { queue, shares }
 }
 
 struct Sender {
@@ -94,7 +86,7 @@ struct Sender {
     rotation: usize,
     /// The workers that did not acknowledge their last request, with the time of that request.
     failed_at: BTreeMap<X500Name, Instant>,
-    is_nearly_full: Arc<AtomicBool>,
+    shares: Arc<Shares>,
 }
 
 impl Sender {
@@ -165,7 +157,7 @@ impl Sender {
         let mut queries = FuturesUnordered::new();
         let mut holders = Vec::new();
         let mut failures = Vec::new();
-        let mut is_nearly_full = true;
+        let mut receipts = Vec::new();
         let mut is_slow = false;
         while holders.len() < COPIES {
             let is_stuck = holders.is_empty() && (is_slow || queries.is_empty());
@@ -190,8 +182,7 @@ impl Sender {
             match next {
                 Ok(Some((worker, Ok(receipt)))) => {
                     self.failed_at.remove(worker);
-                    // One worker with free space suffices.
-                    is_nearly_full &= receipt.is_nearly_full();
+                    receipts.push(receipt);
                     holders.push(worker.clone());
                 }
                 Ok(Some((worker, Err(error)))) => {
@@ -204,7 +195,7 @@ impl Sender {
         if holders.is_empty() {
             return Err(DepositError::Unavailable(failures.join("; ")));
         }
-        self.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
+        self.shares.update(receipts);
         Ok(holders)
     }
 }

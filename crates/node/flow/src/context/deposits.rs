@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use quorate_identity::X500Name;
 use quorate_ledger::SignedTransaction;
 
-use super::{Context, unexpected_reply};
+use super::{Context, Session, unexpected_reply};
 use crate::commit::{Deposit, StatesToRecord};
 use crate::error::FlowError;
 use crate::journal::{HostRequest, Reply};
@@ -39,13 +40,22 @@ impl Context {
     /// Waits until the notary of the last transaction has stored `deposits`. The flow may be
     /// committed or killed meanwhile, so call this before any effect that relies on them.
     pub(crate) async fn deposit(&self, deposits: Vec<Deposit>) -> Result<(), FlowError> {
+        self.deposit_from(None, deposits).await
+    }
+
+    /// Like [`Self::deposit`]. `sender` has supplied the backchain in `deposits`, if there is one.
+    pub(crate) async fn deposit_from(
+        &self,
+        sender: Option<&Session>,
+        deposits: Vec<Deposit>,
+    ) -> Result<(), FlowError> {
         let Some(last) = deposits.last() else {
             return Ok(());
         };
         let wire = last.transaction.wire();
         let unshared = self.state.lock().unshared_entropy().take();
         let mut backoff = DepositBackoff::default();
-        while !self.try_deposit(&last.transaction, deposits.clone()).await? {
+        while !self.try_deposit(sender, &last.transaction, deposits.clone()).await? {
             backoff.pause(self).await?;
         }
         // A commit for the deposit has put no output into the vault. The flow can therefore still
@@ -59,6 +69,7 @@ impl Context {
     /// Makes one attempt to deposit with the notary of `tip`, and returns whether it succeeded.
     pub(crate) async fn try_deposit(
         &self,
+        sender: Option<&Session>,
         tip: &SignedTransaction,
         deposits: Vec<Deposit>,
     ) -> Result<bool, FlowError> {
@@ -74,6 +85,7 @@ impl Context {
         let notary = wire.notary().or(wire.outputs().first().map(|output| &output.notary));
         let request = HostRequest::Deposit {
             notary: notary.map(|notary| notary.name.clone()),
+            peer: sender.map(|it| it.counterparty().clone()).or_else(|| self.initiating_peer()),
             attachments: self.held_attachments(deposits.iter().map(|it| &it.transaction)),
             after_commit: deposits.iter().any(is_own_issuance),
             deposits,
@@ -86,5 +98,17 @@ impl Context {
             }
             other => Err(unexpected_reply("the result of a deposit", &other)),
         }
+    }
+
+    /// Returns the peer that has started this flow, if it is a responder.
+    fn initiating_peer(&self) -> Option<X500Name> {
+        self.state
+            .lock()
+            .sessions()
+            .header()
+            .sessions
+            .values()
+            .find(|it| !it.initiator)
+            .map(|it| it.peer.clone())
     }
 }

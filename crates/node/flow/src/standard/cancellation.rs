@@ -63,7 +63,7 @@ pub(super) async fn cancel(
     }
     // The flow of an issuance may have ended before its deposit.
     if !transaction.wire().needs_notary()
-        && !ctx.try_deposit(&transaction, vec![ctx.deposit_of(&transaction, states)]).await?
+        && !ctx.try_deposit(None, &transaction, vec![ctx.deposit_of(&transaction, states)]).await?
     {
         return Err(FlowError::failed("the notary has not stored the transaction's deposit"));
     }

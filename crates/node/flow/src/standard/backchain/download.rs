@@ -491,7 +491,7 @@ impl Download {
         let transactions = self.transactions(ids).await?;
         let deposits =
             transactions.iter().map(|it| Deposit::new(it, StatesToRecord::None)).collect();
-        if !self.ctx.try_deposit(&self.offered, deposits).await? {
+        if !self.ctx.try_deposit(Some(&self.session), &self.offered, deposits).await? {
             return Ok(());
         }
         self.state.recorded += 1;

@@ -147,7 +147,8 @@ impl ResolvedOffer {
         };
         let backchain =
             Vec::from_iter(held.iter().map(|it| Deposit::new(it, StatesToRecord::None)));
-        ctx.deposit(backchain.into_iter().chain(own).collect()).await?;
+        let sender = (!backchain.is_empty()).then_some(session);
+        ctx.deposit_from(sender, backchain.into_iter().chain(own).collect()).await?;
         let id = self.transaction.id();
         self.record_backchain(ctx, Some(session)).await?;
         session.record_distribution(id, Direction::Received, visibility);
