@@ -30,6 +30,9 @@ notaryCluster:
   workers: 3
   orderers: 3
   ordererStorageSize: 50Gi
+  # Holds the deposits of eight members. The chart gives each a quota of 10 GiB, which
+  # notary.maxMemberDepositSize in `config` overrides.
+  workerStorageSize: 100Gi
 
 networkServices:
   replicas: 2
@@ -78,10 +81,10 @@ proxy:
     requests: { cpu: 50m, memory: 128Mi }
     limits: { memory: 512Mi }
 
-# The base directory of each node instance and notary worker.
+# The base directory of each node instance.
 persistence:
   size: 10Gi
-  # Also for orderers. The default is the cluster's default class.
+  # Also for notary workers and orderers. The default is the cluster's default class.
   storageClass: ""
 
 # Needs the Prometheus Operator.

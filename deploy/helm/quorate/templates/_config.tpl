@@ -41,6 +41,7 @@ trustStorePassword = ${TRUST_STORE_PASSWORD}
 
 {{- define "quorate.config.worker" -}}
 include required("/generated/node.conf")
+notary.maxMemberDepositSize = 10GiB
 {{ include "quorate.config.member" . }}
 {{ .Values.config }}
 {{- end }}

@@ -9,7 +9,7 @@
   "ports" (dict "p2p" 11002)
   "liveness" (include "quorate.nodeLiveness" .)
   "readiness" (dict "exec" (dict "command" (list "quorate" "notary" "status")))
-  "storage" .Values.persistence.size
+  "storage" $cluster.workerStorageSize
   "monitor" "node") }}
 
 {{- /*
