@@ -8,6 +8,7 @@ mod guide;
 mod malicious;
 mod notaries;
 mod planted;
+mod stalling;
 mod versions;
 
 use std::collections::BTreeMap;
