@@ -107,7 +107,7 @@ impl Forgeries {
 
     /// Repeats the audit if a flow is about to record a forgery. The flow may have verified it long
     /// ago, under the old parameters.
-    pub(crate) async fn before_recording(&self, transactions: &[SignedTransaction]) -> Result<()> {
+    pub async fn before_recording(&self, transactions: &[SignedTransaction]) -> Result<()> {
         let network = Arc::clone(&self.network.borrow());
         for transaction in transactions {
             let mut is_forged = is_unlisted(&network, transaction, &mut None).await?;

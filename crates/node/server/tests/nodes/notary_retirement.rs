@@ -14,6 +14,7 @@ use quorate_ledger::{
 use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::notary::{self, RetirementError};
 use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
 use quorate_storage::UnitOfWork;
@@ -187,7 +188,7 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     let grandchild = signed(spend(&child), &[key, successor.legal_identity().key()]);
     let offered = signed(spend(&grandchild), &[key]);
     let forged_id = forged.id();
-    let backchain = [issuance, forged, child, grandchild];
+    let backchain = [issuance, forged.clone(), child, grandchild];
     let offer = json!({ "peer": name("PartyB"), "history": backchain, "transaction": offered });
     let mut unit = UnitOfWork::new();
     unit.recordings.extend(backchain.map(|transaction| Recording {
@@ -215,6 +216,26 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     genuine["notary"] = json!(name("Successor"));
     run_ok(&client, "cash.Payment", genuine).await;
     stop_all([a, b, thief, new]).await;
+    assert_late_recording_is_found(&world, forged).await;
+}
+
+/// Acts as a flow of PartyA that commits a forgery after the audit that its deposit has caused.
+async fn assert_late_recording_is_found(world: &TestNetwork, transaction: SignedTransaction) {
+    let node = Box::pin(OfflineNode::open(world.node_options("PartyA"))).await.unwrap();
+    node.close().await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    let network = node.prepared.network.clone();
+    let audit = Forgeries::new(store.clone(), network, Some("slow".to_owned()));
+    Box::pin(audit.before_recording(std::slice::from_ref(&transaction))).await.unwrap();
+    assert_eq!(Box::pin(audit.poll()).await.unwrap(), None);
+
+    let mut unit = UnitOfWork::new();
+    let states = StatesToRecord::None;
+    unit.recordings.push(Recording { transaction, states, finality: Finality::Final });
+    commit(&store, unit).await;
+    assert!(Box::pin(audit.poll()).await.unwrap().is_some());
+    store.close().await;
+    node.prepared.store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
