@@ -5,12 +5,13 @@
 //! parameters itself. An instance that finds new ones changes a setting, the *generation*, which
 //! makes all instances audit again.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use quorate_flow::HostError;
 use quorate_flow::standard::dependencies_of;
+use quorate_flow::{Audience, HostError};
 use quorate_identity::SecureHash;
 use quorate_ledger::notary_history::Page;
 use quorate_ledger::{SignedTransaction, TxId, canonical};
@@ -35,6 +36,9 @@ const PAGE_SIZE: u32 = 16;
 /// The maximum number of IDs in a summary. The log has all of them.
 const MAX_EXAMPLES: usize = 10;
 
+/// The maximum number of deposits whose recording is awaited. The oldest is dropped first.
+const MAX_AWAITED: usize = 1_000;
+
 type Result<T> = std::result::Result<T, HostError>;
 
 fn transient(error: impl std::error::Error + 'static) -> HostError {
@@ -57,6 +61,8 @@ struct State {
     generation: String,
     found: Option<Found>,
     failure: Option<(Instant, String)>,
+    /// One forgery from each deposit that a flow may still record.
+    awaited: VecDeque<TxId>,
 }
 
 struct Found {
@@ -95,6 +101,15 @@ impl Forgeries {
             if state.generation != generation {
                 state.audited = None;
             }
+            if !state.awaited.is_empty() {
+                let ids = Vec::from(state.awaited.clone());
+                let stored = self.store.holdings(&Audience::Readers, &ids).boxed().await;
+                let stored = stored.map_err(transient)?;
+                if let Some((&id, _)) = stored.first_key_value() {
+                    self.advance_generation(&mut state, id).boxed().await?;
+                    state.awaited.retain(|id| !stored.contains_key(id));
+                }
+            }
         }
         let state = self.current().boxed().await?;
         Ok(state.found.as_ref().map(|found| found.summary.clone()))
@@ -106,7 +121,7 @@ impl Forgeries {
     }
 
     /// Repeats the audit if a flow is about to record a forgery. The flow may have verified it long
-    /// ago, under the old parameters.
+    /// ago, under the old parameters. [`Self::poll`] repeats it again once the forgery is stored.
     pub async fn before_recording(&self, transactions: &[SignedTransaction]) -> Result<()> {
         let network = Arc::clone(&self.network.borrow());
         for transaction in transactions {
@@ -116,12 +131,21 @@ impl Forgeries {
             }
             if is_forged && !self.contains(transaction.id()).await? {
                 let mut state = self.state.lock().await;
-                state.audited = None;
-                let generation = [(GENERATION_SETTING, Some(transaction.id().to_string()))];
-                return self.store.acknowledge(&generation).await.map_err(transient);
+                state.awaited.push_front(transaction.id());
+                state.awaited.truncate(MAX_AWAITED);
+                return self.advance_generation(&mut state, transaction.id()).await;
             }
         }
         Ok(())
+    }
+
+    /// Makes all instances audit again, even if `cause` has done so before.
+    async fn advance_generation(&self, state: &mut State, cause: TxId) -> Result<()> {
+        state.audited = None;
+        let previous = self.setting(GENERATION_SETTING).await?;
+        let next = SecureHash::sha256(format!("{previous} {cause}").as_bytes());
+        let settings = [(GENERATION_SETTING, Some(next.to_string()))];
+        self.store.acknowledge(&settings).await.map_err(transient)
     }
 
     async fn setting(&self, name: &str) -> Result<String> {
@@ -141,7 +165,7 @@ impl Forgeries {
         {
             return Err(HostError::Transient(reason.clone()));
         }
-        let audited = self.audit(&network, notaries).boxed().await;
+        let audited = self.audit(&network, notaries, state.awaited.clone()).boxed().await;
         if let Err(HostError::Transient(reason)) = &audited {
             state.failure = Some((Instant::now(), reason.clone()));
         }
@@ -149,10 +173,15 @@ impl Forgeries {
         Ok(state)
     }
 
-    async fn audit(&self, network: &NetworkSnapshot, notaries: SecureHash) -> Result<State> {
+    async fn audit(
+        &self,
+        network: &NetworkSnapshot,
+        notaries: SecureHash,
+        awaited: VecDeque<TxId>,
+    ) -> Result<State> {
         let generation = self.setting(GENERATION_SETTING).await?;
         let clean = format!("{notaries} clean {generation}");
-        let mut state = State { audited: Some(notaries), generation, ..State::default() };
+        let mut state = State { audited: Some(notaries), generation, awaited, ..State::default() };
         let Some(instance) = &self.instance else {
             state.found = self.scan(network).await?;
             return Ok(state);
@@ -164,7 +193,14 @@ impl Forgeries {
         }
         sleep(RECORDING_DELAY).await;
         state.found = self.scan(network).await?;
-        let result = if state.found.is_some() { format!("{notaries} found") } else { clean };
+        let result = if state.found.is_some() {
+            format!("{notaries} found")
+        } else if state.awaited.is_empty() {
+            clean
+        } else {
+            // A restart forgets the awaited forgeries, so it must not reuse this result.
+            "incomplete".to_owned()
+        };
         let mut settings = vec![(name.as_str(), Some(result))];
         // This instance may have recorded them after the audits of the others.
         if state.found.is_some() && !previous.starts_with(&notaries.to_string()) {
