@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use quorate_cash::cash::{self, Cash};
 use quorate_flow::standard::{
-    collect_signatures, finalise, notarise, receive_finality, sign_transaction,
+    VALIDATING_NOTARISE, collect_signatures, finalise, notarise, receive_finality, sign_transaction,
 };
 use quorate_flow::{
     App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::limits::MAX_SIGNATURES;
-use quorate_ledger::{Contract, StateRef, TransactionBuilder, TransactionState};
+use quorate_ledger::{
+    Contract, NotarisationMessage, NotarisationPayload, StateRef, TransactionBuilder,
+    TransactionState, canonical,
+};
 use quorate_node::OfflineNode;
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_network::ledger_queries::FetchSignatures;
@@ -22,6 +25,7 @@ use serde_json::json;
 
 use crate::app::sign;
 use crate::ledger_recovery::recover;
+use crate::notary_recovery::command;
 use crate::notary_retirement::retire;
 use crate::world::*;
 
@@ -106,6 +110,45 @@ impl Flow for AddReference {
     }
 }
 
+/// Delivers a backchain to the validating notary, and guesses the proof of its references.
+#[derive(Serialize, Deserialize)]
+struct GuessProof {
+    /// A state of each transaction, with children before their parents.
+    backchain: Vec<StateRef>,
+}
+
+impl Flow for GuessProof {
+    const NAME: &'static str = "secret.GuessProof";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        const DELIVER: u8 = 2;
+        const DELIVER_PROOF: u8 = 8;
+        let notary = ctx.party(&name("Notary")).await?;
+        let session = ctx.session_for(&notary.name, VALIDATING_NOTARISE).await?;
+        let builder = TransactionBuilder::new(notary)
+            .add_input(self.backchain[0])
+            .add_command(cash::move_command([ctx.me().owning_key]));
+        let tx = sign(&ctx, builder).await?;
+        let payload = NotarisationPayload::Full { tx, reference_salts: Vec::new() };
+        let mut page = Vec::new();
+        for state in self.backchain {
+            page.extend(ctx.transactions(vec![state.tx]).await?);
+        }
+        let messages = [
+            NotarisationMessage::new(payload, &accomplice(0)).encode(),
+            canonical::encode(&(DELIVER, page)),
+            canonical::encode(&(DELIVER_PROOF, vec![0_u8; 32])),
+        ];
+        for message in messages {
+            session.send_bytes(message).await?;
+            session.receive_bytes().await?;
+        }
+        // The notary ends the transfer before it reports the result.
+        session.receive_bytes().await.map(drop)
+    }
+}
+
 struct Cosign;
 
 impl Responder for Cosign {
@@ -139,6 +182,7 @@ impl App for SecretApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<PayInSecret>().flow::<AddReference>().responder::<Cosign>();
+        registry.flow::<GuessProof>();
     }
 }
 
@@ -260,8 +304,12 @@ async fn owner_recovers_references_under_a_non_validating_notary() {
     let coin = run_ok(&attacker, "cash.Issue", issuance.clone()).await;
     let reference = run_ok(&attacker, "cash.Issue", issuance).await;
     let arguments = json!({ "coin": coin["state"], "reference": reference["state"] });
-    let coin = run_ok(&attacker, AddReference::NAME, arguments).await;
-    let change = json!({ "states": [coin], "notary": name("Notary") });
+    let child = run_ok(&attacker, AddReference::NAME, arguments).await;
+    let guess = json!({ "backchain": [child, coin["state"], reference["state"]] });
+    let error = run_err(&attacker, GuessProof::NAME, guess).await;
+    assert_contains(&error, "the peer lacks their transactions");
+
+    let change = json!({ "states": [child], "notary": name("Notary") });
     let moved = run_ok(&attacker, "quorate.ChangeNotary", change).await;
     let coin = StateRef::new(serde_json::from_value(moved).unwrap(), 0);
     run_ok(&attacker, PayInSecret::NAME, json!({ "coin": coin })).await;
@@ -290,5 +338,15 @@ async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
     until("the request is verified", async || worker.transaction(late.tx).await.is_ok()).await;
 
     assert_eq!(recovered_balance(&world).await, 100);
-    stop_all([a, notary]).await;
+
+    let output = world.directory("history");
+    let run = async |mut node: quorate_node::NodeOptions| {
+        node.configuration.mutual_exclusion.machine_name = "command".to_owned();
+        node.configuration.notary.as_mut().unwrap().service.closed = true;
+        quorate_node_admin::notary::retire(node, &output, false, &|_, _, _| {}).await
+    };
+    assert_eq!(command(&world, "Notary", run).await.unwrap().index().transactions, 1);
+    // A waiting request may meet the seal first, so the reason for the stop varies.
+    let _reason = notary.stopped().await;
+    a.stop().await;
 }
