@@ -111,7 +111,9 @@ async fn debtor_cannot_choose_the_notary_of_a_debt() {
     assert_contains(&run_err(&mallory, "cash.IssueIOU", debt("Unlisted")).await, NOT_LISTED);
     let mut gift = payment("5", "Lender");
     gift["notary"] = json!(name("Unlisted"));
-    assert_contains(&run_err(&mallory, "cash.IssueAndPay", gift).await, NOT_LISTED);
+    let error = run_err(&mallory, "cash.IssueAndPay", gift).await;
+    assert_contains(&error, NOT_LISTED);
+    assert_contains(&error, "has issued 5.00 GBP");
 
     run_ok(&mallory, CHANGE, change(&iou, "New")).await;
     only_state_under(&lender, "New").await;

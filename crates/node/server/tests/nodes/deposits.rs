@@ -148,6 +148,16 @@ async fn start_repaired(world: &TestNetwork, workers: usize) -> ActiveNode {
     a
 }
 
+/// Waits for PartyA's repair mark for incarnation 1 of the notary's database.
+async fn wait_until_restore_is_repaired(world: &TestNetwork) {
+    until("the repair is complete", async || {
+        let sql = "SELECT 1 FROM settings
+            WHERE name LIKE 'depositsRepaired %' AND value LIKE '%],1]%'";
+        rows(world, "PartyA", sql).await.len() == 1
+    })
+    .await;
+}
+
 async fn wait_until_deposit_fails(client: &Client) {
     until("a flow waits for its deposit", async || {
         let flows = client.flows().await.unwrap();
@@ -281,8 +291,11 @@ async fn payee_recovers_backchain_and_attachment_without_the_payer() {
     stop_all([b, c, notary]).await;
 }
 
+#[rstest]
+#[case::deposited(false)]
+#[case::repaired(true)]
 #[tokio::test(flavor = "multi_thread")]
-async fn party_without_outputs_gets_its_distribution_record_back() {
+async fn party_without_outputs_gets_its_distribution_record_back(#[case] is_repaired: bool) {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client = a.client().await;
@@ -290,6 +303,13 @@ async fn party_without_outputs_gets_its_distribution_record_back() {
     let arguments = json!({ "states": [coin], "peers": [name("PartyB")] });
     run_ok(&client, "test.SpendAgain", arguments).await;
     stop_all([a, b]).await;
+    if is_repaired {
+        edit_notary(&world, "DELETE FROM deposits; UPDATE database_state SET incarnation = 1")
+            .await;
+        let a = world.start("PartyA").await;
+        wait_until_restore_is_repaired(&world).await;
+        a.stop().await;
+    }
     delete_database(&world, "PartyA");
 
     recover(&world, "PartyA", RecoveryOptions::default()).await;
@@ -606,12 +626,7 @@ async fn delivery_to_an_informed_party_survives_a_rollback(#[case] is_repaired: 
             .await;
         let a = world.start("PartyA").await;
         wait_until_deposited(&world, "Notary", serde_json::from_value(given).unwrap()).await;
-        until("the repair is complete", async || {
-            let sql = "SELECT 1 FROM settings
-                WHERE name LIKE 'depositsRepaired %' AND value LIKE '%],1]%'";
-            rows(&world, "PartyA", sql).await.len() == 1
-        })
-        .await;
+        wait_until_restore_is_repaired(&world).await;
         a.stop().await;
     }
     put_back(&world, "PartyA", &backup);
