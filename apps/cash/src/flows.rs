@@ -331,11 +331,20 @@ impl Flow for IssueAndPay {
             notary: Some(notary.name.clone()),
         };
         let issued = ctx.sub_flow(issue).await?;
+        let name_issuance = |error: FlowError| match error {
+            FlowError::InDoubt { .. } | FlowError::NeedsOperator(_) => error,
+            _ => FlowError::internal(format!(
+                "transaction {} has issued {amount}, which this node keeps for cash.Payment or \
+                 cash.Exit, but the payment failed: {error}",
+                issued.tx
+            )),
+        };
         // The new state is locked before it is committed, so no other flow can select it.
-        let coins = Coins::lock_exact(&ctx, &notary, vec![issued.state]).await?;
+        let coins = Coins::lock_exact(&ctx, &notary, vec![issued.state]).await;
         let coins = coins
-            .ok_or_else(|| failed(format!("cannot lock the issued state {}", issued.state)))?;
-        let paid = pay(&ctx, amount, &recipient, &coins).await?;
+            .map_err(name_issuance)?
+            .ok_or_else(|| name_issuance(failed("cannot lock the issued state")))?;
+        let paid = pay(&ctx, amount, &recipient, &coins).await.map_err(name_issuance)?;
         Ok(IssueAndPayResult { issued, paid })
     }
 }
