@@ -101,6 +101,19 @@ impl Store {
         rows.await?.first().map_or(Ok(0), |row| row.count(0))
     }
 
+    /// Returns the nodes to which this node has sent `tx` for their vaults.
+    pub async fn recipients_of(&self, tx: TxId) -> Result<BTreeSet<X500Name>, Error> {
+        // The other audiences contain no `=`.
+        let sql = "SELECT peer FROM distributions
+                   WHERE tx_id = $1 AND sent > 0 AND visibility > 0 AND peer LIKE '%=%'";
+        let decode = |row: &Row| {
+            let name = row.text(0)?.parse::<X500Name>();
+            name.map_err(|error| Error::corrupt("peer of a distribution record", error))
+        };
+        let rows = self.fetch_rows(OPERATION, sql, values![&tx]).await?;
+        rows.iter().map(decode).collect()
+    }
+
     /// Returns how the stored transactions among `ids` are held, without loading them.
     pub async fn holdings(
         &self,

@@ -289,8 +289,13 @@ async fn deposit_since(
             }
             let client_tag = tags.get(&id).copied();
             let deliveries = store.deliveries_of(id).await?;
-            let deposit =
-                Deposit { client_tag, deliveries, ..Deposit::new(&stored.transaction, states) };
+            let recipients = store.recipients_of(id).await?;
+            let deposit = Deposit {
+                client_tag,
+                deliveries,
+                recipients,
+                ..Deposit::new(&stored.transaction, states)
+            };
             packer.add_item(&Item::Transaction(deposit));
             transactions += 1;
             if packer.0.len() >= MAX_PARCELS {
