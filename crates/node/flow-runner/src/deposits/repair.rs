@@ -260,9 +260,8 @@ async fn deposit_since(
     receipt: &Receipt,
     since: Timestamp,
 ) -> Result<(), RepairError> {
-    if receipt.is_nearly_full() {
-        return Err(RepairError::Reserved);
-    }
+    let is_full_repair = since == Timestamp::EPOCH;
+    check_space(receipt, is_full_repair)?;
     let store = &context.store;
     let retention = Duration::from_secs(receipt.retention_seconds);
     let since = since.max(store.recording_time().await? - retention);
@@ -284,7 +283,7 @@ async fn deposit_since(
                     && let Some(attachment) = store.attachment(id).await?
                 {
                     packer.add_item(&Item::Attachment(attachment.bytes));
-                    flush(context, worker, &mut packer).await?;
+                    flush(context, worker, &mut packer, is_full_repair).await?;
                 }
             }
             let client_tag = tags.get(&id).copied();
@@ -299,11 +298,11 @@ async fn deposit_since(
             packer.add_item(&Item::Transaction(deposit));
             transactions += 1;
             if packer.0.len() >= MAX_PARCELS {
-                flush(context, worker, &mut packer).await?;
+                flush(context, worker, &mut packer, is_full_repair).await?;
             }
         }
     }
-    flush(context, worker, &mut packer).await?;
+    flush(context, worker, &mut packer, is_full_repair).await?;
     if transactions > 0 {
         tracing::info!(%worker, transactions, "deposited transactions again");
     }
@@ -314,11 +313,42 @@ async fn flush(
     context: &DepositContext,
     worker: &X500Name,
     packer: &mut Packer,
+    is_full_repair: bool,
 ) -> Result<(), RepairError> {
     for group in std::mem::take(packer).0.chunks(MAX_PARCELS) {
-        if context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?.is_nearly_full() {
-            return Err(RepairError::Reserved);
-        }
+        let receipt = context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?;
+        check_space(&receipt, is_full_repair)?;
     }
     Ok(())
+}
+
+/// A full repair duplicates what the worker still has, and starts again whenever parcels expire. It
+/// leaves an eighth of the quota to the peers, who could otherwise never pay this node again.
+fn check_space(receipt: &Receipt, is_full_repair: bool) -> Result<(), RepairError> {
+    let left_to_peers = if is_full_repair { receipt.quota / 8 } else { 0 };
+    if receipt.unreserved_bytes() <= left_to_peers {
+        return Err(RepairError::Reserved);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_repair_stops_before_peers_are_rejected() {
+        let receipt = |used| Receipt {
+            database: ([0; 16], 0),
+            end: used,
+            retention_seconds: 1,
+            used,
+            quota: 800,
+        };
+        let continues = |is_full_repair| {
+            [599, 600, 700].map(|used| check_space(&receipt(used), is_full_repair).is_ok())
+        };
+        assert_eq!(continues(true), [true, false, false]);
+        assert_eq!(continues(false), [true, true, false]);
+    }
 }
