@@ -158,6 +158,13 @@ async fn wait_until_restore_is_repaired(world: &TestNetwork) {
     .await;
 }
 
+/// Waits for a repair mark of PartyA that no longer relies on the worker `Notary`.
+pub(crate) async fn wait_until_departure_is_repaired(world: &TestNetwork) {
+    let sql = "SELECT 1 FROM settings
+        WHERE name LIKE 'depositsRepaired %' AND value NOT LIKE '%O=Notary%'";
+    until("the repair is complete", async || !rows(world, "PartyA", sql).await.is_empty()).await;
+}
+
 async fn wait_until_deposit_fails(client: &Client) {
     until("a flow waits for its deposit", async || {
         let flows = client.flows().await.unwrap();
