@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_cash::cash;
 use quorate_flow::{Finality, Recording, StatesToRecord};
-use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, SigningKey};
+use quorate_identity::{KeyPair, NodeKeys, Party, SecureHash, SignatureScheme, SigningKey};
 use quorate_ledger::network::{FormerNotary, SignedNetworkParameters};
 use quorate_ledger::notary_history::Index;
 use quorate_ledger::{
@@ -66,39 +66,67 @@ fn signed(wire: WireTransaction, keys: &[&SigningKey]) -> SignedTransaction {
     SignedTransaction::unsigned(wire).with_signatures(signatures).unwrap()
 }
 
+/// PartyA has moved a coin to Successor, and has forged a second move with the key of Notary.
+struct Theft {
+    world: TestNetwork,
+    owner: NodeKeys,
+    stolen: NodeKeys,
+    successor: NodeKeys,
+    issuance: SignedTransaction,
+    moved: TxId,
+    forged: SignedTransaction,
+}
+
+impl Theft {
+    /// Also returns the running nodes: PartyA, Notary and Successor.
+    async fn start() -> (Self, [ActiveNode; 3]) {
+        let mut specs = two_parties_and_notary();
+        specs.extend([node_spec("Thief"), node_spec("Successor").notary()]);
+        let world = TestNetwork::new(specs).await;
+        let running = ["PartyA", "Notary", "Successor"];
+        let [owner, stolen, successor] = running.map(|it| keys_in(&world.directory(it)));
+        let nodes = world.start_all(running).await;
+        let client = nodes[0].client().await;
+        let issued = issue(&client, "100").await;
+        let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Successor") });
+        let moved = run_ok(&client, "quorate.ChangeNotary", change).await;
+        let moved: TxId = serde_json::from_value(moved).unwrap();
+
+        let store = connect_store(&world.directory("PartyA")).await;
+        let mut stored = store.transactions(&[issued]).await.unwrap();
+        store.close().await;
+        let issuance = stored.remove(&issued).unwrap().transaction;
+        let coin = issuance.wire().output(0).unwrap();
+        let key = owner.legal_identity().key();
+        let again =
+            notary_change::build(&[coin], &successor.party(), key.public().clone(), [7; 32]);
+        let forged = signed(again.unwrap(), &[key, stolen.legal_identity().key()]);
+        (Self { world, owner, stolen, successor, issuance, moved, forged }, nodes)
+    }
+
+    /// Builds a transaction that spends the coin of `parent` under Successor.
+    fn spend(&self, parent: &SignedTransaction) -> WireTransaction {
+        let coin = parent.wire().output(0).unwrap();
+        let owner = self.owner.legal_identity().key().public().clone();
+        let spend = TransactionBuilder::new(self.successor.party())
+            .add_input(coin.reference)
+            .add_output(coin.state)
+            .add_command(cash::move_command([owner]));
+        spend.build([8; 32]).unwrap()
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn retired_key_cannot_double_a_coin() {
-    let mut specs = two_parties_and_notary();
-    specs.extend([node_spec("Thief"), node_spec("Successor").notary()]);
-    let world = TestNetwork::new(specs).await;
-    let [owner, stolen, successor] =
-        ["PartyA", "Notary", "Successor"].map(|it| keys_in(&world.directory(it)));
-    let [a, old, new] = world.start_all(["PartyA", "Notary", "Successor"]).await;
+    let (theft, [a, old, new]) = Box::pin(Theft::start()).await;
+    let Theft { world, stolen, issuance, forged, .. } = &theft;
+    let moved = theft.moved;
     let client = a.client().await;
-    let issued = issue(&client, "100").await;
-    let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Successor") });
-    let moved = run_ok(&client, "quorate.ChangeNotary", change).await;
-    let moved: TxId = serde_json::from_value(moved).unwrap();
-
-    let history = retire(&world, "Notary", false).await.unwrap();
+    let history = retire(world, "Notary", false).await.unwrap();
     assert_contains(&old.stopped().await.unwrap(), "never signs again");
     world.remove_notary("Notary", history).await;
 
-    // The owner and the holder of the retired key move the same coin again.
-    let store = connect_store(&world.directory("PartyA")).await;
-    let mut stored = store.transactions(&[issued]).await.unwrap();
-    store.close().await;
-    let issuance = stored.remove(&issued).unwrap().transaction;
-    let coin = issuance.wire().output(0).unwrap();
-    let key = owner.legal_identity().key();
-    let again = notary_change::build(&[coin], &successor.party(), key.public().clone(), [7; 32]);
-    let forged = signed(again.unwrap(), &[key, stolen.legal_identity().key()]);
-    let double = forged.wire().output(0).unwrap();
-    let spend = TransactionBuilder::new(successor.party())
-        .add_input(double.reference)
-        .add_output(double.state)
-        .add_command(cash::move_command([key.public().clone()]));
-    let spend = signed(spend.build([8; 32]).unwrap(), &[key]);
+    let spend = signed(theft.spend(forged), &[theft.owner.legal_identity().key()]);
     let [b, thief] = world.start_all(["PartyB", "Thief"]).await;
     let offer =
         json!({ "peer": name("PartyB"), "history": [issuance, forged], "transaction": spend });
@@ -115,11 +143,11 @@ async fn retired_key_cannot_double_a_coin() {
 
     // The history decides in-flight transactions, and a missing history decides nothing.
     let ids = [moved, forged.id()];
-    let decided = status(&world, &stolen.party(), &ids).await.unwrap();
+    let decided = status(world, &stolen.party(), &ids).await.unwrap();
     decided.signatures[&moved].verify(&moved).unwrap();
     assert!(decided.rules_out(forged.id(), &forged.wire().required_unspent()));
     std::fs::remove_dir_all(world.directory("PartyA").join(NOTARY_HISTORIES_DIRECTORY)).unwrap();
-    let error = status(&world, &stolen.party(), &ids).await.unwrap_err();
+    let error = status(world, &stolen.party(), &ids).await.unwrap_err();
     assert_contains(&error, "copy its whole directory");
     let a = world.start("PartyA").await;
     wait_for_warning(&a.client().await, "copy its whole directory").await;
@@ -156,40 +184,19 @@ async fn node_downloads_checks_and_keeps_a_history() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
-    let mut specs = two_parties_and_notary();
-    specs.extend([node_spec("Thief"), node_spec("Successor").notary()]);
-    let world = TestNetwork::new(specs).await;
-    let [owner, stolen, successor] =
-        ["PartyA", "Notary", "Successor"].map(|it| keys_in(&world.directory(it)));
-    let [a, b, old, new] = world.start_all(["PartyA", "PartyB", "Notary", "Successor"]).await;
+    let (theft, [a, old, new]) = Box::pin(Theft::start()).await;
+    let Theft { world, owner, successor, issuance, forged, .. } = &theft;
     let client = a.client().await;
-    let issued = issue(&client, "100").await;
-    let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("Successor") });
-    run_ok(&client, "quorate.ChangeNotary", change).await;
-    b.stop().await;
+    // The first start creates the database.
+    world.start("PartyB").await.stop().await;
 
-    let store = connect_store(&world.directory("PartyA")).await;
-    let mut stored = store.transactions(&[issued]).await.unwrap();
-    store.close().await;
-    let issuance = stored.remove(&issued).unwrap().transaction;
-    let coin = issuance.wire().output(0).unwrap();
     let key = owner.legal_identity().key();
-    let again = notary_change::build(&[coin], &successor.party(), key.public().clone(), [7; 32]);
-    let forged = signed(again.unwrap(), &[key, stolen.legal_identity().key()]);
-    let spend = |parent: &SignedTransaction| {
-        let coin = parent.wire().output(0).unwrap();
-        let spend = TransactionBuilder::new(successor.party())
-            .add_input(coin.reference)
-            .add_output(coin.state)
-            .add_command(cash::move_command([key.public().clone()]));
-        spend.build([8; 32]).unwrap()
-    };
     // The successor does not validate, so it would sign these.
-    let child = signed(spend(&forged), &[key, successor.legal_identity().key()]);
-    let grandchild = signed(spend(&child), &[key, successor.legal_identity().key()]);
-    let offered = signed(spend(&grandchild), &[key]);
+    let child = signed(theft.spend(forged), &[key, successor.legal_identity().key()]);
+    let grandchild = signed(theft.spend(&child), &[key, successor.legal_identity().key()]);
+    let offered = signed(theft.spend(&grandchild), &[key]);
     let forged_id = forged.id();
-    let backchain = [issuance, forged.clone(), child, grandchild];
+    let backchain = [issuance.clone(), forged.clone(), child, grandchild];
     let offer = json!({ "peer": name("PartyB"), "history": backchain, "transaction": offered });
     let mut unit = UnitOfWork::new();
     unit.recordings.extend(backchain.map(|transaction| Recording {
@@ -201,7 +208,7 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     commit(&store, unit).await;
     store.close().await;
 
-    let history = retire(&world, "Notary", false).await.unwrap();
+    let history = retire(world, "Notary", false).await.unwrap();
     old.stopped().await.unwrap();
     world.remove_notary("Notary", history).await;
     let [b, thief] = world.start_all(["PartyB", "Thief"]).await;
@@ -217,7 +224,7 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     genuine["notary"] = json!(name("Successor"));
     run_ok(&client, "cash.Payment", genuine).await;
     stop_all([a, b, thief, new]).await;
-    assert_late_recording_is_found(&world, forged).await;
+    assert_late_recording_is_found(world, forged.clone()).await;
 }
 
 /// Acts as a flow of PartyA that commits a forgery after the audit that its deposit has caused.
