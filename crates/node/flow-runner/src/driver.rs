@@ -741,13 +741,17 @@ impl FlowDriver {
             None => self.context.machine.partitions(),
         };
         self.releases.work_started(partitions);
+        let forgeries = self.context.host.forgeries();
+        let now = self.now();
         self.commits.push(Box::pin(async move {
-            CommitResult {
-                flow,
-                partitions,
-                summary,
-                result: commit_with_retries(&writer, unit).await,
-            }
+            let permit = forgeries.permit(&summary.recorded, now).await;
+            let permitted = || {
+                let mut unit = unit();
+                unit.settings.extend(permit.setting.clone());
+                unit
+            };
+            let result = commit_with_retries(&writer, permitted).await;
+            CommitResult { flow, partitions, summary, result }
         }));
     }
 

@@ -5,27 +5,25 @@
 //! parameters itself. An instance that finds new ones changes a setting, the *generation*, which
 //! makes all instances audit again.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_flow::standard::dependencies_of;
-use quorate_flow::{Audience, HostError};
+use quorate_flow::{Finality, HostError, Recording};
 use quorate_identity::SecureHash;
 use quorate_ledger::notary_history::Page;
-use quorate_ledger::{SignedTransaction, TxId, canonical};
+use quorate_ledger::{SignedTransaction, Timestamp, TxId, canonical};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{DescendantSet, Store};
-use tokio::sync::{Mutex, MutexGuard, watch};
-use tokio::time::{Instant, sleep};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, watch};
+use tokio::time::Instant;
 
 /// The setting that must get a new value when unverified transactions are stored.
 pub const GENERATION_SETTING: &str = "forgeryAuditGeneration";
-
-/// The time that a flow is given to record a transaction after its deposit.
-const RECORDING_DELAY: Duration = Duration::from_secs(2);
 
 /// The pause after a failed audit.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -36,8 +34,8 @@ const PAGE_SIZE: u32 = 16;
 /// The maximum number of IDs in a summary. The log has all of them.
 const MAX_EXAMPLES: usize = 10;
 
-/// The maximum number of deposits whose recording is awaited. The oldest is dropped first.
-const MAX_AWAITED: usize = 1_000;
+/// The maximum number of forgeries that are kept in memory and in the stored result.
+const MAX_LISTED: u32 = 10_000;
 
 type Result<T> = std::result::Result<T, HostError>;
 
@@ -52,6 +50,8 @@ pub struct Forgeries {
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     instance: Option<String>,
     state: Mutex<State>,
+    /// Each [`CommitPermit`] holds a read lock. Its holder must not wait for `state`.
+    commits: RwLock<()>,
 }
 
 #[derive(Default)]
@@ -59,15 +59,34 @@ struct State {
     /// The hash of the former notaries for which `found` is valid.
     audited: Option<SecureHash>,
     generation: String,
-    found: Option<Found>,
+    found: Found,
+    /// All forgeries, if `found` is truncated.
+    overflow: Option<DescendantSet>,
     failure: Option<(Instant, String)>,
-    /// One forgery from each deposit that a flow may still record.
-    awaited: VecDeque<TxId>,
 }
 
+impl State {
+    async fn contains(&mut self, id: TxId) -> Result<bool> {
+        match &mut self.overflow {
+            Some(set) => set.contains(id).boxed().await.map_err(transient),
+            None => Ok(self.found.ids.contains(&id)),
+        }
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
 struct Found {
-    set: DescendantSet,
-    summary: String,
+    /// The former notaries and the generation for which a restart may reuse this result.
+    valid_for: Option<(SecureHash, String)>,
+    ids: BTreeSet<TxId>,
+    summary: Option<String>,
+}
+
+/// Delays the next audit. Hold it until the commit has ended.
+pub struct CommitPermit<'a> {
+    /// A setting that the commit must include, because it may add a forgery.
+    pub setting: Option<(String, Option<String>)>,
+    _commit: RwLockReadGuard<'a, ()>,
 }
 
 impl Forgeries {
@@ -77,7 +96,7 @@ impl Forgeries {
         network: watch::Receiver<Arc<NetworkSnapshot>>,
         instance: Option<String>,
     ) -> Self {
-        Self { store, network, instance, state: Mutex::default() }
+        Self { store, network, instance, state: Mutex::default(), commits: RwLock::default() }
     }
 
     /// Returns whether `id` is a stored forgery. After the audit, this reads no node database.
@@ -86,8 +105,7 @@ impl Forgeries {
             return Ok(false);
         }
         let mut state = self.current().boxed().await?;
-        let Some(found) = &mut state.found else { return Ok(false) };
-        found.set.contains(id).boxed().await.map_err(transient)
+        state.contains(id).await
     }
 
     /// Follows the generation, and describes the forgeries if there are any.
@@ -101,51 +119,55 @@ impl Forgeries {
             if state.generation != generation {
                 state.audited = None;
             }
-            if !state.awaited.is_empty() {
-                let ids = Vec::from(state.awaited.clone());
-                let stored = self.store.holdings(&Audience::Readers, &ids).boxed().await;
-                let stored = stored.map_err(transient)?;
-                if let Some((&id, _)) = stored.first_key_value() {
-                    self.advance_generation(&mut state, id).boxed().await?;
-                    state.awaited.retain(|id| !stored.contains_key(id));
-                }
-            }
         }
         let state = self.current().boxed().await?;
-        Ok(state.found.as_ref().map(|found| found.summary.clone()))
+        Ok(state.found.summary.clone())
     }
 
     /// Returns whether any notary has retired.
-    pub(crate) fn has_former_notaries(&self) -> bool {
+    fn has_former_notaries(&self) -> bool {
         !self.network.borrow().parameters().former_notaries.is_empty()
     }
 
-    /// Repeats the audit if a flow is about to record a forgery. The flow may have verified it long
-    /// ago, under the old parameters. [`Self::poll`] repeats it again once the forgery is stored.
-    pub async fn before_recording(&self, transactions: &[SignedTransaction]) -> Result<()> {
-        let network = Arc::clone(&self.network.borrow());
-        for transaction in transactions {
-            let mut is_forged = is_unlisted(&network, transaction, &mut None).await?;
-            for parent in dependencies_of(transaction) {
-                is_forged |= self.contains(parent).await?;
-            }
-            if is_forged && !self.contains(transaction.id()).await? {
-                let mut state = self.state.lock().await;
-                state.awaited.push_front(transaction.id());
-                state.awaited.truncate(MAX_AWAITED);
-                return self.advance_generation(&mut state, transaction.id()).await;
+    /// Orders a commit of `recordings` with the audits. A flow may have verified them long ago,
+    /// under the old parameters. `now` makes a new generation differ from the earlier ones.
+    pub async fn permit(&self, recordings: &[Recording], now: Timestamp) -> CommitPermit<'_> {
+        let commit = self.commits.read().await;
+        let Some(first) = recordings.first().filter(|_| self.has_former_notaries()) else {
+            return CommitPermit { setting: None, _commit: commit };
+        };
+        drop(commit);
+        // `state` stays locked, so that no audit starts between the check and the permit.
+        let mut state = self.current().boxed().await.ok();
+        let mut is_covered = false;
+        if let Some(state) = &mut state {
+            is_covered = matches!(self.adds_forgery(state, recordings).boxed().await, Ok(false));
+            if !is_covered {
+                state.audited = None;
             }
         }
-        Ok(())
+        let setting = (!is_covered).then(|| {
+            let generation = format!("{} {}", first.transaction.id(), now.as_micros());
+            (GENERATION_SETTING.to_owned(), Some(generation))
+        });
+        CommitPermit { setting, _commit: self.commits.read().await }
     }
 
-    /// Makes all instances audit again, even if `cause` has done so before.
-    async fn advance_generation(&self, state: &mut State, cause: TxId) -> Result<()> {
-        state.audited = None;
-        let previous = self.setting(GENERATION_SETTING).await?;
-        let next = SecureHash::sha256(format!("{previous} {cause}").as_bytes());
-        let settings = [(GENERATION_SETTING, Some(next.to_string()))];
-        self.store.acknowledge(&settings).await.map_err(transient)
+    async fn adds_forgery(&self, state: &mut State, recordings: &[Recording]) -> Result<bool> {
+        let network = Arc::clone(&self.network.borrow());
+        for Recording { transaction, finality, .. } in recordings {
+            if *finality == Finality::Void || state.contains(transaction.id()).await? {
+                continue;
+            }
+            let mut is_forged = is_unlisted(&network, transaction, &mut None).await?;
+            for parent in dependencies_of(transaction) {
+                is_forged |= state.contains(parent).await?;
+            }
+            if is_forged {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn setting(&self, name: &str) -> Result<String> {
@@ -165,7 +187,7 @@ impl Forgeries {
         {
             return Err(HostError::Transient(reason.clone()));
         }
-        let audited = self.audit(&network, notaries, state.awaited.clone()).boxed().await;
+        let audited = self.audit(&network, notaries).boxed().await;
         if let Err(HostError::Transient(reason)) = &audited {
             state.failure = Some((Instant::now(), reason.clone()));
         }
@@ -173,45 +195,39 @@ impl Forgeries {
         Ok(state)
     }
 
-    async fn audit(
-        &self,
-        network: &NetworkSnapshot,
-        notaries: SecureHash,
-        awaited: VecDeque<TxId>,
-    ) -> Result<State> {
+    async fn audit(&self, network: &NetworkSnapshot, notaries: SecureHash) -> Result<State> {
+        // Wait for the commits that were checked against earlier parameters or results.
+        drop(self.commits.write().await);
         let generation = self.setting(GENERATION_SETTING).await?;
-        let clean = format!("{notaries} clean {generation}");
-        let mut state = State { audited: Some(notaries), generation, awaited, ..State::default() };
+        let valid_for = Some((notaries, generation.clone()));
+        let mut state = State { audited: Some(notaries), generation, ..State::default() };
         let Some(instance) = &self.instance else {
-            state.found = self.scan(network).await?;
+            self.scan(network, &mut state).await?;
             return Ok(state);
         };
         let name = format!("forgeryAudit {instance}");
-        let previous = self.setting(&name).await?;
-        if previous == clean {
+        let previous: Found = serde_json::from_str(&self.setting(&name).await?).unwrap_or_default();
+        if previous.valid_for == valid_for {
+            state.found = previous;
             return Ok(state);
         }
-        sleep(RECORDING_DELAY).await;
-        state.found = self.scan(network).await?;
-        let result = if state.found.is_some() {
-            format!("{notaries} found")
-        } else if state.awaited.is_empty() {
-            clean
-        } else {
-            // A restart forgets the awaited forgeries, so it must not reuse this result.
-            "incomplete".to_owned()
-        };
+        self.scan(network, &mut state).await?;
+        if state.overflow.is_none() {
+            state.found.valid_for = valid_for;
+        }
+        let result = serde_json::to_string(&state.found).map_err(transient)?;
         let mut settings = vec![(name.as_str(), Some(result))];
-        // This instance may have recorded them after the audits of the others.
-        if state.found.is_some() && !previous.starts_with(&notaries.to_string()) {
-            settings.push((GENERATION_SETTING, Some(format!("{notaries} {instance}"))));
+        // This instance may have recorded the new forgeries after the audits of the others.
+        if state.found.ids != previous.ids || state.found.summary != previous.summary {
+            let next = SecureHash::sha256(format!("{} {instance}", state.generation).as_bytes());
+            settings.push((GENERATION_SETTING, Some(next.to_string())));
         }
         self.store.acknowledge(&settings).await.map_err(transient)?;
         Ok(state)
     }
 
     /// Reads all transactions, including those in flight.
-    async fn scan(&self, network: &NetworkSnapshot) -> Result<Option<Found>> {
+    async fn scan(&self, network: &NetworkSnapshot, state: &mut State) -> Result<()> {
         tracing::info!("auditing the stored transactions against the retired notaries' histories");
         let mut set = DescendantSet::create().await.map_err(transient)?;
         let mut examples = Vec::new();
@@ -239,7 +255,10 @@ impl Forgeries {
              from such forgeries, which include {}.",
             examples.join(", ")
         );
-        Ok((count > 0).then_some(Found { set, summary }))
+        state.found.summary = (count > 0).then_some(summary);
+        state.found.ids = BTreeSet::from_iter(set.first(MAX_LISTED).await.map_err(transient)?);
+        state.overflow = (count > u64::from(MAX_LISTED)).then_some(set);
+        Ok(())
     }
 }
 

@@ -211,6 +211,10 @@ impl FlowHost {
         self
     }
 
+    pub(crate) fn forgeries(&self) -> Arc<Forgeries> {
+        Arc::clone(&self.forgeries)
+    }
+
     /// Lets coin selection wait up to `timeout` for soft-locked states. The default is not to wait.
     pub fn with_soft_lock_timeout(mut self, timeout: Duration) -> Self {
         self.selector = Selector::new(self.store.clone(), self.writer.clone(), timeout);
@@ -336,7 +340,6 @@ impl FlowHost {
                 let is_for_peer =
                     is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
                 let cause = if is_for_peer { Cause::Peer(peer.as_ref()) } else { Cause::Own };
-                let transactions = Vec::from_iter(deposits.iter().map(|it| it.transaction.clone()));
                 if let Some(depositor) = &self.depositor {
                     match depositor.deposit(notary.as_ref(), deposits, &attachments, cause).await {
                         Ok(()) => {}
@@ -345,9 +348,6 @@ impl FlowHost {
                         }
                         Err(error) => return Err(FlowError::failed(error.to_string()).into()),
                     }
-                }
-                if self.forgeries.has_former_notaries() {
-                    Box::pin(self.forgeries.before_recording(&transactions)).await?;
                 }
                 Ok(Reply::Done)
             }

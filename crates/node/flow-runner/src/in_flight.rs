@@ -305,7 +305,12 @@ impl InFlightResolver {
             states: StatesToRecord::OnlyRelevant,
             finality,
         });
+        let forgeries = self.host.forgeries();
+        let now = Timestamp::from_micros(self.clock.now_micros());
+        let permit = forgeries.permit(&unit.recordings, now).await;
+        unit.settings.extend(permit.setting.clone());
         let committed = self.writer.commit(unit).await?;
+        drop(permit);
         self.host.publish_vault_updates(&committed.vault_updates);
         match finality {
             Finality::Final => {

@@ -65,6 +65,13 @@ impl DescendantSet {
         self.0.execute(OPERATION, sql, Vec::new()).await
     }
 
+    /// Returns the lowest `limit` IDs of the finished set.
+    pub async fn first(&mut self, limit: u32) -> Result<Vec<TxId>, Error> {
+        let sql = "SELECT id FROM members ORDER BY id LIMIT $1";
+        let rows = self.0.fetch(OPERATION, sql, values![limit]).await?;
+        rows.iter().map(|row| row.tx_id(0)).collect()
+    }
+
     /// Returns whether the finished set contains `id`. Cancellation-safe.
     pub async fn contains(&mut self, id: TxId) -> Result<bool, Error> {
         let sql = "SELECT id FROM members WHERE id = $1";

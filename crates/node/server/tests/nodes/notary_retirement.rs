@@ -1,6 +1,7 @@
 //! Tests that the key of a retired notary cannot add history.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_cash::cash;
 use quorate_flow::{Finality, Recording, StatesToRecord};
@@ -227,21 +228,32 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     assert_late_recording_is_found(world, forged.clone()).await;
 }
 
-/// Acts as a flow of PartyA that commits a forgery after the audit that its deposit has caused.
+/// Acts as a flow of PartyA that is slow to commit a forgery, and then as a restarted instance.
 async fn assert_late_recording_is_found(world: &TestNetwork, transaction: SignedTransaction) {
     let node = Box::pin(OfflineNode::open(world.node_options("PartyA"))).await.unwrap();
     node.close().await;
     let store = connect_store(&world.directory("PartyA")).await;
     let network = node.prepared.network.clone();
-    let audit = Forgeries::new(store.clone(), network, Some("slow".to_owned()));
-    Box::pin(audit.before_recording(std::slice::from_ref(&transaction))).await.unwrap();
+    let start = || Forgeries::new(store.clone(), network.clone(), Some("slow".to_owned()));
+    let audit = start();
     assert_eq!(Box::pin(audit.poll()).await.unwrap(), None);
 
+    let id = transaction.id();
     let mut unit = UnitOfWork::new();
     let states = StatesToRecord::None;
     unit.recordings.push(Recording { transaction, states, finality: Finality::Final });
+    let permit = audit.permit(&unit.recordings, store.recording_time().await.unwrap()).await;
+    unit.settings.extend(permit.setting.clone());
+    let early = tokio::time::timeout(Duration::from_millis(200), audit.contains(id)).await;
+    early.expect_err("the audit waits for the commit");
     commit(&store, unit).await;
+    drop(permit);
+    assert!(audit.contains(id).await.unwrap());
     assert!(Box::pin(audit.poll()).await.unwrap().is_some());
+
+    // Another scan would fail without the history.
+    std::fs::remove_dir_all(world.directory("PartyA").join(NOTARY_HISTORIES_DIRECTORY)).unwrap();
+    assert!(start().contains(id).await.unwrap());
     store.close().await;
     node.prepared.store.close().await;
 }
