@@ -25,8 +25,7 @@ use serde_json::json;
 
 use crate::app::sign;
 use crate::ledger_recovery::recover;
-use crate::notary_recovery::command;
-use crate::notary_retirement::retire;
+use crate::notary_retirement::{retire, retire_as_closed};
 use crate::world::*;
 
 /// What the payee's flow does after it has signed.
@@ -326,6 +325,7 @@ async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
     let late = StateRef::new(issue(&attacker, "1").await, 0);
     run_ok(&attacker, PayInSecret::NAME, json!({ "coin": last })).await;
     assert_contains(&retire(&world, "Notary", false).await.unwrap_err(), "notary.closed");
+    assert_contains(&retire_as_closed(&world, "Notary").await.unwrap_err(), "was started without");
     stop_all([b, notary]).await;
 
     let mut configuration = load_configuration(&world.directory("Notary"));
@@ -339,13 +339,7 @@ async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
 
     assert_eq!(recovered_balance(&world).await, 100);
 
-    let output = world.directory("history");
-    let run = async |mut node: quorate_node::NodeOptions| {
-        node.configuration.mutual_exclusion.machine_name = "command".to_owned();
-        node.configuration.notary.as_mut().unwrap().service.closed = true;
-        quorate_node_admin::notary::retire(node, &output, false, &|_, _, _| {}).await
-    };
-    assert_eq!(command(&world, "Notary", run).await.unwrap().index().transactions, 1);
+    assert_eq!(retire_as_closed(&world, "Notary").await.unwrap().index().transactions, 1);
     // A waiting request may meet the seal first, so the reason for the stop varies.
     let _reason = notary.stopped().await;
     a.stop().await;

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use crate::metrics::assert_cluster_metrics;
 use crate::notary_recovery::command;
-use crate::notary_retirement::retire;
+use crate::notary_retirement::{retire, retire_as_closed};
 use crate::rollback::{BACK_UP, RESTORE, replace_database};
 use crate::world::*;
 
@@ -138,6 +138,26 @@ async fn stopped_worker_retires_with_its_history_and_never_starts_again() {
     let configuration = load_configuration(&world.directory("One"));
     let refused = quorate_node::seal::check_not_migrated(&configuration);
     assert!(matches!(refused, Err(NodeError::NotarySealed)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn validating_worker_retires_only_after_it_has_run_closed() {
+    let cluster = Cluster::new([("One", false), ("Two", false), ("Three", false)], true).await;
+    let world = &cluster.world;
+    let one = cluster.start("One").await;
+    let two = cluster.start("Two").await;
+    wait_until_agreed(&[&one, &two], 0).await;
+    one.stop().await;
+    assert_contains(&retire_as_closed(world, "One").await.unwrap_err(), "was started without");
+
+    let mut configuration = load_configuration(&world.directory("One"));
+    configuration.notary.as_mut().unwrap().service.closed = true;
+    let log = Some(cluster.connector.clone());
+    let one = TestNetwork::launch_with_log("One", configuration, world.apps("One"), "1.2.3", log);
+    let one = one.await.unwrap().wait_until_active().await.unwrap();
+    wait_until_agreed(&[&one, &two], 0).await;
+    stop_all([one, two]).await;
+    retire_as_closed(world, "One").await.unwrap();
 }
 
 async fn status(worker: &ActiveNode) -> Option<NotaryWorkerStatus> {

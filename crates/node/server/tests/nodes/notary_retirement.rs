@@ -44,6 +44,20 @@ pub(crate) async fn retire(
     command(world, organisation, run).await
 }
 
+/// Retires a notary whose configuration has `notary.closed`, whatever its instances have read.
+pub(crate) async fn retire_as_closed(
+    world: &TestNetwork,
+    organisation: &str,
+) -> Result<Export, RetirementError> {
+    let output = world.directory("history");
+    let run = async |mut node: quorate_node::NodeOptions| {
+        node.configuration.mutual_exclusion.machine_name = "command".to_owned();
+        node.configuration.notary.as_mut().unwrap().service.closed = true;
+        notary::retire(node, &output, false, &|_, _, _| {}).await
+    };
+    command(world, organisation, run).await
+}
+
 /// Returns the status with which PartyA would resolve in-flight transactions.
 async fn status(
     world: &TestNetwork,

@@ -98,6 +98,7 @@ pub(super) struct Member {
     pub(super) keys: Vec<SealingKey>,
     pub(super) initial_digest: Option<SecureHash>,
     pub(super) skip_unreadable_blocks: BTreeSet<u64>,
+    pub(super) closed: bool,
 }
 
 impl Member {
@@ -199,6 +200,7 @@ impl<L: TestLog> Cluster<L> {
                 keys: vec![key.clone()],
                 initial_digest: None,
                 skip_unreadable_blocks: BTreeSet::new(),
+                closed: false,
             });
         }
         Self {
@@ -225,6 +227,7 @@ impl<L: TestLog> Cluster<L> {
             initial_digest: member.initial_digest,
             skip_unreadable_blocks: member.skip_unreadable_blocks.clone(),
         };
+        let service_options = Options { closed: member.closed, ..Options::default() };
         let clock = self.clocks.workers[number].0.clone();
         let metrics = Metrics::new();
         let log = self.log.clone();
@@ -248,7 +251,7 @@ impl<L: TestLog> Cluster<L> {
             };
             let (service, handle) = Service::new(
                 identity,
-                Options::default(),
+                service_options,
                 Arc::new(worker.clone()),
                 Arc::new(|_: &X500Name| None),
                 clock,

@@ -15,6 +15,19 @@ use crate::history::Decision;
 use crate::support::{assert_signs, cancellation, database, rejection, request, spend};
 
 #[tokio::test]
+async fn closed_worker_signs_only_committed_transactions() {
+    let mut cluster = Cluster::new(Sqlite).await;
+    cluster.members[0].closed = true;
+    cluster.start(0).await;
+    cluster.start(1).await;
+    cluster.converge().await;
+    assert_eq!(cluster.send(0, &spend(&["a", "b"]).build()).await, None);
+    let rival = spend(&["a"]).build();
+    cluster.assert_signs(1, &rival).await;
+    cluster.assert_signs(0, &rival).await;
+}
+
+#[tokio::test]
 async fn decision_that_the_database_did_not_store_is_not_signed() {
     let mut cluster = Cluster::new(Sqlite).await;
     let database = Arc::new(database(Postgres).await);
