@@ -57,6 +57,13 @@ pub enum MigrationError {
          recover --fetch-only` first"
     )]
     NotClosed,
+    /// The named worker or instance has not read the setting.
+    #[error(
+        "{0} was started without notary.closed, so members may lack its last transactions; \
+         restart it with notary.closed = true, or remove a lost worker from the network, and then \
+         have every member run `quorate node recover --fetch-only`"
+    )]
+    StillOpen(String),
     /// The directory may be a copy that lacks spent states, such as the network directory's.
     #[error(
         "the notary is not active in {}, so this may be a copy that lacks spent states; run the \
@@ -135,13 +142,13 @@ pub async fn migrate(
     if notary.is_none_or(|notary| notary.ordering.is_some()) {
         return Err(MigrationError::NotADatabaseNotary);
     }
-    check_closed(&options.configuration)?;
     let node = Box::pin(OfflineNode::open(options)).await?;
     // This process responds to no queries, and an instance that is restarting needs the port.
     node.close().await;
     let spent = node.prepared.spent_states();
     let spent = spent.ok_or(MigrationError::NotADatabaseNotary)?;
     let result = Box::pin(async {
+        check_closed(&node, &spent).await?;
         let ordering = check_cluster(&node, &spent, worker)?;
         let keys = ordering.load_record_keys(&spent.notary.party()).map_err(NodeError::from)?;
         let snapshot = SnapshotWriter::create(output, &keys)?;
@@ -159,11 +166,26 @@ pub async fn migrate(
 }
 
 /// Fails for a validating notary that still commits transactions.
-pub(super) fn check_closed(configuration: &NodeConfiguration) -> Result<()> {
-    match &configuration.notary {
-        Some(it) if it.service.validating && !it.service.closed => Err(MigrationError::NotClosed),
-        _ => Ok(()),
+pub(super) async fn check_closed(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
+    let configuration = &node.prepared.configuration;
+    let Some(notary) = configuration.notary.as_ref().filter(|it| it.service.validating) else {
+        return Ok(());
+    };
+    if !notary.service.closed {
+        return Err(MigrationError::NotClosed);
     }
+    let leases = lease::all(&node.prepared.store, LEASE_RESOURCE).await?;
+    // A worker or an instance that is gone cannot be restarted, and must not block the command.
+    for name in spent.open_names().await? {
+        let is_worker = name.parse::<X500Name>().is_ok_and(|worker| {
+            worker == configuration.my_legal_name
+                || node.prepared.network.borrow().party(&worker).is_some()
+        });
+        if is_worker || leases.iter().any(|it| is_held(it) && it.holder.instance() == name) {
+            return Err(MigrationError::StillOpen(name));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the cluster of `worker` can continue this notary. Returns its settings.
@@ -202,12 +224,13 @@ pub(super) async fn is_sealed(spent: &SpentStates<'_>) -> Result<bool> {
 /// leave the real notary signing, and give the cluster too few spent states.
 async fn is_active(node: &OfflineNode) -> Result<bool> {
     let leases = lease::all(&node.prepared.store, LEASE_RESOURCE).await?;
-    Ok(leases.iter().any(|lease| {
-        // A node without mutual exclusion renews its lease, but records no wait interval.
-        let is_renewed = lease.age() < lease.wait_interval.max(DEFAULT_WAIT_INTERVAL);
-        let is_here = lease.holder.base_directory == node.holder.base_directory;
-        !lease.released && is_renewed && is_here
-    }))
+    let here = &node.holder.base_directory;
+    Ok(leases.iter().any(|lease| is_held(lease) && lease.holder.base_directory == *here))
+}
+
+fn is_held(lease: &lease::Lease) -> bool {
+    // A node without mutual exclusion renews its lease, but records no wait interval.
+    !lease.released && lease.age() < lease.wait_interval.max(DEFAULT_WAIT_INTERVAL)
 }
 
 pub(super) async fn seal(

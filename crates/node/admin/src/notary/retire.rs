@@ -74,12 +74,12 @@ pub async fn retire(
     abandon_vault: bool,
     progress: OnProgress<'_>,
 ) -> Result<Export> {
-    check_closed(&options.configuration)?;
     let node = Box::pin(OfflineNode::open(options)).await.map_err(RecoveryError::from)?;
     // This process responds to no queries.
     node.close().await;
     let spent = node.prepared.spent_states().ok_or(RetirementError::NotANotary)?;
     let result = Box::pin(async {
+        check_closed(&node, &spent).await?;
         let unconsumed = VaultQuery::default();
         let vault = node.prepared.store.vault_query(&unconsumed).await?;
         if !abandon_vault && !vault.states.is_empty() {

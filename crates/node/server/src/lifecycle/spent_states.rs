@@ -18,6 +18,9 @@ use crate::error::NodeError;
 /// states on which its queued responses are based.
 const INCARNATION_SETTING: &str = "notaryIncarnation";
 
+/// The prefix of the settings that name the open workers and instances of a validating notary.
+const OPEN_PREFIX: &str = "openNotary ";
+
 /// An upper bound on the size of a message with a notary's response.
 const MAX_RESPONSE_BYTES: u32 = 1024 * 1024;
 
@@ -58,6 +61,28 @@ impl SpentStates<'_> {
         UnitOfWork::setting(NOTARY_SETTING, Some(describe_identity(self.notary)))
     }
 
+    /// Returns the legal names of the workers, and the names of the instances, that last became
+    /// active as a validating notary without `notary.closed`.
+    pub async fn open_names(&self) -> Result<Vec<String>, NodeError> {
+        self.store.settings(OPEN_PREFIX).await.map_err(|error| self.error(error))
+    }
+
+    /// Updates [`Self::open_names`]. The instance must not have served any request yet.
+    pub(super) async fn record_if_open(&self, spent_writer: &Writer) -> Result<(), NodeError> {
+        let configuration = &self.prepared.configuration;
+        let Some(notary) = configuration.notary.as_ref().filter(|it| it.service.validating) else {
+            return Ok(());
+        };
+        let instance = self.prepared.instance_info.instance.clone();
+        let mut unit = UnitOfWork::new();
+        for name in [configuration.my_legal_name.to_string(), instance] {
+            let key = format!("{OPEN_PREFIX}{name}");
+            unit.settings.push((key, (!notary.service.closed).then_some(name)));
+        }
+        spent_writer.commit(unit).await?;
+        Ok(())
+    }
+
     /// Fails if the database is a cluster's replica, which the database provider must not use.
     pub async fn check_not_replica(&self) -> Result<(), NodeError> {
         let replica = self.store.notary_replica().await;
@@ -93,6 +118,7 @@ impl SpentStates<'_> {
         self.check_not_replica().await?;
         self.check_bound().await?;
         spent_writer.commit(self.binding()).await?;
+        self.record_if_open(spent_writer).await?;
         let incarnation = self.store.incarnation().await;
         let incarnation = incarnation.map_err(|error| self.error(error))?.to_string();
         let own = &self.prepared.store;

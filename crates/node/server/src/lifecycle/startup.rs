@@ -279,6 +279,9 @@ impl<'a> Startup<'a> {
         };
         let (provider, barrier): (Arc<dyn UniquenessProvider>, _) = match &prepared.notary_cluster {
             Some(cluster) => {
+                if let Some(spent) = prepared.spent_states() {
+                    spent.record_if_open(&self.writer).await?;
+                }
                 let worker = cluster.start_worker(prepared, &self.writer, self.core);
                 let _ = self.notary_worker.set(worker.clone());
                 (Arc::new(worker.clone()), Barrier::Cluster(worker))
