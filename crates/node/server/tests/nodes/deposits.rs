@@ -11,6 +11,7 @@ use quorate_identity::DepositKey;
 use quorate_ledger::{
     AttachmentId, Contract, StateRef, TransactionBuilder, TransactionState, TxId,
 };
+use quorate_node::acknowledge;
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::deposits::parcel::{self, Item, Piece};
 use quorate_rpc::api::{ClientId, FlowKey};
@@ -24,7 +25,8 @@ use serde_json::{Value, json};
 use crate::app::sign;
 use crate::backup::{OVERWRITE, backup_of, restore};
 use crate::ledger_recovery::{
-    back_up, delete_database, edit_notary, lose_deposits, put_back, recover, rows, wait_until_idle,
+    back_up, delete_database, edit_database, edit_notary, lose_deposits, put_back, recover, rows,
+    wait_until_idle,
 };
 use crate::map_service::keys_in;
 use crate::metrics::metric_value;
@@ -156,13 +158,6 @@ async fn wait_until_restore_is_repaired(world: &TestNetwork) {
         rows(world, "PartyA", sql).await.len() == 1
     })
     .await;
-}
-
-/// Waits for a repair mark of PartyA that no longer relies on the worker `Notary`.
-pub(crate) async fn wait_until_departure_is_repaired(world: &TestNetwork) {
-    let sql = "SELECT 1 FROM settings
-        WHERE name LIKE 'depositsRepaired %' AND value NOT LIKE '%O=Notary%'";
-    until("the repair is complete", async || !rows(world, "PartyA", sql).await.is_empty()).await;
 }
 
 async fn wait_until_deposit_fails(client: &Client) {
@@ -711,5 +706,65 @@ async fn notary_with_vault_states_warns() {
     wait_for_warning(&notary, "vault-not-deposited", false).await;
     issue(&notary.client().await, "1").await;
     wait_for_warning(&notary, "vault-not-deposited", true).await;
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_repair_continues() {
+    const ATTACHMENT_BYTES: usize = 200 * 1024;
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let notary = world.start("Notary").await;
+    let a = start_giver(&world).await;
+    let client = a.client().await;
+    for byte in 0..6_u8 {
+        let coin = StateRef::new(issue(&client, "10").await, 0);
+        let content = vec![byte; ATTACHMENT_BYTES];
+        let attachment = Some(client.upload_attachment(&content).await.unwrap());
+        run_ok(&client, Give::NAME, json!(Give { coin, attachment, is_informed: true })).await;
+    }
+    stop_all([a, notary]).await;
+    lose_deposits(&world, "PartyA").await;
+    edit_database(&world, "PartyA", "DELETE FROM settings WHERE name LIKE 'deposits%'").await;
+    let holds = async |attachments: usize| {
+        let bytes = attachments * ATTACHMENT_BYTES;
+        let sql = format!("SELECT 1 FROM deposits WHERE ends_at > {bytes}");
+        !rows(&world, "Notary", &sql).await.is_empty()
+    };
+
+    let mut configuration = load_configuration(&world.directory("Notary"));
+    configuration.notary.as_mut().unwrap().deposit_quota = 1 << 20;
+    let apps = world.apps("Notary");
+    let notary = TestNetwork::launch_configured("Notary", configuration, apps, "1.2.3").await;
+    let notary = notary.unwrap().wait_until_active().await.unwrap();
+    let a = world.start("PartyA").await;
+    until("the repair has used its part of the quota", async || holds(4).await).await;
+    stop_all([a, notary]).await;
+
+    let notary = world.start("Notary").await;
+    start_repaired(&world, 1).await.stop().await;
+    assert!(holds(6).await && !holds(8).await);
+    delete_database(&world, "PartyA");
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_eq!(report.deposits.recovered, 12, "{report:?}");
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_loss_of_a_worker_is_reported_until_it_is_acknowledged() {
+    let world = party_and_notary().await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "5").await;
+    a.stop().await;
+    delete_database(&world, "PartyA");
+    for loss in ["DELETE FROM deposits", "UPDATE database_state SET incarnation = 1"] {
+        edit_notary(&world, loss).await;
+        for options in [dry_run(), RecoveryOptions::default(), dry_run()] {
+            let report = recover(&world, "PartyA", options).await;
+            assert!(report.deposits.unrepaired.contains(&name("Notary")), "{loss}: {report:?}");
+        }
+        notary_recovery::command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
+        let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+        assert!(report.is_complete(), "{loss}: {report:?}");
+    }
     notary.stop().await;
 }

@@ -49,7 +49,11 @@ pub(crate) fn delete_database(world: &TestNetwork, organisation: &str) {
 
 /// Changes the SQLite database of the node Notary, which may be running.
 pub(crate) async fn edit_notary(world: &TestNetwork, sql: &str) {
-    let file = world.directory("Notary").join("persistence.db");
+    edit_database(world, "Notary", sql).await;
+}
+
+pub(crate) async fn edit_database(world: &TestNetwork, organisation: &str, sql: &str) {
+    let file = world.directory(organisation).join("persistence.db");
     let options = SqliteConnectOptions::new().filename(file).busy_timeout(TIMEOUT);
     let mut connection = options.connect().await.unwrap();
     connection.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(sql.to_owned()))).await.unwrap();

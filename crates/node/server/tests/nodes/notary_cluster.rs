@@ -111,6 +111,16 @@ impl Cluster {
         self.launch(worker).await.wait_until_active().await.unwrap()
     }
 
+    /// Starts a worker in development mode, in which its vault takes states.
+    async fn start_with_vault(&self, worker: &'static str) -> ActiveNode {
+        let mut configuration = load_configuration(&self.world.directory(worker));
+        configuration.dev_mode = true;
+        let apps = self.world.apps(worker);
+        let log = Some(self.connector.clone());
+        let launched = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
+        launched.await.unwrap().wait_until_active().await.unwrap()
+    }
+
     async fn incarnation(&self, worker: &str) -> u64 {
         let store = connect_store(&self.world.directory(worker)).await;
         let incarnation = store.incarnation().await.unwrap_or(0);
@@ -453,7 +463,7 @@ async fn worker_with_a_vault_waits_for_the_operator() {
     let cluster = Cluster::on_sqlite().await;
     let world = &cluster.world;
     let base = cluster.world.directory("One");
-    let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
+    let (one, two) = tokio::join!(cluster.start_with_vault("One"), cluster.start("Two"));
     let a = world.start("PartyA").await;
     let client = a.client().await;
     issue(&client, "10").await;
@@ -569,4 +579,26 @@ impl Log for SilentLog {
     fn height(&self) -> u64 {
         0
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_spends_its_states_but_takes_no_new_ones() {
+    const REFUSAL: &str = "a notary's node takes no states";
+    let cluster = Cluster::on_sqlite().await;
+    let (one, two) = tokio::join!(cluster.start_with_vault("One"), cluster.start("Two"));
+    issue(&one.client().await, "10").await;
+    one.stop().await;
+    let one = cluster.start("One").await;
+    let a = cluster.world.start("PartyA").await;
+    let worker = one.client().await;
+    let member = a.client().await;
+
+    let issued = run(&worker, "cash.Issue", json!({ "amount": "1", "currency": "GBP" })).await;
+    let error = issued.unwrap_err().to_string();
+    assert!(error.contains(REFUSAL) && !error.contains("unknown"), "{error}");
+    issue(&member, "1").await;
+    assert_contains(&pay(&member, "1", "One").await.unwrap_err(), REFUSAL);
+    pay(&worker, "4", "PartyA").await.unwrap();
+    assert_eq!(balance(&worker).await, 600);
+    stop_all([a, one, two]).await;
 }

@@ -23,7 +23,6 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
-use crate::deposits::wait_until_departure_is_repaired;
 use crate::ledger_recovery::recover;
 use crate::map_server::{Fault, MapServer};
 use crate::map_service::{keys_in, wait_for_warning};
@@ -289,14 +288,10 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
         std::fs::rename(from, to).unwrap();
     }
 
-    // Until this repair, every recovery also reports the deposits that left with the notary.
-    let a = world.start("PartyA").await;
-    wait_until_departure_is_repaired(&world).await;
-    a.stop().await;
-
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     let asked = Vec::from_iter(report.members.iter().map(|it| it.name.clone()));
     assert_eq!(asked, [name("Successor")]);
+    assert!(report.notaries.retired.contains(&name("Notary")), "{report:?}");
     assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
     command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
