@@ -1,6 +1,6 @@
 //! The singleton job that deposits transactions again with a worker that has lost or missed them.
 //!
-//! Three database settings per worker hold its state, so a failover only restarts a repair.
+//! Four database settings per worker hold its state, so a repair survives a failover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use futures::future::join_all;
 use prometheus::IntGauge;
 use quorate_flow::Deposit;
 use quorate_identity::X500Name;
-use quorate_ledger::Timestamp;
+use quorate_ledger::{Timestamp, TxId};
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::QueryError;
@@ -27,7 +27,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 1_000;
 const MARK_PREFIX: &str = "depositsRepaired ";
 
-/// The pause after a repair that has failed halfway. Each attempt uses quota.
+/// The pause after a repair that has failed halfway. Each attempt may use quota.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The time that a flow is given to record a transaction after its deposit.
@@ -54,6 +54,29 @@ struct Confirmed {
     workers: BTreeSet<X500Name>,
 }
 
+impl Confirmed {
+    fn is_intact_in(&self, later: &Self) -> bool {
+        self.database == later.database
+            && self.end <= later.end
+            && self.workers.is_subset(&later.workers)
+    }
+}
+
+/// The position of an unfinished repair of the whole retention period.
+#[derive(Serialize, Deserialize)]
+struct Cursor {
+    /// The repair starts again if this state is no longer intact.
+    reached: Confirmed,
+    after: Option<TxId>,
+}
+
+impl Cursor {
+    async fn save(&self, writer: &Writer, worker: &X500Name) -> Result<(), CommitError> {
+        let unit = UnitOfWork::setting(cursor_setting(worker), serde_json::to_string(self).ok());
+        writer.commit(unit).await.map(drop)
+    }
+}
+
 /// The period in which a worker has missed parcels that have only one copy.
 #[derive(Serialize, Deserialize)]
 struct Missed {
@@ -63,6 +86,10 @@ struct Missed {
 
 fn confirmed_setting(worker: &X500Name) -> String {
     format!("depositsConfirmed {worker}")
+}
+
+fn cursor_setting(worker: &X500Name) -> String {
+    format!("depositsCursor {worker}")
 }
 
 fn missed_setting(worker: &X500Name) -> String {
@@ -179,21 +206,27 @@ async fn repair_lost(
     let name = confirmed_setting(worker);
     let current =
         Confirmed { database: receipt.database, end: receipt.end, workers: workers.clone() };
-    match parse::<Confirmed>(store.setting(&name).await?.as_deref()) {
-        Some(last) if last == current => return Ok(()),
-        Some(last)
-            if last.database == current.database
-                && last.end <= current.end
-                && last.workers.is_subset(workers) => {}
-        last => {
-            if last.is_some() {
+    let mut unit = UnitOfWork::setting(name.clone(), serde_json::to_string(&current).ok());
+    let unfinished = parse::<Cursor>(store.setting(&cursor_setting(worker)).await?.as_deref());
+    match (parse::<Confirmed>(store.setting(&name).await?.as_deref()), unfinished) {
+        (Some(last), None) if last == current => return Ok(()),
+        (Some(last), None) if last.is_intact_in(&current) => {}
+        (last, unfinished) => {
+            let has_run = last.is_some() || unfinished.is_some();
+            let resumed = unfinished.filter(|it| it.reached.is_intact_in(&current));
+            if has_run && resumed.is_none() {
                 // Flows may be about to record transactions whose deposits are lost too.
                 note_missed::<RepairError>(store, writer, std::slice::from_ref(worker)).await?;
             }
-            deposit_since(context, worker, receipt, Timestamp::EPOCH).await?;
+            let cursor = Cursor { reached: current, after: resumed.and_then(|it| it.after) };
+            if has_run {
+                cursor.save(writer, worker).await?;
+            }
+            deposit_since(context, worker, *receipt, Timestamp::EPOCH, Some(cursor)).await?;
+            unit.settings.push((cursor_setting(worker), None));
         }
     }
-    writer.commit(UnitOfWork::setting(name, serde_json::to_string(&current).ok())).await?;
+    writer.commit(unit).await?;
     Ok(())
 }
 
@@ -213,7 +246,7 @@ async fn repair_missed(
     if started < missed.last + RECORDING_DELAY {
         return Ok(());
     }
-    deposit_since(context, worker, receipt, missed.first - RECORDING_DELAY).await?;
+    deposit_since(context, worker, *receipt, missed.first - RECORDING_DELAY, None).await?;
     // Keep what the worker has missed during this repair.
     let after = store.setting(&name).await?;
     let rest = parse::<Missed>(after.as_deref()).filter(|_| after != before);
@@ -257,18 +290,19 @@ async fn mark_repaired(
 async fn deposit_since(
     context: &DepositContext,
     worker: &X500Name,
-    receipt: &Receipt,
+    mut receipt: Receipt,
     since: Timestamp,
+    mut cursor: Option<Cursor>,
 ) -> Result<(), RepairError> {
-    let is_full_repair = since == Timestamp::EPOCH;
-    check_space(receipt, is_full_repair)?;
+    let is_full_repair = cursor.is_some();
+    check_space(&receipt, is_full_repair)?;
     let store = &context.store;
     let retention = Duration::from_secs(receipt.retention_seconds);
     let since = since.max(store.recording_time().await? - retention);
     let mut packer = Packer::default();
     let mut attachments = BTreeSet::new();
     let mut transactions = 0_u64;
-    let mut after = None;
+    let mut after = cursor.as_ref().and_then(|it| it.after);
     loop {
         let mut page = store.transactions_to_deposit(after, PAGE_SIZE).await?;
         let Some((last, ..)) = page.last() else { break };
@@ -278,12 +312,14 @@ async fn deposit_since(
         let tags = store.client_tags(&ids).await?;
         for (id, _, states) in page {
             let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { continue };
+            let mut has_new_attachment = false;
             for id in stored.transaction.wire().attachments() {
                 if remember(&mut attachments, *id)
                     && let Some(attachment) = store.attachment(id).await?
                 {
+                    has_new_attachment = true;
                     packer.add_item(&Item::Attachment(attachment.bytes));
-                    flush(context, worker, &mut packer, is_full_repair).await?;
+                    flush(context, worker, &mut packer, &mut receipt, is_full_repair).await?;
                 }
             }
             let client_tag = tags.get(&id).copied();
@@ -297,12 +333,18 @@ async fn deposit_since(
             };
             packer.add_item(&Item::Transaction(deposit));
             transactions += 1;
-            if packer.0.len() >= MAX_PARCELS {
-                flush(context, worker, &mut packer, is_full_repair).await?;
+            if has_new_attachment || packer.0.len() >= MAX_PARCELS {
+                flush(context, worker, &mut packer, &mut receipt, is_full_repair).await?;
+                if let Some(cursor) = &mut cursor {
+                    // A receipt shows the position before its request.
+                    cursor.reached.end = cursor.reached.end.max(receipt.end.saturating_add(1));
+                    cursor.after = Some(id);
+                    cursor.save(&context.writer, worker).await?;
+                }
             }
         }
     }
-    flush(context, worker, &mut packer, is_full_repair).await?;
+    flush(context, worker, &mut packer, &mut receipt, is_full_repair).await?;
     if transactions > 0 {
         tracing::info!(%worker, transactions, "deposited transactions again");
     }
@@ -313,16 +355,17 @@ async fn flush(
     context: &DepositContext,
     worker: &X500Name,
     packer: &mut Packer,
+    receipt: &mut Receipt,
     is_full_repair: bool,
 ) -> Result<(), RepairError> {
     for group in std::mem::take(packer).0.chunks(MAX_PARCELS) {
-        let receipt = context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?;
-        check_space(&receipt, is_full_repair)?;
+        check_space(receipt, is_full_repair)?;
+        *receipt = context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?;
     }
     Ok(())
 }
 
-/// A full repair duplicates what the worker still has, and starts again whenever parcels expire. It
+/// A full repair duplicates what the worker still has, and continues whenever parcels expire. It
 /// leaves an eighth of the quota to the peers, who could otherwise never pay this node again.
 fn check_space(receipt: &Receipt, is_full_repair: bool) -> Result<(), RepairError> {
     let left_to_peers = if is_full_repair { receipt.quota / 8 } else { 0 };
