@@ -328,13 +328,15 @@ async fn recover(
             }
             true => 0,
         };
-        let mut findings = Findings::load(store).await?;
+        let findings = Findings::load(store).await?;
         // What only members return has no deposit yet.
         let workers = Vec::from_iter(repair::all_workers(&node.prepared.network.borrow()));
         repair::note_missed::<RecoveryError>(store, &writer, &workers).await?;
         let ledger = Ledger::new(node, &writer);
         let mut report = Box::pin(fetch(&ledger, &findings, options, on_progress)).await?;
         report.ended_flows = ended_flows;
+        // Reading the deposits may have added to them.
+        let mut findings = Findings::load(store).await?;
         findings.warning = Some(report.warning());
         findings.reported_position = store.vault_cursor().await?.0;
         findings.expired_before = report.deposits.expired_before;
@@ -359,8 +361,7 @@ async fn fetch(
     let node = ledger.node;
     let unasked = restore::unasked_members(node, &node.prepared.store).await?;
     let mut deposits =
-        DepositRecovery::read(ledger, findings.unread_since, options.member_timeout, on_progress)
-            .await?;
+        DepositRecovery::read(ledger, findings, options.member_timeout, on_progress).await?;
     let deposited = std::mem::take(&mut deposits.consented);
     let names = restore::other_members(node);
     let member_count = names.len() as u64;

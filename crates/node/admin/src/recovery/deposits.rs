@@ -13,8 +13,9 @@ use quorate_flow::{
 };
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
+use quorate_node::Findings;
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
-use quorate_node_flow_runner::deposits::parcel::{self, Item};
+use quorate_node_flow_runner::deposits::parcel::{self, Item, RepairMark};
 use quorate_node_flow_runner::deposits::repair::{all_workers, known_position, stored_marks};
 use quorate_node_flow_runner::notary_status::{ask_notary, missing_signatures};
 use quorate_node_network::deposit_queries::{ListParcels, StoreParcels};
@@ -37,6 +38,8 @@ pub(super) struct DepositRecovery<'a> {
     ledger: &'a Ledger<'a>,
     spool: Spool,
     repairs: Repairs,
+    /// The id and the incarnation of each worker's database.
+    databases: BTreeMap<X500Name, ([u8; 16], i64)>,
     /// The lost transactions whose states the node had agreed to keep.
     pub(super) consented: BTreeSet<TxId>,
     pub(super) report: DepositReport,
@@ -47,7 +50,7 @@ impl<'a> DepositRecovery<'a> {
     /// client tags take precedence over theirs. A failure of a worker goes into the report.
     pub(super) async fn read(
         ledger: &'a Ledger<'a>,
-        unread_since: Option<Timestamp>,
+        findings: &Findings,
         worker_timeout: Duration,
         on_progress: OnProgress<'_>,
     ) -> Result<Self, RecoveryError> {
@@ -55,7 +58,8 @@ impl<'a> DepositRecovery<'a> {
         let mut recovery = Self {
             ledger,
             spool,
-            repairs: Repairs::new(unread_since),
+            repairs: Repairs::new(findings.unread_since),
+            databases: BTreeMap::new(),
             consented: BTreeSet::new(),
             report: DepositReport::default(),
         };
@@ -65,7 +69,8 @@ impl<'a> DepositRecovery<'a> {
         }
         let newest = prepared.store.last_recording_time().await?;
         let workers = all_workers(&prepared.network.borrow());
-        for mark in stored_marks(&prepared.store).await? {
+        let stored = stored_marks(&prepared.store).await?;
+        for mark in stored.into_iter().chain(findings.reported_marks.clone()) {
             recovery.repairs.add(mark);
         }
         for worker in &workers {
@@ -80,8 +85,31 @@ impl<'a> DepositRecovery<'a> {
         if recovery.report.failures.is_empty() {
             recovery.report.unrepaired.extend(recovery.repairs.departed(&workers));
         }
+        if !recovery.report.unrepaired.is_empty() {
+            recovery.save_unrepaired(&workers).await?;
+        }
         recovery.complete_and_tag(on_progress).await?;
         Ok(recovery)
+    }
+
+    /// Stores the finding at once. After an interruption, the database may no longer be empty.
+    async fn save_unrepaired(&self, workers: &BTreeSet<X500Name>) -> Result<(), RecoveryError> {
+        let store = &self.ledger.node.prepared.store;
+        let mut findings = Findings::load(store).await?;
+        findings.warning.get_or_insert_with(|| "a worker may have lost deposits".to_owned());
+        findings.unrepaired.extend(self.report.unrepaired.iter().cloned());
+        if self.report.failures.is_empty() {
+            let made_at = store.recording_time().await?;
+            let marks = self.databases.iter().map(|(worker, &database)| RepairMark {
+                worker: worker.clone(),
+                database,
+                workers: workers.clone(),
+                made_at,
+            });
+            findings.reported_marks = marks.collect();
+        }
+        self.ledger.writer.commit(findings.into_unit()).await?;
+        Ok(())
     }
 
     /// Returns the reason if some of the worker's parcels could not be read.
@@ -95,6 +123,7 @@ impl<'a> DepositRecovery<'a> {
         let stage = format!("Reading deposits from {}", worker.organisation());
         let known = known_position(&node.prepared.store, worker).await?;
         let mut failure = None;
+        let mut first_parcel = None;
         let mut from = 0;
         loop {
             let page = match node.peers().ask(worker, ListParcels { from }, QUERY_TIMEOUT).await {
@@ -113,6 +142,7 @@ impl<'a> DepositRecovery<'a> {
                 if from == 0 && position > known && Some(stored_at) > newest {
                     self.report.expired_before = self.report.expired_before.max(Some(stored_at));
                 }
+                first_parcel = first_parcel.or(Some(stored_at));
                 from = position + 1;
                 let Some(pieces) = parcel::open(&node.prepared.deposit_key, &sealed) else {
                     failure = Some(format!(
@@ -131,7 +161,10 @@ impl<'a> DepositRecovery<'a> {
             Ok(receipt) => receipt,
             Err(error) => return Ok(Some(error_chain(&error))),
         };
-        if failure.is_none() && self.repairs.is_unrepaired(worker, receipt.database) {
+        self.databases.insert(worker.clone(), receipt.database);
+        let is_unrepaired = self.repairs.is_unrepaired(worker, receipt.database)
+            || self.repairs.may_be_emptied(worker, first_parcel, newest.is_none());
+        if failure.is_none() && is_unrepaired {
             self.report.unrepaired.insert(worker.clone());
         }
         Ok(failure)

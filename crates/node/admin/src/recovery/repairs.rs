@@ -26,6 +26,21 @@ impl Repairs {
         }
     }
 
+    /// Returns whether a worker may have been emptied, with no mark left to show that. `is_empty`
+    /// describes the node's database, which an earlier run may have filled if there is a cutoff.
+    pub(super) fn may_be_emptied(
+        &self,
+        worker: &X500Name,
+        first_parcel: Option<Timestamp>,
+        is_empty: bool,
+    ) -> bool {
+        !self.newest.contains_key(worker)
+            && match self.cutoff {
+                Some(cutoff) => first_parcel.is_none_or(|time| time >= cutoff),
+                None => is_empty && first_parcel.is_none(),
+            }
+    }
+
     /// Returns whether the worker's current `database` was restored or replaced without a repair.
     pub(super) fn is_unrepaired(&self, worker: &X500Name, database: ([u8; 16], i64)) -> bool {
         let (_, incarnation) = database;

@@ -25,7 +25,7 @@ pub enum Item {
 }
 
 /// States that the node has finished its repairs with one database of a worker.
-#[derive(BorshSerialize, BorshDeserialize, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, BorshSerialize, BorshDeserialize, serde::Serialize, serde::Deserialize)]
 pub struct RepairMark {
     pub worker: X500Name,
     /// The id and the incarnation of that database.

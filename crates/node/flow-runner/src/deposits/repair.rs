@@ -217,6 +217,13 @@ async fn repair_lost(
             if has_run && resumed.is_none() {
                 // Flows may be about to record transactions whose deposits are lost too.
                 note_missed::<RepairError>(store, writer, std::slice::from_ref(worker)).await?;
+                // The outdated mark shows the unfinished repair to a recovery without a backup.
+                let mark = store.setting(&mark_setting(worker)).await?;
+                if let Some(mark) = parse::<RepairMark>(mark.as_deref())
+                    && mark.database != receipt.database
+                {
+                    deposit_mark(context, worker, mark).await?;
+                }
             }
             let cursor = Cursor { reached: current, after: resumed.and_then(|it| it.after) };
             if has_run {
@@ -279,10 +286,19 @@ async fn mark_repaired(
         made_at: store.recording_time().await?,
     };
     let text = serde_json::to_string(&mark).ok();
+    deposit_mark(context, worker, mark).await?;
+    context.writer.commit(UnitOfWork::setting(name, text)).await?;
+    Ok(())
+}
+
+async fn deposit_mark(
+    context: &DepositContext,
+    worker: &X500Name,
+    mark: RepairMark,
+) -> Result<(), RepairError> {
     let mut packer = Packer::default();
     packer.add_item(&Item::Repaired(mark));
     context.peers.ask(worker, context.seal(&packer.0), QUERY_TIMEOUT).await?;
-    context.writer.commit(UnitOfWork::setting(name, text)).await?;
     Ok(())
 }
 

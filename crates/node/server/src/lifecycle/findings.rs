@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_ledger::{Timestamp, TxId};
+use quorate_node_flow_runner::deposits::parcel::RepairMark;
 use quorate_runtime::Tasks;
 use quorate_runtime::operations::Health;
 use quorate_storage::{Error, Store, UnitOfWork};
@@ -49,6 +50,8 @@ pub struct Findings {
     pub expired_before: Option<Timestamp>,
     /// The workers whose lost deposits were not repaired in time. A later repair would hide that.
     pub unrepaired: BTreeSet<X500Name>,
+    /// The workers' databases when `unrepaired` last grew. Only a later change is a new finding.
+    pub reported_marks: Vec<RepairMark>,
     /// Since when recoveries have failed to read all deposits.
     pub unread_since: Option<Timestamp>,
     /// The retired notaries whose states the last recovery has reported as unchecked.

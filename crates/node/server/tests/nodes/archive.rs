@@ -20,7 +20,8 @@ use quorate_testkit::{assert_contains, hostile};
 use serde_json::json;
 
 use crate::ledger_recovery::{
-    delete_database, lose_deposits, recover, rows, wait_until_delivered, wait_until_idle,
+    delete_database, except_lost_deposits, lose_deposits, recover, rows, wait_until_delivered,
+    wait_until_idle,
 };
 use crate::notary_recovery::{self, command, commit};
 use crate::world::*;
@@ -103,6 +104,7 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     delete_database(&world, "PartyB");
     lose_deposits(&world, "PartyB").await;
     let report = recover(&world, "PartyB", RecoveryOptions::default()).await;
+    let report = except_lost_deposits(report);
     let archived: u64 = report.members.iter().map(|member| member.archived).sum();
     assert!(archived == 1 && !report.is_complete(), "{report:?}");
 
@@ -120,6 +122,7 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     options.dry_run = false;
     options.fetch_only = true;
     let report = recover(&world, "PartyB", options.clone()).await;
+    let report = except_lost_deposits(report);
     assert!(report.is_complete(), "{report:?}");
 
     // PartyA's own recovery does not fetch what it has archived.

@@ -274,6 +274,7 @@ async fn ledger_recovery_fetches_a_long_backchain_in_segments() {
     const LENGTH: u32 = 42_000;
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    until("PartyB has a repair mark", async || rows(&world, "Notary", "deposits").await > 0).await;
     b.stop().await;
     let (a, coin) = start_with_coin(&world, LENGTH).await;
     a.stop().await;

@@ -91,6 +91,12 @@ pub(crate) async fn recover(
     recover_node(node, &options, &|_, _, _| {}).await.unwrap()
 }
 
+/// Checks that a report names the worker that [`lose_deposits`] has emptied, and returns the rest.
+pub(crate) fn except_lost_deposits(mut report: RecoveryReport) -> RecoveryReport {
+    assert!(report.deposits.unrepaired.remove(&name("Notary")), "{report:?}");
+    report
+}
+
 fn recovered(report: &RecoveryReport) -> u64 {
     report.members.iter().map(|member| member.recovered).sum()
 }
@@ -304,6 +310,7 @@ async fn payer_and_payee_recover_empty_databases_in_turn() {
         let refused = recover_node(node, &options, &|_, _, _| {}).await;
         assert!(matches!(refused, Err(RecoveryError::NotReset)));
         let report = recover(&world, organisation, RecoveryOptions::default()).await;
+        let report = except_lost_deposits(report);
         assert!(report.is_complete(), "{report:?}");
         assert_eq!(recovered(&report), 8);
         nodes.push(world.start(organisation).await);
@@ -460,6 +467,7 @@ async fn observer_recovers_other_states_only_from_a_named_member() {
     for (observed, states) in [(vec![], 0), (vec![name("PartyA")], 1)] {
         let options = RecoveryOptions { observed, ..RecoveryOptions::default() };
         let report = recover(&world, "PartyB", options).await;
+        let report = except_lost_deposits(report);
         assert_eq!(report.is_complete(), states == 1, "{report:?}");
         let vault = rows(&world, "PartyB", "SELECT idx FROM vault_states").await;
         assert_eq!(vault.len(), states);
