@@ -51,6 +51,9 @@ const MAX_CONCURRENT_EFFECTS: usize = 32;
 /// The maximum number of concurrent requests from system flows (health checks, finality recovery).
 const MAX_SYSTEM_REQUESTS: usize = 8;
 
+/// The number of a transaction's inputs that one vault query searches for.
+const INPUTS_PER_QUERY: usize = 100;
+
 /// A category of flows with its own concurrency limits.
 ///
 /// The limits isolate the categories. A node flooded by peers still serves its clients, a node busy
@@ -89,6 +92,7 @@ pub struct FlowHost {
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
     depositor: Option<Depositor>,
+    refuses_states: bool,
     forgeries: Arc<Forgeries>,
     initiator_permits: CategoryPermits,
     responder_permits: CategoryPermits,
@@ -176,6 +180,7 @@ impl FlowHost {
             network,
             notary,
             depositor: None,
+            refuses_states: false,
             initiator_permits: permits(),
             responder_permits: permits(),
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
@@ -202,6 +207,12 @@ impl FlowHost {
     /// Sets the depositor of the flows' transactions. A notary's own nodes have none.
     pub fn with_depositor(mut self, depositor: Option<Depositor>) -> Self {
         self.depositor = depositor;
+        self
+    }
+
+    /// Sets whether the node refuses new vault states, because it cannot deposit them.
+    pub fn refusing_states(mut self, refuses_states: bool) -> Self {
+        self.refuses_states = refuses_states;
         self
     }
 
@@ -323,6 +334,15 @@ impl FlowHost {
                     attachments: &attachments,
                 };
                 self.verify(request).await?;
+                // `finalise` commits an issuance after this check, and before its deposit.
+                if self.refuses_states
+                    && sender.is_none()
+                    && signatures == SignaturePolicy::AllButNotary
+                    && !transaction.wire().needs_notary()
+                {
+                    let states = StatesToRecord::OnlyRelevant;
+                    Box::pin(self.refuse_new_states(&transaction, states)).await?;
+                }
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
@@ -336,6 +356,11 @@ impl FlowHost {
             }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
             HostRequest::Deposit { notary, peer, deposits, attachments, .. } => {
+                if self.refuses_states {
+                    for it in &deposits {
+                        Box::pin(self.refuse_new_states(&it.transaction, it.states)).await?;
+                    }
+                }
                 // A peer also chooses the backchain that an initiator receives.
                 let is_for_peer =
                     is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
@@ -445,6 +470,43 @@ impl FlowHost {
             }
         }
         Ok(Reply::Selection(selection))
+    }
+
+    /// Fails if the vault would keep an output. What the node held before it became a notary must
+    /// not freeze, so a transaction passes if it is already in flight or spends a vault state.
+    async fn refuse_new_states(
+        &self,
+        transaction: &SignedTransaction,
+        states: StatesToRecord,
+    ) -> Result<(), HostError> {
+        let wire = transaction.wire();
+        let keeps_outputs = wire.outputs().iter().any(|output| match states {
+            StatesToRecord::None => false,
+            StatesToRecord::OnlyRelevant => {
+                output.participants.iter().any(|key| self.keys.contains_key(key))
+            }
+            StatesToRecord::AllVisible => true,
+        });
+        if !keeps_outputs {
+            return Ok(());
+        }
+        let id = transaction.id();
+        let stored = self.store.transactions(&[id]).await.map_err(store_error)?;
+        if stored.get(&id).is_some_and(|it| !it.is_final) {
+            return Ok(());
+        }
+        for inputs in wire.inputs().chunks(INPUTS_PER_QUERY) {
+            let mut query = VaultQuery::new(Criteria::Refs(inputs.to_vec()));
+            query.page = PageRequest::first(1);
+            if !self.store.vault_query(&query).await.map_err(query_error)?.states.is_empty() {
+                return Ok(());
+            }
+        }
+        let reason = format!(
+            "transaction {id} is refused: a notary's node takes no states, because it makes no \
+             deposits and a restore would lose them; use a separate node as the party"
+        );
+        Err(FlowError::failed(reason).into())
     }
 
     fn key(&self, key: &PublicKey) -> Result<&SigningKey, FlowError> {

@@ -242,6 +242,7 @@ impl<'a> Startup<'a> {
         let host = host.with_app_effects(&prepared.applications.effects);
         let failing = failing_deposits_gauge(&prepared.metrics);
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
+        let host = host.refusing_states(depositor.is_none() && !prepared.configuration.dev_mode);
         let host = host.with_depositor(depositor);
         let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
