@@ -8,7 +8,7 @@ use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_rpc::Client;
 use quorate_rpc::api::AppStatus;
 use quorate_test_apps::{TestApp, key};
-use quorate_testkit::poll::within;
+use quorate_testkit::poll::{until, within};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -441,6 +441,11 @@ async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
         Network::launch(Engine::Postgres, &nodes.map(|it| it.with_config("builtInApps = []")))
             .await?;
     let backup = network.path().join("backup").display().to_string();
+    // Without a repair mark in the backup, the recovery would report the emptied notary.
+    let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
+    let sql = "UPDATE settings SET value = value WHERE name LIKE 'depositsRepaired %'";
+    until("PartyB has a repair mark", async || database.execute(sql).await.unwrap() > 0).await;
+    database.close().await?;
     network.node("PartyB").run(&["backup", "--to", &backup])?;
     for node in &network.nodes {
         TestApp::new("apps/cash").version(7).write_to(node.directory.join("cordapps"));
