@@ -13,7 +13,7 @@ use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::limits::MAX_SIGNATURES;
 use quorate_ledger::{
     Contract, NotarisationMessage, NotarisationPayload, StateRef, TransactionBuilder,
-    TransactionState, canonical,
+    TransactionState, TxId, canonical,
 };
 use quorate_node::OfflineNode;
 use quorate_node_admin::recovery::RecoveryOptions;
@@ -53,9 +53,9 @@ fn accomplice(number: usize) -> KeyPair {
 
 impl Flow for PayInSecret {
     const NAME: &'static str = "secret.Pay";
-    type Output = ();
+    type Output = TxId;
 
-    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let payee = ctx.party(&name("PartyB")).await?;
         let coin = ctx.states(vec![self.coin]).await?.remove(0);
         let notary = coin.state.notary.clone();
@@ -82,7 +82,7 @@ impl Flow for PayInSecret {
             .map(|number| quorate_ledger::sign_transaction(&accomplice(number), &signed.id()))
             .collect();
         notarise(&ctx, &signed.with_signatures(withheld).unwrap()).await?;
-        Ok(())
+        Ok(signed.id())
     }
 }
 
@@ -269,6 +269,43 @@ async fn recovered_balance(world: &TestNetwork) -> i64 {
     let recovered = balance(&b.client().await).await;
     b.stop().await;
     recovered
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_recovers_after_the_loss_of_a_worker() {
+    let shared = tempfile::tempdir().unwrap();
+    let notary = format!(
+        r#"notary {{ validating = true, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
+        name("Service"),
+        shared.path().display()
+    );
+    let mut specs = vec![node_spec("PartyA"), node_spec("PartyB")];
+    specs.extend(["First", "Second"].map(|worker| node_spec(worker).with(&notary)));
+    let world = TestNetwork::new(specs).await;
+    let first = world.start("First").await;
+    let second = world.start("Second").await;
+    let a = start_party(&world, "PartyA").await;
+    let attacker = a.client().await;
+    let coin = StateRef::new(issue(&attacker, "1").await, 0);
+    // Only one worker sees this transaction, so the other needs a proof of its reference.
+    let reference = StateRef::new(issue(&attacker, "2").await, 0);
+    let arguments = json!({ "coin": coin, "reference": reference });
+    let child = run_ok(&attacker, AddReference::NAME, arguments).await;
+    let tx = run_ok(&attacker, PayInSecret::NAME, json!({ "coin": child })).await;
+    let tx: TxId = serde_json::from_value(tx).unwrap();
+    // Either worker may have received the request.
+    for worker in [&first, &second] {
+        let worker = worker.client().await;
+        until("the worker has the payment", async || worker.transaction(tx).await.is_ok()).await;
+    }
+    first.stop().await;
+
+    // One copy suffices now.
+    let coin = StateRef::new(issue(&attacker, "1").await, 0);
+    run_ok(&attacker, PayInSecret::NAME, json!({ "coin": coin })).await;
+    assert_eq!(recovered_balance(&world).await, 200);
+    stop_all([a, second]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
