@@ -2,7 +2,8 @@
 //!
 //! [`FailureDetector`] probes the workers of the notaries that this instance uses, and [`serve`]
 //! responds on a worker. What flows do about an unavailable worker is left to `quorate-flow`. A
-//! wrong result costs a duplicate request or a delay, and never affects a notary's decision.
+//! wrong result costs a duplicate request, a delay or a validating worker's second copy, and never
+//! affects a notary's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -124,7 +125,8 @@ impl FailureDetector {
         let mut reported = BTreeSet::new();
         loop {
             let network = Arc::clone(&self.network.borrow());
-            for worker in self.workers_in_use(&network, &mut last_use).await {
+            let workers = self.workers_in_use(&network, &reported, &mut last_use).await;
+            for worker in workers {
                 let peers = self.peers.clone();
                 probes.start(worker.clone(), async move {
                     peers.ask(&worker, IsServing, PROBE_TIMEOUT).await
@@ -146,6 +148,7 @@ impl FailureDetector {
     async fn workers_in_use(
         &self,
         network: &NetworkSnapshot,
+        unavailable: &BTreeSet<X500Name>,
         last_use: &mut BTreeMap<X500Name, Instant>,
     ) -> Vec<X500Name> {
         last_use.retain(|_, at| at.elapsed() < IDLE_TIMEOUT);
@@ -160,7 +163,10 @@ impl FailureDetector {
             {
                 last_use.insert(notary.clone(), Instant::now());
             }
-            if last_use.contains_key(notary) {
+            // A worker sends no copies to an unavailable one, so no flow would resume the probes.
+            let awaits_return = workers.contains(network.own().identities[0].name())
+                && workers.iter().any(|it| unavailable.contains(it));
+            if awaits_return || last_use.contains_key(notary) {
                 in_use.extend(workers);
             }
         }

@@ -105,6 +105,17 @@ impl Availability {
         nodes
     }
 
+    /// Returns the [candidates](Self::candidates) among a notary's workers, except this node. They
+    /// start after this node's name, so that each worker prefers a different one.
+    pub(crate) fn other_workers(&self, notary: &X500Name, network: &NetworkView) -> Vec<X500Name> {
+        let me = &network.me.name;
+        let mut workers =
+            self.candidates(network.providers.get(notary).cloned().unwrap_or_default());
+        workers.retain(|worker| worker != me);
+        workers.sort_by_key(|worker| (worker < me, worker.clone()));
+        workers
+    }
+
     /// Returns true if `worker` is unavailable and another worker of its notary is available.
     pub(crate) fn is_replaceable(&self, worker: &X500Name, network: &NetworkView) -> bool {
         let mut notaries = network.providers.values();

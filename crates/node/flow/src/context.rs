@@ -184,6 +184,15 @@ impl Context {
         expect_reply!(reply, Reply::Names, "names")
     }
 
+    /// Returns the other available workers of `notary`, or all others if not even this one is.
+    pub(crate) async fn other_workers(
+        &self,
+        notary: &X500Name,
+    ) -> Result<Vec<X500Name>, FlowError> {
+        let reply = self.operation(Request::OtherWorkers(notary.clone())).await?;
+        expect_reply!(reply, Reply::Names, "names")
+    }
+
     /// Returns the names of the services that this node provides in addition to its own identity.
     pub(crate) async fn services(&self) -> Result<Vec<X500Name>, FlowError> {
         let reply = self.operation(Request::Services).await?;

@@ -394,6 +394,8 @@ pub(crate) enum Request {
     Notaries,
     /// Looks up the nodes that act for a party.
     NodesOf(X500Name),
+    /// Looks up the available workers of a notary, except this node.
+    OtherWorkers(X500Name),
     /// Looks up the names of the services that this node provides.
     Services,
     Parameters,
@@ -423,6 +425,7 @@ impl Request {
             Self::Members => "members",
             Self::Notaries => "notaries",
             Self::NodesOf(_) => "nodes-of",
+            Self::OtherWorkers(_) => "other-workers",
             Self::Services => "services",
             Self::Parameters => "parameters",
             Self::Contract(_) => "contract",
@@ -456,7 +459,7 @@ impl Request {
             | Self::Services
             | Self::Parameters
             | Self::Round => &mut fingerprint,
-            Self::NodesOf(party) => fingerprint.text(party),
+            Self::NodesOf(party) | Self::OtherWorkers(party) => fingerprint.text(party),
             Self::EnterSubFlow(flow) => fingerprint.text(flow),
             Self::Record { recordings, .. } => {
                 for recording in recordings {

@@ -63,6 +63,12 @@ impl NetworkView {
         }
     }
 
+    /// Returns true if `peer` provides one of this node's services.
+    pub(crate) fn shares_service_with(&self, peer: &X500Name) -> bool {
+        let mut providers = self.services.iter().filter_map(|it| self.providers.get(&it.name));
+        providers.any(|nodes| nodes.contains(peer))
+    }
+
     /// Returns all parties in order of their names, except notaries and their workers.
     pub(crate) fn members(&self) -> Vec<Party> {
         let mut members = self.parties.clone();

@@ -707,6 +707,9 @@ impl FlowState {
             Request::Members => Reply::Parties(self.network.members()),
             Request::Notaries => Reply::Notaries(self.network.notaries.clone()),
             Request::NodesOf(party) => Reply::Names(self.network.nodes_of(&party)),
+            Request::OtherWorkers(notary) => {
+                Reply::Names(self.availability.other_workers(&notary, &self.network))
+            }
             Request::Services => {
                 let services = self.network.services.iter();
                 Reply::Names(services.map(|service| service.name.clone()).collect())

@@ -139,6 +139,9 @@ impl Machine {
                 class.chars().take(100).collect::<String>()
             );
             self.reject(delivery, reason);
+        } else if self.draining && class == standard::KEEP_COPY {
+            // Holding the session would stop the other workers too.
+            self.reject(delivery, standard::WORKER_IS_DRAINING.to_owned());
         } else if !delivery.message.has_permits() && is_remote {
             // Without permits, the message would not count against the sender's storage quota.
             let reason = "your unfinished flows have used up your storage or message quota on the \
@@ -156,10 +159,12 @@ impl Machine {
         }
     }
 
-    /// Returns true if `peer` has used up its storage quota. Local identities have no quota.
+    /// Returns true if `peer` has used up its storage quota. Local identities have no quota. Nor
+    /// do the other workers of this notary, whose copies count against their submitters there.
     fn is_over_storage_quota(&self, peer: &X500Name) -> bool {
         self.env.storage_usage.used_by(peer) >= self.env.limits.peer_bytes
             && self.env.network.local_identity(peer).is_none()
+            && !self.env.network.shares_service_with(peer)
     }
 
     /// Returns true if the flow limits and draining mode allow another responder for `peer`.
@@ -171,7 +176,8 @@ impl Machine {
         }
         let responders = self.flows.in_category(Category::Responder);
         let free = self.env.limits.flows.saturating_sub(responders);
-        match is_local {
+        let is_copy = class == standard::KEEP_COPY && self.env.network.shares_service_with(peer);
+        match is_local || is_copy {
             true => free > 0,
             false => !self.draining && self.flows.responders_for(peer) < free,
         }

@@ -28,6 +28,7 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId, canonical};
 use crate::context::Session;
 use crate::error::FlowError;
 
+pub use proofs::ARE_PROVEN;
 pub use receive::receive_transaction;
 pub(super) use receive::{accept, accept_keeping, receive_and_verify, resolve_backchain};
 pub use send::send_transaction;

@@ -42,8 +42,8 @@ use crate::commit::Delivery;
 use crate::registry::{App, FlowRegistry};
 
 pub use backchain::{
-    AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, receive_transaction,
-    send_transaction, topological_sort,
+    ARE_PROVEN, AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of,
+    receive_transaction, send_transaction, topological_sort,
 };
 pub use consent::Settings;
 pub use contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest};
@@ -51,6 +51,7 @@ pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{
     MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, receive_identities, send_identities,
 };
+pub(crate) use notarise::copies::{KEEP_COPY, WORKER_IS_DRAINING};
 pub use notarise::{MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE, notarise};
 pub use notary_check::{CheckNotary, NotaryCheckResult};
 pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};
@@ -95,6 +96,7 @@ impl App for StandardApp {
             .responder::<self_check::Echo>()
             .responder::<notary_change::ChangeNotaryResponder>()
             .responder::<contract_upgrade::UpgradeContractResponder>()
+            .responder::<notarise::copies::KeepCopy>()
             .responder::<notarise::ValidatingNotarise>();
     }
 }

@@ -1,5 +1,7 @@
 //! The client side of notarisation, and the responder flow of a validating notary.
 
+pub(super) mod copies;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -371,24 +373,7 @@ impl Responder for ValidatingNotarise {
         // The submitter could have left no space for the notary's signature.
         let transaction = tx.without_unrequired_signatures();
         // Do not fetch or store the backchain of a transaction that names a different notary.
-        let me = ctx.me();
-        let notary = transaction.wire().notary();
-        let mut notaries = ctx.notaries().await?.into_iter();
-        let is_validating_notary =
-            notaries.any(|known| Some(&known.identity) == notary && known.validating);
-        // The request may be addressed to the notary service or to one of the nodes that provide
-        // it.
-        let is_own_notary = match notary {
-            Some(notary) if is_validating_notary => {
-                *notary == me || ctx.services().await?.contains(&notary.name)
-            }
-            _ => false,
-        };
-        if !is_own_notary {
-            let name = &me.name;
-            let detail = format!("{name} is not the validating notary of this transaction");
-            return Err(session.malformed("a notarisation request", detail));
-        }
+        check_own_notary(&ctx, &session, &transaction).await?;
         let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
         resolved.require_proofs();
         let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
@@ -405,17 +390,59 @@ impl Responder for ValidatingNotarise {
         let is_verified = invalid.is_none();
         let requester = ctx.party(session.counterparty()).await?;
         let response = match is_verified && has_other_parties(transaction.wire(), &requester) {
-            true => commit_until_decided(&ctx, &requester, &message).await?,
+            true => Box::pin(copies::copy_and_commit(&ctx, &requester, &message, tx)).await?,
             false => ctx.commit_as_notary(requester.clone(), message, invalid).await?,
         };
-        if is_verified && let NotarisationResponse::Signed(signatures) = &response {
-            // Record the transaction, so that its successors can be verified later.
-            let notarised = add_signatures(&transaction, signatures.clone())?;
-            ctx.record_owners(notarised.wire(), &requester.owning_key);
-            ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await?;
+        if is_verified {
+            record_if_signed(&ctx, &transaction, &requester, &response).await?;
         }
         session.send_bytes(response.encode()).await
     }
+}
+
+/// Fails unless this node is a worker of the transaction's notary, and that notary is validating.
+async fn check_own_notary(
+    ctx: &Context,
+    session: &Session,
+    transaction: &SignedTransaction,
+) -> Result<(), FlowError> {
+    let me = ctx.me();
+    let notary = transaction.wire().notary();
+    let mut notaries = ctx.notaries().await?.into_iter();
+    let is_validating_notary =
+        notaries.any(|known| Some(&known.identity) == notary && known.validating);
+    // The request may be addressed to the notary service or to one of the nodes that provide
+    // it.
+    let is_own_notary = match notary {
+        Some(notary) if is_validating_notary => {
+            *notary == me || ctx.services().await?.contains(&notary.name)
+        }
+        _ => false,
+    };
+    if !is_own_notary {
+        let name = &me.name;
+        let detail = format!("{name} is not the validating notary of this transaction");
+        return Err(session.malformed("a notarisation request", detail));
+    }
+    Ok(())
+}
+
+/// Records a notarised transaction for its parties, and so that its successors can be verified.
+async fn record_if_signed(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    requester: &Party,
+    response: &NotarisationResponse,
+) -> Result<(), FlowError> {
+    let NotarisationResponse::Signed(signatures) = response else {
+        return Ok(());
+    };
+    let notarised = add_signatures(transaction, signatures.clone())?;
+    if !notarised.wire().references().is_empty() {
+        ctx.record_proven_references(notarised.id());
+    }
+    ctx.record_owners(notarised.wire(), &requester.owning_key);
+    ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await
 }
 
 /// Returns the reason to refuse a requester that lacks a referenced transaction. The owners of the

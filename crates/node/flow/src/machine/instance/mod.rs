@@ -563,12 +563,12 @@ impl FlowInstance {
         let Some(header) = self.commits.header().filter(|_| is_waiting) else {
             return false;
         };
-        let is_request = |session: &SessionState| {
-            let flows = [standard::NOTARISE, standard::VALIDATING_NOTARISE];
-            session.initiator && flows.contains(&session.flow.as_str()) && predicate(&session.peer)
+        let is_in_doubt = header.transactions.values().any(|it| *it == Stage::InDoubt);
+        let is_request = |session: &SessionState| match session.flow.as_str() {
+            standard::NOTARISE | standard::VALIDATING_NOTARISE => is_in_doubt,
+            flow => flow == standard::KEEP_COPY,
         };
-        header.transactions.values().any(|it| *it == Stage::InDoubt)
-            && header.sessions.values().any(is_request)
+        header.sessions.values().any(|it| it.initiator && is_request(it) && predicate(&it.peer))
     }
 
     /// Makes a waiting flow check at the next tick whether its wait has ended.

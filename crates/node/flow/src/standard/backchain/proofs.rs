@@ -13,6 +13,19 @@ use super::{ExchangeMessage, send_message};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 
+/// The side effect that takes transaction IDs, and returns whether this worker has marked the
+/// references of all of them as proven.
+pub const ARE_PROVEN: &str = "quorate.AreProven";
+
+/// Fails unless this worker has received proofs for `ids`. It could compute any proof from its own
+/// store, but that would show nothing about a submitter.
+pub(super) async fn check_proven(ctx: &Context, ids: &[TxId]) -> Result<(), FlowError> {
+    let are_proven: bool = ctx.side_effect(ARE_PROVEN, &ids).await?;
+    let reason = "the backchain has reference states without a proof; the submitter must send it \
+                  to the other worker itself";
+    are_proven.then_some(()).ok_or_else(|| FlowError::failed(reason))
+}
+
 /// Responds to [`ExchangeMessage::RequestProof`].
 pub(super) async fn send_proof(
     ctx: &Context,

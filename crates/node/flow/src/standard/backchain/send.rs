@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
-use super::proofs::send_proof;
+use super::proofs::{check_proven, send_proof};
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, Origins, WRONG_TYPE, attachments_of, dependencies_of,
     receive_message, send_message,
@@ -84,6 +84,8 @@ pub(in crate::standard) struct ServedBackchain {
     shares: BTreeMap<TxId, usize>,
     /// Only a notary may request proofs, because they reveal which transactions this node has.
     is_for_notary: bool,
+    /// True if this node is a worker that passes on a submitter's request.
+    is_copy: bool,
 }
 
 impl ServedBackchain {
@@ -98,11 +100,16 @@ impl ServedBackchain {
             attachment_bytes: 0,
             shares: BTreeMap::new(),
             is_for_notary: false,
+            is_copy: false,
         }
     }
 
     pub(in crate::standard) fn for_notary(transaction: &SignedTransaction) -> Self {
         Self { is_for_notary: true, ..Self::new(transaction) }
+    }
+
+    pub(in crate::standard) fn for_copy(transaction: &SignedTransaction) -> Self {
+        Self { is_copy: true, ..Self::for_notary(transaction) }
     }
 
     /// Allows the peer to request what an ancestor in the offer refers to.
@@ -184,6 +191,9 @@ impl ServedBackchain {
                     send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
                 }
                 ExchangeMessage::RequestProof(ids) if self.is_for_notary => {
+                    if self.is_copy {
+                        Box::pin(check_proven(ctx, &ids)).await?;
+                    }
                     Box::pin(send_proof(ctx, session, &ids)).await?;
                 }
                 _ => return Err(session.malformed("a backchain request", WRONG_TYPE)),
@@ -208,6 +218,7 @@ mod tests {
             attachment_bytes: 0,
             shares: BTreeMap::new(),
             is_for_notary: false,
+            is_copy: false,
         };
         assert_eq!(served.add_attachment(large, MAX_DEPENDENCY_BYTES), Ok(()));
         let error = FlowError::BackchainTooLarge { tx, parent: large };

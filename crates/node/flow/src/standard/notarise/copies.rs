@@ -1,0 +1,154 @@
+//! Gives a second worker of a validating notary a copy of a request before the first commits it.
+//!
+//! The first worker runs [`copy_and_commit`], and the second [`KeepCopy`]. See decision 0054.
+
+use std::time::Duration;
+
+use quorate_identity::Party;
+use quorate_ledger::{
+    NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, SignedTransaction,
+};
+
+use super::{
+    MAX_RETRY_DELAY, check_own_notary, commit_until_decided, notary_of, record_if_signed,
+    sign_payload,
+};
+use crate::api::Responder;
+use crate::context::{Context, Session};
+use crate::error::FlowError;
+use crate::journal::SignaturePolicy;
+use crate::standard::backchain::{ServedBackchain, accept, resolve_backchain};
+
+/// The flow name with which a worker sends a copy.
+pub(crate) const KEEP_COPY: &str = "quorate.KeepCopy";
+
+/// The reason with which a draining worker rejects a copy.
+pub(crate) const WORKER_IS_DRAINING: &str = "the notary worker is draining";
+
+/// When the submitter may repeat a request of which no available worker has taken a copy.
+const RETRY_AFTER_MILLIS: u64 = 250;
+
+/// How long the second worker waits for the result before it polls, and before it cancels.
+const FIRST_POLL_DELAY: Duration = Duration::from_secs(2);
+const CANCELLATION_DELAY: Duration = Duration::from_secs(3600);
+
+/// Commits a verified request once another worker has a copy, or if all others are unavailable or
+/// draining. Otherwise reports an overload, and has committed nothing.
+pub(super) async fn copy_and_commit(
+    ctx: &Context,
+    requester: &Party,
+    message: &NotarisationMessage,
+    transaction: &SignedTransaction,
+) -> Result<NotarisationResponse, FlowError> {
+    let notary = &notary_of(transaction)?.name;
+    let mut sessions: Vec<Session> = Vec::new();
+    let mut draining = Vec::new();
+    let may_commit = loop {
+        let mut workers = ctx.other_workers(notary).await?;
+        workers.retain(|worker| !draining.contains(worker));
+        let untried =
+            workers.iter().find(|worker| sessions.iter().all(|it| it.counterparty() != *worker));
+        let Some(worker) = untried else {
+            break workers.is_empty();
+        };
+        let session = ctx.session_for(worker, KEEP_COPY).await?;
+        let session = session.with_failover(notary, 0, Vec::new());
+        let result = send_copy(ctx, &session, requester, message, transaction).await;
+        sessions.push(session);
+        match result {
+            Ok(()) => break true,
+            Err(FlowError::Rejected { peer, reason }) if reason == WORKER_IS_DRAINING => {
+                draining.push(peer);
+            }
+            // The submitter may have caused the failure, so the worker still counts as available.
+            Err(error) => ctx.progress(&format!("Cannot copy the request to {worker}: {error}")),
+        }
+    };
+    let overloaded = NotaryError::Overloaded { retry_after_millis: RETRY_AFTER_MILLIS };
+    let response = match may_commit {
+        true => commit_until_decided(ctx, requester, message).await?,
+        false => NotarisationResponse::Refused(overloaded),
+    };
+    // A worker that timed out may have its copy by now. If its session has failed, it polls.
+    for session in &sessions {
+        let _ = session.send_bytes(response.encode()).await;
+    }
+    Ok(response)
+}
+
+async fn send_copy(
+    ctx: &Context,
+    session: &Session,
+    requester: &Party,
+    message: &NotarisationMessage,
+    transaction: &SignedTransaction,
+) -> Result<(), FlowError> {
+    // The request may fill a whole message.
+    session.send(requester).await?;
+    session.send_bytes(message.encode()).await?;
+    ServedBackchain::for_copy(transaction).serve(ctx, session).await.map(drop)
+}
+
+/// Holds a copy in its journal until the request is decided, and records it if it is committed.
+pub(in crate::standard) struct KeepCopy;
+
+impl Responder for KeepCopy {
+    const INITIATED_BY: &'static str = KEEP_COPY;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        const EXPECTED: &str = "a copy of a notarisation request";
+        let requester: Party = session.receive().await?;
+        let message = NotarisationMessage::decode(&session.receive_bytes().await?)
+            .map_err(|error| session.malformed(EXPECTED, error))?;
+        let NotarisationPayload::Full { tx, .. } = &message.payload else {
+            return Err(session.malformed(EXPECTED, "it lacks the whole transaction"));
+        };
+        check_own_notary(&ctx, &session, tx).await?;
+        let notary = notary_of(tx)?;
+        if !ctx.nodes_of(&notary.name).await?.contains(session.counterparty()) {
+            return Err(session.malformed(EXPECTED, "the sender is not a worker of this notary"));
+        }
+        let transfer = session.with_timeout(CANCELLATION_DELAY);
+        let mut resolved = resolve_backchain(&ctx, &transfer, tx.clone(), Vec::new()).await?;
+        resolved.require_proofs();
+        resolved.verify(&ctx, &transfer, SignaturePolicy::AllButNotary).await?;
+        resolved.record_backchain(&ctx, None).await?;
+        accept(&session).await?;
+        let response = await_result(&ctx, &session, &requester, &message, notary).await?;
+        record_if_signed(&ctx, &tx.without_unrequired_signatures(), &requester, &response).await
+    }
+}
+
+/// Returns the first worker's result, or obtains it from the notary without committing the request.
+async fn await_result(
+    ctx: &Context,
+    session: &Session,
+    requester: &Party,
+    message: &NotarisationMessage,
+    notary: &Party,
+) -> Result<NotarisationResponse, FlowError> {
+    let mut waited = Duration::ZERO;
+    while waited < CANCELLATION_DELAY {
+        let delay = waited.clamp(FIRST_POLL_DELAY, MAX_RETRY_DELAY);
+        match session.receive_bytes_within(Some(delay)).await {
+            Ok(bytes) => {
+                return NotarisationResponse::decode(&bytes)
+                    .map_err(|error| session.malformed("a notarisation response", error));
+            }
+            Err(FlowError::TimedOut { .. }) => {}
+            // The first worker's request may still be committed.
+            Err(_) => ctx.sleep(delay).await?,
+        }
+        waited += delay;
+        // With a reason to refuse, the notary signs only a transaction that it has committed.
+        let reason = Some("the transaction is not committed yet".to_owned());
+        let response = ctx.commit_as_notary(requester.clone(), message.clone(), reason).await?;
+        if response.error().is_none() {
+            return Ok(response);
+        }
+    }
+    let tx = message.payload.id();
+    let payload = NotarisationPayload::Cancellation { tx, notary: notary.clone() };
+    let cancellation = sign_payload(ctx, payload).await?;
+    commit_until_decided(ctx, &ctx.me(), &cancellation).await
+}
