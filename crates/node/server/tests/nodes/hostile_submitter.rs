@@ -25,6 +25,7 @@ use serde_json::json;
 
 use crate::app::sign;
 use crate::ledger_recovery::recover;
+use crate::map_service::wait_for_warning;
 use crate::notary_retirement::{retire, retire_as_closed};
 use crate::world::*;
 
@@ -361,8 +362,12 @@ async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
     let last = StateRef::new(issue(&attacker, "1").await, 0);
     let late = StateRef::new(issue(&attacker, "1").await, 0);
     run_ok(&attacker, PayInSecret::NAME, json!({ "coin": last })).await;
-    assert_contains(&retire(&world, "Notary", false).await.unwrap_err(), "notary.closed");
-    assert_contains(&retire_as_closed(&world, "Notary").await.unwrap_err(), "was started without");
+    let not_closed = retire(&world, "Notary", false).await.unwrap_err().to_string();
+    assert_contains(&not_closed, "notary.closed");
+    assert_contains(&not_closed, "--dry-run");
+    let still_open = retire_as_closed(&world, "Notary").await.unwrap_err().to_string();
+    assert_contains(&still_open, "was started without");
+    assert_contains(&still_open, "--dry-run");
     stop_all([b, notary]).await;
 
     let mut configuration = load_configuration(&world.directory("Notary"));
@@ -373,6 +378,13 @@ async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
     let _waiting = start_flow(&attacker, PayInSecret::NAME, json!({ "coin": late })).await;
     let worker = notary.client().await;
     until("the request is verified", async || worker.transaction(late.tx).await.is_ok()).await;
+
+    wait_for_warning(&worker, "notary-closed").await;
+    let health = notary.socket.check_health().await.unwrap();
+    assert!(health.ok && health.report["notaryClosed"] == true, "{health:?}");
+    let (status, body) = http(notary.operations, "GET", "/healthz", None, "").await;
+    assert!(status == 200 && body.contains("notary-closed"), "{body}");
+    assert_eq!(http(notary.operations, "GET", "/readyz", None, "").await.0, 200);
 
     assert_eq!(recovered_balance(&world).await, 100);
 

@@ -296,5 +296,13 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
     command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.is_complete(), "{report:?}");
-    new.stop().await;
+
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    // This database has lost no commits.
+    wait_for_warning(&client, "A recovery is unacknowledged").await;
+    let cash = json!({ "amount": "1", "currency": "GBP", "notary": name("Successor") });
+    run_ok(&client, "cash.Issue", cash).await;
+    assert_eq!(run_ok(&client, "cash.Balance", json!({})).await[0]["available"], "1.00");
+    stop_all([a, new]).await;
 }
