@@ -13,7 +13,7 @@ use crate::coins::failed;
 use crate::currencies;
 
 /// Returns the unconsumed cash that this node owns, sorted by currency. Cash that the node only
-/// observes is not included.
+/// observes is not included, nor is cash under a removed notary, which can never be spent.
 ///
 /// The name of the flow is `cash.Balance`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -46,7 +46,9 @@ impl Flow for Balance {
 
     async fn call(self, ctx: Context) -> Result<Self::Output, FlowError> {
         let equals = |column, value: String| Criteria::column(SCHEMA, column, Cmp::Equal, value);
-        let mut criteria = equals(OWNER_KEY, ctx.me().owning_key.to_string());
+        let notaries = ctx.notaries().await?.into_iter().map(|it| it.identity.name).collect();
+        let mut criteria =
+            equals(OWNER_KEY, ctx.me().owning_key.to_string()).and(Criteria::Notaries(notaries));
         if let Some(currency) = self.currency {
             currencies::check_spendable(&ctx, currency).await?;
             criteria = criteria.and(equals(CURRENCY, currency.to_string()));
