@@ -121,5 +121,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} has lost commits, and its vault may lack states."
+          summary: "{{ $labels.job }} has an unacknowledged recovery, and its vault may lack states."
           runbook_url: https://book.example/how-to/alerts.html#quoraterecoveryunacknowledged

@@ -90,7 +90,7 @@ pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitC
             let recovery = recovery.and_then(|it| it.as_str()).filter(|_| !ignore_recovery);
             if let Some(warning) = recovery {
                 message += &format!(
-                    "; the database has lost commits: {warning}; review this, and run `quorate node \
+                    "; a recovery is unacknowledged: {warning}; review this, and run `quorate node \
                      acknowledge recovery`"
                 );
             }

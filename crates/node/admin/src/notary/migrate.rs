@@ -54,14 +54,15 @@ pub enum MigrationError {
     #[error(
         "members may still need transactions that only this validating notary can supply; restart \
          all its instances with notary.closed = true, and have every member run `quorate node \
-         recover --fetch-only` first"
+         recover --dry-run` first, and then `--fetch-only` if it lacks transactions"
     )]
     NotClosed,
     /// The named worker or instance has not read the setting.
     #[error(
         "{0} was started without notary.closed, so members may lack its last transactions; \
          restart it with notary.closed = true, or remove a lost worker from the network, and then \
-         have every member run `quorate node recover --fetch-only`"
+         have every member run `quorate node recover --dry-run`, and then `--fetch-only` if it \
+         lacks transactions"
     )]
     StillOpen(String),
     /// The directory may be a copy that lacks spent states, such as the network directory's.

@@ -126,7 +126,7 @@ impl Overview {
         self.assessor.assess(&mut overview, failure, stored.is_draining, now);
         // The amounts are omitted, because this method needs no permission to read the vault.
         if self.control.recovery_warning().is_some() {
-            let message = "The database has lost commits, and the vault may lack states.";
+            let message = "A recovery is unacknowledged, and the vault may lack states.";
             if overview.health == api::NodeHealth::Healthy {
                 overview.health = api::NodeHealth::Degraded;
                 overview.summary = message.to_owned();
@@ -135,7 +135,7 @@ impl Overview {
                 code: super::findings::WARNING_CODE.to_owned(),
                 critical: false,
                 message: message.to_owned(),
-                remedy: "Review the losses with `quorate node health`, and then run `quorate node \
+                remedy: "Review its result with `quorate node health`, and then run `quorate node \
                          acknowledge recovery`."
                     .to_owned(),
             });
