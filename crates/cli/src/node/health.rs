@@ -94,12 +94,15 @@ pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitC
                      acknowledge recovery`"
                 );
             }
-            // This leaves the exit code alone, because container probes use it.
+            // The next two warnings leave the exit code alone, because container probes use it.
             let deposits = response.report.get(control::DEPOSIT_WARNING_KEY);
             if let Some(warning) = deposits.and_then(|it| it.as_str()) {
                 message += &format!("; warning: {warning}");
             }
             let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
+            if has_flag(control::NOTARY_CLOSED_KEY) {
+                message += "; warning: notary.closed is set, so no new transaction is notarised";
+            }
             // A node that is draining or has handed over is healthy but accepts no new work.
             let idle = has_flag("draining") || has_flag("handedOver");
             let warns = idle || recovery.is_some();

@@ -5,6 +5,7 @@
 //! methods, on the control socket and to the console.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -52,6 +53,12 @@ pub const RECOVERY_WARNING_KEY: &str = "recoveryWarning";
 
 /// The field of a health check's report that says why some transactions may have no deposit.
 pub const DEPOSIT_WARNING_KEY: &str = "depositWarning";
+
+/// The field of a health check's report that is true if the instance runs with `notary.closed`.
+pub const NOTARY_CLOSED_KEY: &str = "notaryClosed";
+
+/// The code of the same warning in `/healthz` and in the overview.
+pub(super) const NOTARY_CLOSED_CODE: &str = "notary-closed";
 
 /// An operator's permission for this standby instance to become the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +141,7 @@ struct Inner {
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
     recovery_warning: Mutex<Option<String>>,
     deposit_warning: Mutex<Option<&'static str>>,
+    is_notary_closed: AtomicBool,
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
     apps: OnceLock<Arc<AppLoader>>,
@@ -153,6 +161,7 @@ impl NodeControl {
                 notary_worker: Mutex::new(None),
                 recovery_warning: Mutex::new(None),
                 deposit_warning: Mutex::new(None),
+                is_notary_closed: AtomicBool::new(false),
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
                 apps: OnceLock::new(),
@@ -208,6 +217,15 @@ impl NodeControl {
 
     pub(super) fn set_deposit_warning(&self, warning: Option<&'static str>) {
         *lock(&self.inner.deposit_warning) = warning;
+    }
+
+    pub(super) fn set_notary_closed(&self, health: &Health, is_closed: bool) {
+        self.inner.is_notary_closed.store(is_closed, Ordering::Relaxed);
+        health.set_warning(NOTARY_CLOSED_CODE, is_closed);
+    }
+
+    pub(super) fn is_notary_closed(&self) -> bool {
+        self.inner.is_notary_closed.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_recovery_warning(&self, warning: Option<String>) {
@@ -295,6 +313,9 @@ impl NodeControl {
         }
         if let Some(warning) = *lock(&self.inner.deposit_warning) {
             report[DEPOSIT_WARNING_KEY] = warning.into();
+        }
+        if self.is_notary_closed() {
+            report[NOTARY_CLOSED_KEY] = true.into();
         }
         let ok = outcome.is_ok();
         let message = outcome.unwrap_or_else(|error| error.to_string());

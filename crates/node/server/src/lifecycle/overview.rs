@@ -29,7 +29,7 @@ use self::assessment::Assessor;
 use self::probes::Prober;
 pub(super) use self::probes::ReportServer;
 use self::stored::{Stored, StoredReader};
-use super::control::NodeControl;
+use super::control::{NOTARY_CLOSED_CODE, NodeControl};
 use super::prepared::PreparedNode;
 use crate::api::queries::InstanceInfo;
 
@@ -146,6 +146,14 @@ impl Overview {
             overview.summary = "Transactions of a retired notary are forged or unchecked.".into();
         }
         overview.warnings.extend(warnings);
+        if self.control.is_notary_closed() {
+            overview.warnings.push(api::NodeWarning {
+                code: NOTARY_CLOSED_CODE.to_owned(),
+                critical: false,
+                message: "The notary is closed, and commits no new transactions.".to_owned(),
+                remedy: "Retire or migrate it, or remove `notary.closed` and restart.".to_owned(),
+            });
+        }
         for package in self.control.apps().unwrap_or_default().rejected {
             overview.warnings.push(api::NodeWarning {
                 code: "package-rejected".to_owned(),

@@ -102,6 +102,9 @@ impl Node {
         self.control.set_monitoring(&self.health, &self.prepared.metrics);
         self.control.set_instances(Instances::new(&self.prepared, self.holder.clone()));
         self.control.set_apps(&self.prepared.app_loader);
+        let is_closed =
+            self.prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
+        self.control.set_notary_closed(&self.health, is_closed);
         self.control.register_quarantine_check(&self.health);
         super::findings::monitor(&self.prepared, &self.control, &self.health, tasks);
         super::deposit_warning::monitor(&self.prepared, &self.control, &self.health, tasks);
