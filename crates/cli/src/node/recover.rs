@@ -246,6 +246,7 @@ fn print_states(report: &RecoveryReport, dry_run: bool) {
 /// Prints the result, and only those next steps that can change it.
 fn print_conclusion(report: &RecoveryReport, dry_run: bool) {
     match (report.is_complete(), dry_run) {
+        (true, true) if !report.found_missing() => show!("Nothing is known to be missing."),
         (true, true) => show!("Everything that is known to be missing will be recovered."),
         (false, true) => {
             show!("The recovery will be INCOMPLETE. Prefer a newer copy of the database.")

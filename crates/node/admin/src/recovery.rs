@@ -109,6 +109,14 @@ impl RecoveryReport {
         self.problems().is_empty()
     }
 
+    /// Returns whether a member or a notary had a transaction or an outcome that the node lacked.
+    pub fn found_missing(&self) -> bool {
+        self.members.iter().any(|it| it.missing > 0 || it.recovered > 0)
+            || self.deposits.recovered > 0
+            || self.notaries.finalised > 0
+            || self.notaries.voided > 0
+    }
+
     /// Returns whether a member or a notary may still supply something to a later run.
     pub fn can_fetch_more(&self) -> bool {
         !self.members.iter().all(MemberReport::is_complete)

@@ -296,6 +296,9 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
     command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.is_complete(), "{report:?}");
+    let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
+    let report = recover(&world, "PartyA", dry_run).await;
+    assert!(!report.found_missing(), "{report:?}");
 
     let a = world.start("PartyA").await;
     let client = a.client().await;
