@@ -189,10 +189,11 @@ fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
 }
 
 fn print_notary_failures(notaries: &NotaryReport) {
-    for notary in &notaries.retired {
+    for (notary, totals) in &notaries.retired {
         show!(
-            "{notary}: has RETIRED, so its states in the vault are unchecked and cannot be spent"
+            "{notary}: has RETIRED, so its states in the vault are unchecked and cannot be spent:"
         );
+        print_totals(totals);
     }
     for (notary, reason) in &notaries.failures {
         show!("{notary}: DID NOT RESPOND as a notary, so its states are unchecked: {reason}");

@@ -145,7 +145,7 @@ impl RecoveryReport {
         if let Some((notary, _)) = self.notaries.failures.first() {
             problems.push(format!("the notary {notary} did not check the vault"));
         }
-        if let Some(notary) = self.notaries.retired.first() {
+        if let Some(notary) = self.notaries.retired.keys().next() {
             problems.push(format!("the states of the retired notary {notary} are unchecked"));
         }
         if let Some((_, first)) = self.deposits.unrecovered.first.first() {
@@ -243,8 +243,8 @@ pub struct NotaryReport {
     /// In a dry run, the vault states that were spent by transactions that will be recovered.
     pub recoverable: StateTotals,
     /// The retired notaries of unconsumed states, unless the operator has acknowledged them. A lost
-    /// transaction may have spent such a state before the retirement.
-    pub retired: BTreeSet<X500Name>,
+    /// transaction may have spent such a state before the retirement. Each has its states' totals.
+    pub retired: BTreeMap<X500Name, StateTotals>,
     /// The notaries that did not respond, each with the reason.
     pub failures: Vec<(X500Name, String)>,
 }
@@ -351,7 +351,7 @@ async fn recover(
         findings.unrepaired.clone_from(&report.deposits.unrepaired);
         let since = findings.unread_since.unwrap_or(store.recording_time().await?);
         findings.unread_since = (!report.deposits.failures.is_empty()).then_some(since);
-        findings.retired_notaries.clone_from(&report.notaries.retired);
+        findings.retired_notaries = report.notaries.retired.keys().cloned().collect();
         findings.held = report.held.keys().copied().collect();
         restore::finish_with(node, &writer, findings.into_unit()).await?;
         Ok(report)

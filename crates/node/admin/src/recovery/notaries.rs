@@ -42,7 +42,7 @@ pub(super) async fn compare(
     if let Some(temporary) = ledger.temporary() {
         comparison.check_vault(Some(temporary), on_progress).await?;
     }
-    comparison.report.retired.retain(|name| !findings.acknowledged_notaries.contains(name));
+    comparison.report.retired.retain(|name, _| !findings.acknowledged_notaries.contains(name));
     Ok(comparison.report)
 }
 
@@ -196,6 +196,9 @@ impl Comparison<'_> {
             let mut consumed = Vec::new();
             for (notary, states) in by_notary {
                 let status = self.ask(&notary, None, &states, &[]).await;
+                if let Some(totals) = self.report.retired.get_mut(&notary) {
+                    sum(self.node, store, &states, totals).await?;
+                }
                 // Ignore any state in the response that this notary was not asked about.
                 for state in states {
                     if let Some(consumer) = status.spent.get(&state) {
@@ -227,7 +230,7 @@ impl Comparison<'_> {
             && network.parameters().former_notaries.iter().any(|it| it.identity.name == *name);
         let reason = match identity.or(current) {
             None if has_retired => {
-                self.report.retired.insert(name.clone());
+                self.report.retired.entry(name.clone()).or_default();
                 return NotaryStatus::default();
             }
             None => "it is not in the network map, or is distrusted".to_owned(),

@@ -291,7 +291,7 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     let asked = Vec::from_iter(report.members.iter().map(|it| it.name.clone()));
     assert_eq!(asked, [name("Successor")]);
-    assert!(report.notaries.retired.contains(&name("Notary")), "{report:?}");
+    assert_contains(&report.notaries.retired[&name("Notary")].to_string(), "100.00 GBP");
     assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
     command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
