@@ -7,6 +7,7 @@
     reason = "this crate contains only tests and their helpers"
 )]
 
+mod copies;
 mod decoders;
 mod golden;
 mod harness;
