@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_identity::Party;
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, SignedTransaction,
+    TxId,
 };
 
 use super::{
@@ -66,12 +67,32 @@ pub(super) async fn copy_and_commit(
     };
     let overloaded = NotaryError::Overloaded { retry_after_millis: RETRY_AFTER_MILLIS };
     let response = match may_commit {
-        true => commit_until_decided(ctx, requester, message).await?,
+        true => commit_or_cancel(ctx, requester, message, transaction).await?,
         false => NotarisationResponse::Refused(overloaded),
     };
     // A worker that timed out may have its copy by now. If its session has failed, it polls.
     for session in &sessions {
         let _ = session.send_bytes(response.encode()).await;
+    }
+    Ok(response)
+}
+
+/// Returns a refusal only if none of this flow's attempts can be committed later, because both
+/// workers then drop the request.
+async fn commit_or_cancel(
+    ctx: &Context,
+    requester: &Party,
+    message: &NotarisationMessage,
+    transaction: &SignedTransaction,
+) -> Result<NotarisationResponse, FlowError> {
+    let response = commit_until_decided(ctx, requester, message).await?;
+    // An attempt that timed out, or one before a crash, may still reach a cluster's log.
+    if let Some(NotaryError::General(_) | NotaryError::TimeWindowInvalid { .. }) = response.error()
+    {
+        let decision = cancel(ctx, transaction.id(), notary_of(transaction)?).await?;
+        if decision.error().is_none() {
+            return Ok(decision);
+        }
     }
     Ok(response)
 }
@@ -147,8 +168,24 @@ async fn await_result(
             return Ok(response);
         }
     }
-    let tx = message.payload.id();
+    cancel(ctx, message.payload.id(), notary).await
+}
+
+/// Cancels a transaction, or returns its signature if it is committed.
+async fn cancel(
+    ctx: &Context,
+    tx: TxId,
+    notary: &Party,
+) -> Result<NotarisationResponse, FlowError> {
     let payload = NotarisationPayload::Cancellation { tx, notary: notary.clone() };
     let cancellation = sign_payload(ctx, payload).await?;
-    commit_until_decided(ctx, &ctx.me(), &cancellation).await
+    // The node's own key signs, even if the submitter has made the flow act for the service.
+    let me = Party::new(ctx.me().name, cancellation.request_signature.by.clone());
+    loop {
+        let response = commit_until_decided(ctx, &me, &cancellation).await?;
+        if !response.error().is_some_and(NotaryError::is_transient) {
+            return Ok(response);
+        }
+        ctx.sleep(MAX_RETRY_DELAY).await?;
+    }
 }
