@@ -191,6 +191,10 @@ impl ServedBackchain {
                     send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
                 }
                 ExchangeMessage::RequestProof(ids) if self.is_for_notary => {
+                    let Some(pages) = &mut pages else {
+                        return Err(session.malformed("a proof request", "no page was delivered"));
+                    };
+                    Box::pin(pages.authorise_proof(&ids)).await?;
                     if self.is_copy {
                         Box::pin(check_proven(ctx, &ids)).await?;
                     }
