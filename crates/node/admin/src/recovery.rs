@@ -28,6 +28,7 @@ use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::contracts::transfer;
 use quorate_node_flow_runner::deposits::repair;
+use quorate_node_flow_runner::forgeries::GENERATION_SETTING;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
 
@@ -349,11 +350,15 @@ async fn recover(
         findings.reported_position = store.vault_cursor().await?.0;
         findings.expired_before = report.deposits.expired_before;
         findings.unrepaired.clone_from(&report.deposits.unrepaired);
-        let since = findings.unread_since.unwrap_or(store.recording_time().await?);
+        let now = store.recording_time().await?;
+        let since = findings.unread_since.unwrap_or(now);
         findings.unread_since = (!report.deposits.failures.is_empty()).then_some(since);
         findings.retired_notaries = report.notaries.retired.keys().cloned().collect();
         findings.held = report.held.keys().copied().collect();
-        restore::finish_with(node, &writer, findings.into_unit()).await?;
+        let mut unit = findings.into_unit();
+        // Deposits are recorded without verification, so they may include forgeries.
+        unit.settings.push((GENERATION_SETTING.to_owned(), Some(now.to_string())));
+        restore::finish_with(node, &writer, unit).await?;
         Ok(report)
     })
     .await
