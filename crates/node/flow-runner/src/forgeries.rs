@@ -136,15 +136,14 @@ impl Forgeries {
         let Some(first) = recordings.first().filter(|_| self.has_former_notaries()) else {
             return CommitPermit { setting: None, _commit: commit };
         };
+        // An audit locks `state` before `commits`, so keeping this guard could deadlock.
         drop(commit);
         // `state` stays locked, so that no audit starts between the check and the permit.
-        let mut state = self.current().boxed().await.ok();
-        let mut is_covered = false;
-        if let Some(state) = &mut state {
-            is_covered = matches!(self.adds_forgery(state, recordings).boxed().await, Ok(false));
-            if !is_covered {
-                state.audited = None;
-            }
+        let mut state = self.state.lock().await;
+        let is_covered = self.audit_if_due(&mut state).boxed().await.is_ok()
+            && matches!(self.adds_forgery(&mut state, recordings).boxed().await, Ok(false));
+        if !is_covered {
+            state.audited = None;
         }
         let setting = (!is_covered).then(|| {
             let generation = format!("{} {}", first.transaction.id(), now.as_micros());
@@ -176,11 +175,16 @@ impl Forgeries {
 
     async fn current(&self) -> Result<MutexGuard<'_, State>> {
         let mut state = self.state.lock().await;
+        self.audit_if_due(&mut state).await?;
+        Ok(state)
+    }
+
+    async fn audit_if_due(&self, state: &mut State) -> Result<()> {
         let network = Arc::clone(&self.network.borrow());
         let notaries =
             SecureHash::sha256(&canonical::encode(&network.parameters().former_notaries));
         if state.audited == Some(notaries) {
-            return Ok(state);
+            return Ok(());
         }
         if let Some((failed_at, reason)) = &state.failure
             && failed_at.elapsed() < RETRY_DELAY
@@ -192,7 +196,7 @@ impl Forgeries {
             state.failure = Some((Instant::now(), reason.clone()));
         }
         *state = audited?;
-        Ok(state)
+        Ok(())
     }
 
     async fn audit(&self, network: &NetworkSnapshot, notaries: SecureHash) -> Result<State> {
