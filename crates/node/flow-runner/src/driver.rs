@@ -728,6 +728,9 @@ impl FlowDriver {
     }
 
     /// Queues a database commit for the flow driver. `unit` builds the work for each attempt.
+    ///
+    /// A step that records transactions waits for any [audit](crate::forgeries) that is due. Steps
+    /// of other flows may commit before it.
     fn queue_commit(
         &mut self,
         flow: Option<FlowId>,

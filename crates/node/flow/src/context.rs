@@ -184,7 +184,8 @@ impl Context {
         expect_reply!(reply, Reply::Names, "names")
     }
 
-    /// Returns the other available workers of `notary`, or all others if not even this one is.
+    /// Returns the other available workers of `notary`. If all its workers are unavailable,
+    /// including this node, returns all the others.
     pub(crate) async fn other_workers(
         &self,
         notary: &X500Name,

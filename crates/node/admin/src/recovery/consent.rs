@@ -18,7 +18,8 @@ use super::ledger::Ledger;
 use super::totals::{describe_refusal, own_outputs};
 
 /// Returns whether a command requires this node's signature, and the transaction has it. A recovery
-/// verifies only required signatures, so any other may be forged. The node may have seen only a tear-off.
+/// verifies only required signatures, so any other may be forged. A signature is not consent,
+/// because the node may have signed only a tear-off.
 pub(super) fn has_signed(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
     let key = node.prepared.keys.legal_identity().key().public();
     let mut commands = transaction.wire().commands().iter();

@@ -160,7 +160,8 @@ impl Machine {
     }
 
     /// Returns true if `peer` has used up its storage quota. Local identities have no quota. Nor
-    /// do the other workers of this notary, whose copies count against their submitters there.
+    /// do the other workers of this notary: a worker that sends a copy of a request has already
+    /// counted that request against the submitter's quota.
     fn is_over_storage_quota(&self, peer: &X500Name) -> bool {
         self.env.storage_usage.used_by(peer) >= self.env.limits.peer_bytes
             && self.env.network.local_identity(peer).is_none()
