@@ -8,6 +8,7 @@ pub mod parcel;
 pub mod repair;
 mod sender;
 mod shares;
+mod witnesses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -27,6 +28,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::parcel::{Item, Packer};
 use self::sender::SenderHandle;
+pub use self::witnesses::CheckedWorkers;
 
 /// The number of attachments whose deposit is remembered. Any other is deposited again.
 const MAX_KNOWN_ATTACHMENTS: usize = 10_000;
@@ -68,11 +70,14 @@ pub struct DepositContext {
     pub writer: Writer,
     pub peers: PeerClient,
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+    pub checked: Arc<CheckedWorkers>,
 }
 
 impl DepositContext {
     fn seal(&self, plaintexts: &[Vec<u8>]) -> StoreParcels {
-        StoreParcels(plaintexts.iter().map(|plaintext| self.key.seal(plaintext)).collect())
+        let position = self.writer.position().borrow().clone();
+        let seal = |pieces: &Vec<u8>| parcel::seal(&self.key, position.as_ref(), pieces);
+        StoreParcels(plaintexts.iter().map(seal).collect())
     }
 }
 
@@ -112,6 +117,9 @@ impl Depositor {
         let Some(sender) = self.sender(notary) else {
             return Ok(());
         };
+        if deposits.is_empty() {
+            return Box::pin(self.context.survey(&sender)).await;
+        }
         let mut attachments = BTreeSet::<AttachmentId>::new();
         let mut packer = Packer::default();
         for deposit in deposits {

@@ -115,7 +115,7 @@ pub enum HostRequest {
         notary: Option<X500Name>,
         /// The peer whose share of the node's quota the deposits use.
         peer: Option<X500Name>,
-        /// The transactions.
+        /// The transactions. Without any, the host only checks its earlier deposits for a rollback.
         deposits: Vec<Deposit>,
         /// Those of their attachments that may not be in the store yet.
         attachments: Vec<Attachment>,

@@ -15,7 +15,7 @@ use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
 use quorate_node::Findings;
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
-use quorate_node_flow_runner::deposits::parcel::{self, Item, RepairMark};
+use quorate_node_flow_runner::deposits::parcel::{self, Item, Parcel, RepairMark};
 use quorate_node_flow_runner::deposits::repair::{all_workers, known_position, stored_marks};
 use quorate_node_flow_runner::notary_status::{ask_notary, missing_signatures};
 use quorate_node_network::deposit_queries::{ListParcels, StoreParcels};
@@ -144,7 +144,8 @@ impl<'a> DepositRecovery<'a> {
                 }
                 first_parcel = first_parcel.or(Some(stored_at));
                 from = position + 1;
-                let Some(pieces) = parcel::open(&node.prepared.deposit_key, &sealed) else {
+                let Some(Parcel { pieces, .. }) = parcel::open(&node.prepared.deposit_key, &sealed)
+                else {
                     failure = Some(format!(
                         "a parcel of {stored_at} is damaged, or was encrypted with another key store"
                     ));

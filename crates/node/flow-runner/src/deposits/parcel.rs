@@ -1,6 +1,6 @@
 //! The content of a parcel. Only the depositing node reads it, and its encryption authenticates it.
 //!
-//! A parcel is a sequence of [`Piece`]s. An [`Item`] that is too large for one parcel has several.
+//! An [`Item`] that is too large for one [`Parcel`] has several [`Piece`]s.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,10 @@ use quorate_flow::Deposit;
 use quorate_identity::{DepositKey, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, canonical};
 use quorate_node_network::deposit_queries::MAX_PARCEL_BYTES;
+use quorate_storage::Position;
 
-/// The space in a parcel, after the overhead of its encryption.
-const CAPACITY: usize = MAX_PARCEL_BYTES - 128;
+/// The space in a parcel, after its position and the overhead of its encryption.
+const CAPACITY: usize = MAX_PARCEL_BYTES - 1024;
 
 /// The space in a piece, after its other fields.
 const PIECE_CAPACITY: usize = CAPACITY - 64;
@@ -49,15 +50,29 @@ pub enum Piece {
     },
 }
 
+/// A decrypted parcel.
+pub struct Parcel {
+    /// The node's last commit before it sealed the parcel.
+    pub position: Option<Position>,
+    pub pieces: Vec<Piece>,
+}
+
+pub(super) fn seal(key: &DepositKey, position: Option<&Position>, pieces: &[u8]) -> Vec<u8> {
+    let mut plaintext = canonical::encode(&position);
+    plaintext.extend_from_slice(pieces);
+    key.seal(&plaintext)
+}
+
 /// Decrypts and decodes a parcel. Returns `None` if it is damaged or has another key.
-pub fn open(key: &DepositKey, parcel: &[u8]) -> Option<Vec<Piece>> {
+pub fn open(key: &DepositKey, parcel: &[u8]) -> Option<Parcel> {
     let plaintext = key.open(parcel)?;
     let mut rest = plaintext.as_slice();
+    let position = Option::deserialize(&mut rest).ok()?;
     let mut pieces = Vec::new();
     while !rest.is_empty() {
         pieces.push(Piece::deserialize(&mut rest).ok()?);
     }
-    Some(pieces)
+    Some(Parcel { position, pieces })
 }
 
 /// The plaintexts of parcels that are being filled.
@@ -103,14 +118,23 @@ mod tests {
     #[test]
     fn items_of_any_size_fit_in_parcels() {
         let key = DepositKey::from_secret(&[1; 32]);
+        let position = Position {
+            database: [1; 16],
+            resource: "r".repeat(512),
+            generation: 1,
+            term: [2; 16],
+            started: Timestamp::EPOCH,
+            batch: 3,
+        };
         for size in (PIECE_CAPACITY - 8..PIECE_CAPACITY).chain([0, 3 * CAPACITY]) {
             let item = Item::Attachment(vec![7; size]);
             let mut packer = Packer::default();
             packer.add_item(&item);
             let mut joined = Vec::new();
-            for parcel in packer.0.iter().map(|plaintext| key.seal(plaintext)) {
+            for parcel in packer.0.iter().map(|pieces| seal(&key, Some(&position), pieces)) {
                 assert!(parcel.len() <= MAX_PARCEL_BYTES);
-                for Piece::Whole(bytes) | Piece::Part { bytes, .. } in open(&key, &parcel).unwrap()
+                for Piece::Whole(bytes) | Piece::Part { bytes, .. } in
+                    open(&key, &parcel).unwrap().pieces
                 {
                     joined.extend(bytes);
                 }

@@ -172,7 +172,7 @@ pub async fn run(context: DepositContext, quota_percent: IntGauge) {
         let workers = all_workers(&context.network.borrow());
         let mut queries = Vec::new();
         for worker in &workers {
-            queries.push(context.peers.ask(worker, StoreParcels::default(), POLL_INTERVAL));
+            queries.push(context.store_with(worker, StoreParcels::default(), POLL_INTERVAL));
         }
         let receipts = join_all(queries).await;
         let percent = |it: &Receipt| (100.0 * it.used as f64 / it.quota as f64) as i64;
@@ -298,7 +298,7 @@ async fn deposit_mark(
 ) -> Result<(), RepairError> {
     let mut packer = Packer::default();
     packer.add_item(&Item::Repaired(mark));
-    context.peers.ask(worker, context.seal(&packer.0), QUERY_TIMEOUT).await?;
+    context.store_with(worker, context.seal(&packer.0), QUERY_TIMEOUT).await?;
     Ok(())
 }
 
@@ -376,7 +376,7 @@ async fn flush(
 ) -> Result<(), RepairError> {
     for group in std::mem::take(packer).0.chunks(MAX_PARCELS) {
         check_space(receipt, is_full_repair)?;
-        *receipt = context.peers.ask(worker, context.seal(group), QUERY_TIMEOUT).await?;
+        *receipt = context.store_with(worker, context.seal(group), QUERY_TIMEOUT).await?;
     }
     Ok(())
 }

@@ -11,13 +11,14 @@ use futures::stream::FuturesUnordered;
 use prometheus::IntGauge;
 use quorate_identity::X500Name;
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
-use quorate_node_network::peer_queries::{PeerClient, Ping, QueryError};
+use quorate_node_network::peer_queries::{Ping, QueryError};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::parcel::Packer;
+use super::repair::RepairError;
 use super::shares::Shares;
 use super::{DepositContext, DepositError, repair};
 
@@ -139,9 +140,7 @@ impl Sender {
             workers.retain(|worker| !holders.contains(worker));
             let noted =
                 repair::note_missed(&self.context.store, &self.context.writer, &workers).await;
-            noted.map_err(|error: repair::RepairError| {
-                DepositError::Unavailable(error_chain(&error))
-            })?;
+            noted.map_err(|error: RepairError| DepositError::Unavailable(error_chain(&error)))?;
         }
         Ok(())
     }
@@ -152,7 +151,7 @@ impl Sender {
         workers: &[X500Name],
         request: &StoreParcels,
     ) -> Result<Vec<X500Name>, DepositError> {
-        let peers = &self.context.peers;
+        let context = &self.context;
         let mut untried = workers.iter();
         let mut queries = FuturesUnordered::new();
         let mut holders = Vec::new();
@@ -169,7 +168,7 @@ impl Sender {
             {
                 // A request that is dropped unanswered counts as failed.
                 self.failed_at.insert(worker.clone(), Instant::now());
-                let query = ask_worker(peers, worker, request);
+                let query = ask_worker(context, worker, request);
                 queries.push(async move { (worker, query.await) });
                 is_slow = false;
                 continue;
@@ -203,23 +202,23 @@ impl Sender {
 /// Sends a request to one worker. Its connection may lead to a hung instance or bridge, so a slow
 /// request is repeated once, as soon as another connection works.
 async fn ask_worker(
-    peers: &PeerClient,
+    context: &DepositContext,
     worker: &X500Name,
     request: &StoreParcels,
-) -> Result<Receipt, QueryError> {
+) -> Result<Receipt, RepairError> {
     let repetition = async {
         sleep(HEDGE_DELAY).await;
-        while peers.ask(worker, Ping, HEDGE_DELAY).await.is_err() {
+        while context.peers.ask(worker, Ping, HEDGE_DELAY).await.is_err() {
             sleep(PING_PAUSE).await;
         }
-        peers.ask(worker, request.clone(), QUERY_TIMEOUT).await
+        context.store_with(worker, request.clone(), QUERY_TIMEOUT).await
     };
     let first = async {
         let started = Instant::now();
         loop {
-            match peers.ask(worker, request.clone(), QUERY_TIMEOUT).await {
+            match context.store_with(worker, request.clone(), QUERY_TIMEOUT).await {
                 // After a takeover, flows resume just before messaging starts.
-                Err(QueryError::Connection(error))
+                Err(RepairError::Query(QueryError::Connection(error)))
                     if error.is_not_running() && started.elapsed() < HEDGE_DELAY =>
                 {
                     sleep(STARTUP_POLL_INTERVAL).await;

@@ -66,6 +66,19 @@ impl Context {
         Ok(())
     }
 
+    /// Waits until the node's earlier deposits have shown no rollback of its database. After one,
+    /// `issuance` could be a client's second attempt at a lost issuance.
+    pub(crate) async fn check_earlier_deposits(
+        &self,
+        issuance: &SignedTransaction,
+    ) -> Result<(), FlowError> {
+        let mut backoff = DepositBackoff::default();
+        while !self.try_deposit(None, issuance, Vec::new()).await? {
+            backoff.pause(self).await?;
+        }
+        Ok(())
+    }
+
     /// Makes one attempt to deposit with the notary of `tip`, and returns whether it succeeded.
     pub(crate) async fn try_deposit(
         &self,

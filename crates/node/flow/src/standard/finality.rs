@@ -69,6 +69,7 @@ pub async fn finalise(
     let stage = final_stage(ctx, transaction, sessions);
     let Some(notary) = transaction.wire().notary().filter(|_| transaction.wire().needs_notary())
     else {
+        ctx.check_earlier_deposits(transaction).await?;
         // A recovery restores whatever is deposited, so a kill must not discard the transaction.
         record_in_flight(ctx, transaction).await?;
         ctx.reach_stage(transaction, Stage::InDoubt);

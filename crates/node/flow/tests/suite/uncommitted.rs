@@ -30,7 +30,9 @@ fn issuance_is_locked_in_the_commit_that_makes_it_final() {
         let mut harness = Harness::new();
         harness.auto_deposit = false;
         let (flow, verification) = harness.start(1, &[Op::IssueAndLock, Op::Effect]);
-        let mut deposit = harness.run_reply(&verification, Ok(Reply::Done));
+        let rollback_check = harness.run_reply(&verification, Ok(Reply::Done));
+        assert!(harness.steps.is_empty(), "{case}");
+        let mut deposit = harness.run_reply(&rollback_check, Ok(Reply::Done));
         assert_eq!(harness.steps.len(), 1, "{case}");
         let in_flight = harness.steps[0].recordings[0].clone();
         assert_eq!(in_flight.finality, Finality::InFlight, "{case}");

@@ -12,7 +12,7 @@ use quorate_identity::{NodeKeys, SecureHash, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::contracts::transfer;
 use quorate_node_flow_runner::deliveries::DeliveryService;
-use quorate_node_flow_runner::deposits::{DepositContext, Depositor, repair};
+use quorate_node_flow_runner::deposits::{CheckedWorkers, DepositContext, Depositor, repair};
 use quorate_node_flow_runner::dispatch::InboxDispatcher;
 use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use quorate_node_flow_runner::host::FlowHost;
@@ -79,6 +79,7 @@ pub(super) struct Startup<'a> {
     pub(super) notary_worker: OnceLock<Worker>,
     /// The position of the notary workers' shared database, once its writer exists.
     notary_position: OnceLock<PositionWatch>,
+    checked_workers: Arc<CheckedWorkers>,
     /// Responds to status queries, once this node's notary has been built.
     notary_status: OnceLock<NotaryStatusServer>,
     /// Reports to the notary's other workers, once this node's notary has been built.
@@ -151,6 +152,7 @@ impl<'a> Startup<'a> {
             notary: OnceLock::new(),
             notary_worker: OnceLock::new(),
             notary_position: OnceLock::new(),
+            checked_workers: Arc::default(),
             notary_status: OnceLock::new(),
             notary_reports: OnceLock::new(),
         }
@@ -377,6 +379,7 @@ impl<'a> Startup<'a> {
         let prepared = self.prepared;
         prepared.configuration.notary.is_none().then(|| DepositContext {
             key: prepared.deposit_key.clone(),
+            checked: Arc::clone(&self.checked_workers),
             store: prepared.store.clone(),
             writer: self.writer.clone(),
             peers: self.peers.clone(),

@@ -124,7 +124,7 @@ async fn wait_until_deposited(world: &TestNetwork, worker: &str, tx: TxId) {
     until("the worker holds the deposit", async || {
         let sealed = parcels(world, worker, "PartyA").await;
         let mut ids = BTreeSet::new();
-        for piece in sealed.iter().flat_map(|it| parcel::open(&key, it).unwrap()) {
+        for piece in sealed.iter().flat_map(|it| parcel::open(&key, it).unwrap().pieces) {
             if let Piece::Whole(bytes) = piece
                 && let Item::Transaction(deposit) = borsh::from_slice::<Item>(&bytes).unwrap()
             {

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
+use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_rpc::Client;
 use quorate_storage::Store;
 use quorate_testkit::poll::{until, within};
 use quorate_testkit::{assert_contains, directory};
 use serde_json::{Value, json};
 
-use crate::ledger_recovery::{pause_accepted_payment, wait_until_idle};
+use crate::ledger_recovery::{pause_accepted_payment, recover, rows, wait_until_idle};
 use crate::world::*;
 
 /// Copies the base directory of a stopped node, including its database.
@@ -76,6 +77,36 @@ async fn node_restored_with_its_directory_is_quarantined_before_it_sends() {
     wait_for_quarantine_by_witness(&world, "PartyA").await;
     a.stop().await;
     b.stop().await;
+}
+
+/// An issuance sends no message. The client repeats it while only the notary, which is down, knows.
+#[tokio::test(flavor = "multi_thread")]
+async fn deposit_reveals_a_lost_issuance_before_it_is_repeated() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    world.start("PartyA").await.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "77").await;
+    stop_all([a, notary]).await;
+
+    restore(&world, "PartyA", backup.path());
+    let a = world.start("PartyA").await;
+    start_flow(&a.client().await, "cash.Issue", json!({ "amount": "77", "currency": "GBP" })).await;
+    let notary = world.start("Notary").await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    let status = async || store.quarantine_status().await.unwrap();
+    assert_contains(&until("the database is quarantined", status).await, "in a deposit");
+    store.close().await;
+    a.stop().await;
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_eq!(report.deposits.recovered, 1, "{report:?}");
+    assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM transactions").await.len(), 1);
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    issue(&client, "1").await;
+    assert_eq!(balance(&client).await, 7_800);
+    stop_all([a, notary]).await;
 }
 
 /// The restored node has a matching mark and nothing to send, so only the gap makes it ask.
