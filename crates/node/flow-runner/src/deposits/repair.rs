@@ -310,8 +310,7 @@ async fn deposit_since(
     since: Timestamp,
     mut cursor: Option<Cursor>,
 ) -> Result<(), RepairError> {
-    let is_full_repair = cursor.is_some();
-    check_space(&receipt, is_full_repair)?;
+    check_space(&receipt, 0)?;
     let store = &context.store;
     let retention = Duration::from_secs(receipt.retention_seconds);
     let since = since.max(store.recording_time().await? - retention);
@@ -335,7 +334,7 @@ async fn deposit_since(
                 {
                     has_new_attachment = true;
                     packer.add_item(&Item::Attachment(attachment.bytes));
-                    flush(context, worker, &mut packer, &mut receipt, is_full_repair).await?;
+                    flush(context, worker, &mut packer, &mut receipt).await?;
                 }
             }
             let client_tag = tags.get(&id).copied();
@@ -350,7 +349,7 @@ async fn deposit_since(
             packer.add_item(&Item::Transaction(deposit));
             transactions += 1;
             if has_new_attachment || packer.0.len() >= MAX_PARCELS {
-                flush(context, worker, &mut packer, &mut receipt, is_full_repair).await?;
+                flush(context, worker, &mut packer, &mut receipt).await?;
                 if let Some(cursor) = &mut cursor {
                     // A receipt shows the position before its request.
                     cursor.reached.end = cursor.reached.end.max(receipt.end.saturating_add(1));
@@ -360,7 +359,7 @@ async fn deposit_since(
             }
         }
     }
-    flush(context, worker, &mut packer, &mut receipt, is_full_repair).await?;
+    flush(context, worker, &mut packer, &mut receipt).await?;
     if transactions > 0 {
         tracing::info!(%worker, transactions, "deposited transactions again");
     }
@@ -372,20 +371,22 @@ async fn flush(
     worker: &X500Name,
     packer: &mut Packer,
     receipt: &mut Receipt,
-    is_full_repair: bool,
 ) -> Result<(), RepairError> {
     for group in std::mem::take(packer).0.chunks(MAX_PARCELS) {
-        check_space(receipt, is_full_repair)?;
-        *receipt = context.store_with(worker, context.seal(group), QUERY_TIMEOUT).await?;
+        let request = context.seal(group);
+        let bytes = request.0.iter().map(|parcel| parcel.len() as u64).sum();
+        check_space(receipt, bytes)?;
+        *receipt = context.store_with(worker, request, QUERY_TIMEOUT).await?;
+        // A receipt shows the state before its request.
+        receipt.used = receipt.used.saturating_add(bytes);
     }
     Ok(())
 }
 
-/// A full repair duplicates what the worker still has, and continues whenever parcels expire. It
+/// A repair may duplicate what the worker still has, and continues whenever parcels expire. It
 /// leaves an eighth of the quota to the peers, who could otherwise never pay this node again.
-fn check_space(receipt: &Receipt, is_full_repair: bool) -> Result<(), RepairError> {
-    let left_to_peers = if is_full_repair { receipt.quota / 8 } else { 0 };
-    if receipt.unreserved_bytes() <= left_to_peers {
+fn check_space(receipt: &Receipt, bytes: u64) -> Result<(), RepairError> {
+    if receipt.unreserved_bytes() <= receipt.quota / 8 + bytes {
         return Err(RepairError::Reserved);
     }
     Ok(())
@@ -396,18 +397,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_repair_stops_before_peers_are_rejected() {
-        let receipt = |used| Receipt {
-            database: ([0; 16], 0),
-            end: used,
-            retention_seconds: 1,
-            used,
-            quota: 800,
+    fn repair_stops_before_peers_are_rejected() {
+        let continues = |used, bytes| {
+            let database = ([0; 16], 0);
+            let receipt = Receipt { database, end: used, retention_seconds: 1, used, quota: 800 };
+            check_space(&receipt, bytes).is_ok()
         };
-        let continues = |is_full_repair| {
-            [599, 600, 700].map(|used| check_space(&receipt(used), is_full_repair).is_ok())
-        };
-        assert_eq!(continues(true), [true, false, false]);
-        assert_eq!(continues(false), [true, true, false]);
+        assert!(continues(599, 0) && continues(400, 199));
+        assert!(!continues(600, 0) && !continues(400, 200));
     }
 }

@@ -737,8 +737,9 @@ async fn interrupted_repair_continues() {
     let notary = TestNetwork::launch_configured("Notary", configuration, apps, "1.2.3").await;
     let notary = notary.unwrap().wait_until_active().await.unwrap();
     let a = world.start("PartyA").await;
-    until("the repair has used its part of the quota", async || holds(4).await).await;
+    until("the repair has used its part of the quota", async || holds(3).await).await;
     stop_all([a, notary]).await;
+    assert!(!holds(4).await);
 
     let notary = world.start("Notary").await;
     start_repaired(&world, 1).await.stop().await;
