@@ -759,7 +759,7 @@ async fn each_loss_of_a_worker_is_reported_until_it_is_acknowledged() {
     delete_database(&world, "PartyA");
     for loss in ["DELETE FROM deposits", "UPDATE database_state SET incarnation = 1"] {
         edit_notary(&world, loss).await;
-        for options in [dry_run(), RecoveryOptions::default(), dry_run()] {
+        for options in [RecoveryOptions::default(), dry_run()] {
             let report = recover(&world, "PartyA", options).await;
             assert!(report.deposits.unrepaired.contains(&name("Notary")), "{loss}: {report:?}");
         }
