@@ -1,14 +1,20 @@
 //! Reads the deliveries that the node owes to informed parties.
 
+use std::collections::BTreeMap;
+
 use quorate_flow::Delivery;
 use quorate_identity::PublicKey;
 use quorate_ledger::TxId;
 
 use crate::Store;
+use crate::columns::id_rows;
 use crate::error::Error;
-use crate::sql::{Row, values};
+use crate::sql::{Row, batch, values};
 
 const OPERATION: &str = "reading deliveries";
+
+batch!(READ_DELIVERIES, 0, [tx: Bytes],
+    "SELECT o.tx_id, o.recipient, o.flow FROM {rows} JOIN deliveries o ON o.tx_id = d.tx");
 
 impl Store {
     /// Returns the keys of all parties to which a delivery is owed.
@@ -26,17 +32,21 @@ impl Store {
         Ok(recipients)
     }
 
-    /// Returns the deliveries of `tx` that are still owed, whether or not they are due.
-    pub async fn deliveries_of(&self, tx: TxId) -> Result<Vec<Delivery>, Error> {
-        let sql = "SELECT recipient, flow FROM deliveries WHERE tx_id = $1";
-        let decode = |row: &Row| {
-            let key = row.text(0)?.parse::<PublicKey>();
+    /// Returns the deliveries of `ids` that are still owed, whether or not they are due.
+    pub async fn deliveries_of(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, Vec<Delivery>>, Error> {
+        let mut reader = self.database().reader().await?;
+        let mut deliveries = BTreeMap::<TxId, Vec<Delivery>>::new();
+        for row in reader.fetch_batch(OPERATION, &READ_DELIVERIES, &[], id_rows(ids)).await? {
+            let tx = row.tx_id(0)?;
+            let key = row.text(1)?.parse::<PublicKey>();
             let recipient =
                 key.map_err(|error| Error::corrupt("recipient of a delivery", error))?;
-            Ok(Delivery { tx, recipient, flow: row.text(1)? })
-        };
-        let rows = self.fetch_rows(OPERATION, sql, values![&tx]).await?;
-        rows.iter().map(decode).collect()
+            deliveries.entry(tx).or_default().push(Delivery { tx, recipient, flow: row.text(2)? });
+        }
+        Ok(deliveries)
     }
 
     /// Returns up to `limit` deliveries of final transactions to `recipient` that are due, earliest

@@ -19,6 +19,10 @@ batch!(READ_HOLDINGS, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility,
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+batch!(READ_RECIPIENTS, 0, [tx: Bytes],
+    // The other audiences contain no `=`.
+    "SELECT r.tx_id, r.peer FROM {rows} JOIN distributions r ON r.tx_id = d.tx
+     WHERE r.sent > 0 AND r.visibility > 0 AND r.peer LIKE '%=%'");
 batch!(READ_CONSUMED, 0, [tx: Bytes, number: Int],
     "SELECT d.tx, d.number, COALESCE(
          (SELECT v.status FROM vault_states v WHERE v.tx_id = d.tx AND v.idx = d.number),
@@ -101,17 +105,20 @@ impl Store {
         rows.await?.first().map_or(Ok(0), |row| row.count(0))
     }
 
-    /// Returns the nodes to which this node has sent `tx` for their vaults.
-    pub async fn recipients_of(&self, tx: TxId) -> Result<BTreeSet<X500Name>, Error> {
-        // The other audiences contain no `=`.
-        let sql = "SELECT peer FROM distributions
-                   WHERE tx_id = $1 AND sent > 0 AND visibility > 0 AND peer LIKE '%=%'";
-        let decode = |row: &Row| {
-            let name = row.text(0)?.parse::<X500Name>();
-            name.map_err(|error| Error::corrupt("peer of a distribution record", error))
-        };
-        let rows = self.fetch_rows(OPERATION, sql, values![&tx]).await?;
-        rows.iter().map(decode).collect()
+    /// Returns the nodes to which this node has sent each of `ids` for their vaults.
+    pub async fn recipients_of(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, BTreeSet<X500Name>>, Error> {
+        let mut reader = self.database().reader().await?;
+        let mut recipients = BTreeMap::<TxId, BTreeSet<X500Name>>::new();
+        for row in reader.fetch_batch(OPERATION, &READ_RECIPIENTS, &[], id_rows(ids)).await? {
+            let name = row.text(1)?.parse::<X500Name>();
+            let name =
+                name.map_err(|error| Error::corrupt("peer of a distribution record", error))?;
+            recipients.entry(row.tx_id(0)?).or_default().insert(name);
+        }
+        Ok(recipients)
     }
 
     /// Returns how the stored transactions among `ids` are held, without loading them.

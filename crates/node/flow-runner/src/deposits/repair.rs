@@ -2,7 +2,7 @@
 //!
 //! Four database settings per worker hold its state, so a repair survives a failover.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -26,6 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 1_000;
 const MARK_PREFIX: &str = "depositsRepaired ";
+
+/// The number of transactions that are loaded at once. Each may have several megabytes.
+const BATCH_SIZE: usize = 16;
 
 /// The pause after a repair that has failed halfway. Each attempt may use quota.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
@@ -325,8 +328,14 @@ async fn deposit_since(
         page.retain(|(_, recorded_at, _)| *recorded_at >= since);
         let ids = Vec::from_iter(page.iter().map(|(id, ..)| *id));
         let tags = store.client_tags(&ids).await?;
-        for (id, _, states) in page {
-            let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { continue };
+        let mut deliveries = store.deliveries_of(&ids).await?;
+        let mut recipients = store.recipients_of(&ids).await?;
+        let mut batch = BTreeMap::new();
+        for (index, (id, _, states)) in page.into_iter().enumerate() {
+            if index.is_multiple_of(BATCH_SIZE) {
+                batch = store.transactions(&ids[index..ids.len().min(index + BATCH_SIZE)]).await?;
+            }
+            let Some(stored) = batch.remove(&id) else { continue };
             let mut has_new_attachment = false;
             for id in stored.transaction.wire().attachments() {
                 if remember(&mut attachments, *id)
@@ -337,13 +346,10 @@ async fn deposit_since(
                     flush(context, worker, &mut packer, &mut receipt).await?;
                 }
             }
-            let client_tag = tags.get(&id).copied();
-            let deliveries = store.deliveries_of(id).await?;
-            let recipients = store.recipients_of(id).await?;
             let deposit = Deposit {
-                client_tag,
-                deliveries,
-                recipients,
+                client_tag: tags.get(&id).copied(),
+                deliveries: deliveries.remove(&id).unwrap_or_default(),
+                recipients: recipients.remove(&id).unwrap_or_default(),
                 ..Deposit::new(&stored.transaction, states)
             };
             packer.add_item(&Item::Transaction(deposit));
