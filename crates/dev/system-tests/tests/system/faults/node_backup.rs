@@ -56,7 +56,8 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     ensure_contains(&node.run(&restore)?, &["quorate node recover"])?;
     network.node("PartyA").start().await?;
     let node = network.node("PartyB");
-    ensure_contains(&node.run(&["recover", "--dry-run"])?, &["will be recovered"])?;
+    // The kill may precede the deposit of the payment, so either complete conclusion is right.
+    ensure_contains(&node.run(&["recover", "--dry-run"])?, &["is known to be missing"])?;
     ensure_contains(&node.run(&["recover"])?, &["Nothing is known to be missing"])?;
     node.start().await?;
     let health = || node.command(&["health"]).output().ok().and_then(|it| it.status.code());
