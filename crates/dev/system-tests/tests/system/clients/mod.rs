@@ -45,8 +45,9 @@ async fn schemathesis() -> Result<()> {
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;
     let payer = Payer::new(&network, "PartyB", "PartyA", 2).await?;
     payer.pay(1, 1).await?;
-    let file = "schemathesis.toml";
-    fs::copy(npm::scripts("clients").join(file), network.path().join(file))?;
+    for file in ["schemathesis.toml", "schemathesis_hooks.py"] {
+        fs::copy(npm::scripts("clients").join(file), network.path().join(file))?;
+    }
     let url = url(network.node("PartyB").ports.web);
     let seed = tier::seed();
     let arguments = format!("run {url}/openapi.json --auth {RPC_USER}:{RPC_USER} --seed {seed}");
