@@ -30,7 +30,7 @@ use quorate_storage::{
 use quorate_node::restore::with_lease;
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError};
 use quorate_node_config::NodeConfiguration;
-use quorate_node_flow_runner::forgeries::GENERATION_SETTING;
+use quorate_node_flow_runner::forgeries::TRIGGER_SETTING;
 use quorate_node_network::notary_evidence::encode_evidence;
 
 pub use self::file::{ArchiveHeader, FileError};
@@ -389,7 +389,7 @@ async fn import_file(
         let mut unit = UnitOfWork::import(batch);
         // The archive may hold forgeries of a notary that has retired since.
         let now = store.recording_time().await?;
-        unit.settings.push((GENERATION_SETTING.to_owned(), Some(now.to_string())));
+        unit.settings.push((TRIGGER_SETTING.to_owned(), Some(now.to_string())));
         fail::fail_point!("archive::before_import");
         // The removed rows are the tombstones of the restored transactions.
         imported += writer.commit(unit).await?.removed_rows;

@@ -28,7 +28,7 @@ use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::contracts::transfer;
 use quorate_node_flow_runner::deposits::repair;
-use quorate_node_flow_runner::forgeries::GENERATION_SETTING;
+use quorate_node_flow_runner::forgeries::TRIGGER_SETTING;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
 
@@ -357,7 +357,7 @@ async fn recover(
         findings.held = report.held.keys().copied().collect();
         let mut unit = findings.into_unit();
         // Deposits are recorded without verification, so they may include forgeries.
-        unit.settings.push((GENERATION_SETTING.to_owned(), Some(now.to_string())));
+        unit.settings.push((TRIGGER_SETTING.to_owned(), Some(now.to_string())));
         restore::finish_with(node, &writer, unit).await?;
         Ok(report)
     })

@@ -2,7 +2,7 @@
 //! its final history does not list, and their descendants. Decision 0053 explains the design.
 //!
 //! Each instance makes its own audit, because it can record forgeries until it has the new
-//! parameters itself. An instance that finds new ones changes a setting, the *generation*, which
+//! parameters itself. An instance that finds new ones changes a setting, the *trigger*, which
 //! makes all instances audit again.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, watch};
 use tokio::time::Instant;
 
 /// The setting that must get a new value when unverified transactions are stored.
-pub const GENERATION_SETTING: &str = "forgeryAuditGeneration";
+pub const TRIGGER_SETTING: &str = "forgeryAuditTrigger";
 
 /// The pause after a failed audit.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ pub struct Forgeries {
 struct State {
     /// The hash of the former notaries for which `found` is valid.
     audited: Option<SecureHash>,
-    generation: String,
+    trigger: String,
     found: Found,
     /// All forgeries, if `found` is truncated.
     overflow: Option<DescendantSet>,
@@ -76,7 +76,7 @@ impl State {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Found {
-    /// The former notaries and the generation for which a restart may reuse this result.
+    /// The former notaries and the trigger for which a restart may reuse this result.
     valid_for: Option<(SecureHash, String)>,
     ids: BTreeSet<TxId>,
     summary: Option<String>,
@@ -108,15 +108,15 @@ impl Forgeries {
         state.contains(id).await
     }
 
-    /// Follows the generation, and describes the forgeries if there are any.
+    /// Follows the trigger, and describes the forgeries if there are any.
     pub async fn poll(&self) -> Result<Option<String>> {
         if !self.has_former_notaries() {
             return Ok(None);
         }
-        let generation = self.setting(GENERATION_SETTING).await?;
+        let trigger = self.setting(TRIGGER_SETTING).await?;
         {
             let mut state = self.state.lock().await;
-            if state.generation != generation {
+            if state.trigger != trigger {
                 state.audited = None;
             }
         }
@@ -130,7 +130,7 @@ impl Forgeries {
     }
 
     /// Orders a commit of `recordings` with the audits. A flow may have verified them long ago,
-    /// under the old parameters. `now` makes a new generation differ from the earlier ones.
+    /// under the old parameters. `now` makes a new trigger differ from the earlier ones.
     pub async fn permit(&self, recordings: &[Recording], now: Timestamp) -> CommitPermit<'_> {
         let commit = self.commits.read().await;
         let Some(first) = recordings.first().filter(|_| self.has_former_notaries()) else {
@@ -146,8 +146,8 @@ impl Forgeries {
             state.audited = None;
         }
         let setting = (!is_covered).then(|| {
-            let generation = format!("{} {}", first.transaction.id(), now.as_micros());
-            (GENERATION_SETTING.to_owned(), Some(generation))
+            let trigger = format!("{} {}", first.transaction.id(), now.as_micros());
+            (TRIGGER_SETTING.to_owned(), Some(trigger))
         });
         CommitPermit { setting, _commit: self.commits.read().await }
     }
@@ -202,9 +202,9 @@ impl Forgeries {
     async fn audit(&self, network: &NetworkSnapshot, notaries: SecureHash) -> Result<State> {
         // Wait for the commits that were checked against earlier parameters or results.
         drop(self.commits.write().await);
-        let generation = self.setting(GENERATION_SETTING).await?;
-        let valid_for = Some((notaries, generation.clone()));
-        let mut state = State { audited: Some(notaries), generation, ..State::default() };
+        let trigger = self.setting(TRIGGER_SETTING).await?;
+        let valid_for = Some((notaries, trigger.clone()));
+        let mut state = State { audited: Some(notaries), trigger, ..State::default() };
         let Some(instance) = &self.instance else {
             self.scan(network, &mut state).await?;
             return Ok(state);
@@ -223,8 +223,8 @@ impl Forgeries {
         let mut settings = vec![(name.as_str(), Some(result))];
         // This instance may have recorded the new forgeries after the audits of the others.
         if state.found.ids != previous.ids || state.found.summary != previous.summary {
-            let next = SecureHash::sha256(format!("{} {instance}", state.generation).as_bytes());
-            settings.push((GENERATION_SETTING, Some(next.to_string())));
+            let next = SecureHash::sha256(format!("{} {instance}", state.trigger).as_bytes());
+            settings.push((TRIGGER_SETTING, Some(next.to_string())));
         }
         self.store.acknowledge(&settings).await.map_err(transient)?;
         Ok(state)

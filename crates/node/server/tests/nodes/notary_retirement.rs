@@ -15,7 +15,7 @@ use quorate_ledger::{
 use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::notary::{self, RetirementError};
 use quorate_node_admin::recovery::RecoveryOptions;
-use quorate_node_flow_runner::forgeries::{Forgeries, GENERATION_SETTING};
+use quorate_node_flow_runner::forgeries::{Forgeries, TRIGGER_SETTING};
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
 use quorate_storage::UnitOfWork;
@@ -290,8 +290,8 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
 
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     let store = connect_store(&world.directory("PartyA")).await;
-    let generation = store.setting(GENERATION_SETTING).await.unwrap();
-    assert!(generation.is_some(), "a recovery must invalidate the stored audit results");
+    let trigger = store.setting(TRIGGER_SETTING).await.unwrap();
+    assert!(trigger.is_some(), "a recovery must invalidate the stored audit results");
     store.close().await;
     let asked = Vec::from_iter(report.members.iter().map(|it| it.name.clone()));
     assert_eq!(asked, [name("Successor")]);
