@@ -238,11 +238,15 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     genuine["notary"] = json!(name("Successor"));
     run_ok(&client, "cash.Payment", genuine).await;
     stop_all([a, b, thief, new]).await;
-    assert_late_recording_is_found(world, forged.clone()).await;
+    assert_late_recording_is_found(world, issuance, forged).await;
 }
 
 /// Acts as a flow of PartyA that is slow to commit a forgery, and then as a restarted instance.
-async fn assert_late_recording_is_found(world: &TestNetwork, transaction: SignedTransaction) {
+async fn assert_late_recording_is_found(
+    world: &TestNetwork,
+    issuance: &SignedTransaction,
+    forged: &SignedTransaction,
+) {
     let node = Box::pin(OfflineNode::open(world.node_options("PartyA"))).await.unwrap();
     node.close().await;
     let store = connect_store(&world.directory("PartyA")).await;
@@ -251,11 +255,14 @@ async fn assert_late_recording_is_found(world: &TestNetwork, transaction: Signed
     let audit = start();
     assert_eq!(Box::pin(audit.poll()).await.unwrap(), None);
 
-    let id = transaction.id();
+    let id = forged.id();
+    let now = store.recording_time().await.unwrap();
+    let recordings = |transaction: &SignedTransaction, finality: Finality| {
+        vec![Recording { transaction: transaction.clone(), states: StatesToRecord::None, finality }]
+    };
     let mut unit = UnitOfWork::new();
-    let states = StatesToRecord::None;
-    unit.recordings.push(Recording { transaction, states, finality: Finality::Final });
-    let permit = audit.permit(&unit.recordings, store.recording_time().await.unwrap()).await;
+    unit.recordings.extend(recordings(forged, Finality::Final));
+    let permit = audit.permit(&unit.recordings, now).await;
     unit.settings.extend(permit.setting.clone());
     let early = tokio::time::timeout(Duration::from_millis(200), audit.contains(id)).await;
     early.expect_err("the audit waits for the commit");
@@ -267,6 +274,18 @@ async fn assert_late_recording_is_found(world: &TestNetwork, transaction: Signed
     // Another scan would fail without the history.
     std::fs::remove_dir_all(world.directory("PartyA").join(NOTARY_HISTORIES_DIRECTORY)).unwrap();
     assert!(start().contains(id).await.unwrap());
+
+    // An instance whose audit fails makes the others repeat theirs only for a possible forgery.
+    let failing = Forgeries::new(store.clone(), network.clone(), Some("failing".to_owned()));
+    failing.contains(id).await.unwrap_err();
+    for (recorded, triggers_audits) in [
+        (recordings(issuance, Finality::Final), false),
+        (recordings(forged, Finality::Void), false),
+        (recordings(forged, Finality::Final), true),
+    ] {
+        let permit = failing.permit(&recorded, now).await;
+        assert_eq!(permit.setting.is_some(), triggers_audits);
+    }
     store.close().await;
     node.prepared.store.close().await;
 }
