@@ -174,6 +174,16 @@ fn draining_worker_does_not_block_the_other() {
 }
 
 #[test]
+fn silent_worker_is_owed_a_late_copy() {
+    for (reply, owed) in [(SessionMessage::Confirm, 1), (data(vec![ACCEPTED]), 0)] {
+        let mut worker = Worker::first(reply);
+        assert_eq!(worker.respond(signed()), Call::Commit);
+        assert_eq!(worker.recorded(), 1);
+        assert_eq!(worker.harness.steps.iter().flat_map(|step| &step.deliveries).count(), owed);
+    }
+}
+
+#[test]
 fn attempt_that_is_committed_after_a_refusal_is_recorded() {
     let now = Harness::new().now;
     let window = TimeWindow::from_time(now + Duration::from_secs(1));

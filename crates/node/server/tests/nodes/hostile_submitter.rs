@@ -272,9 +272,8 @@ async fn recovered_balance(world: &TestNetwork) -> i64 {
     recovered
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn owner_recovers_after_the_loss_of_a_worker() {
-    let shared = tempfile::tempdir().unwrap();
+/// Returns a network whose notary has the workers "First" and "Second".
+async fn two_workers(shared: &tempfile::TempDir) -> TestNetwork {
     let notary = format!(
         r#"notary {{ validating = true, serviceLegalName = "{}"
              jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
@@ -283,7 +282,37 @@ async fn owner_recovers_after_the_loss_of_a_worker() {
     );
     let mut specs = vec![node_spec("PartyA"), node_spec("PartyB")];
     specs.extend(["First", "Second"].map(|worker| node_spec(worker).with(&notary)));
-    let world = TestNetwork::new(specs).await;
+    TestNetwork::new(specs).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn absent_worker_gets_a_late_copy() {
+    let shared = tempfile::tempdir().unwrap();
+    let world = two_workers(&shared).await;
+    let first = world.start("First").await;
+    let a = start_party(&world, "PartyA").await;
+    let attacker = a.client().await;
+    let coin = StateRef::new(issue(&attacker, "1").await, 0);
+    let reference = StateRef::new(issue(&attacker, "2").await, 0);
+    let arguments = json!({ "coin": coin, "reference": reference });
+    let child = run_ok(&attacker, AddReference::NAME, arguments).await;
+    let tx = run_ok(&attacker, PayInSecret::NAME, json!({ "coin": child })).await;
+    let tx: TxId = serde_json::from_value(tx).unwrap();
+    first.stop().await;
+
+    let first = world.start("First").await;
+    let second = world.start("Second").await;
+    let worker = second.client().await;
+    until("the worker has the payment", async || worker.transaction(tx).await.is_ok()).await;
+    first.stop().await;
+    assert_eq!(recovered_balance(&world).await, 100);
+    stop_all([a, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_recovers_after_the_loss_of_a_worker() {
+    let shared = tempfile::tempdir().unwrap();
+    let world = two_workers(&shared).await;
     let first = world.start("First").await;
     let second = world.start("Second").await;
     let a = start_party(&world, "PartyA").await;
