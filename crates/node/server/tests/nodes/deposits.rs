@@ -578,6 +578,51 @@ async fn one_peer_cannot_use_up_the_quota_for_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn coalition_cannot_take_the_part_of_another_peer() {
+    const HOSTILE: [&str; 2] = ["PartyA", "PartyD"];
+    let mut specs = two_parties_and_notary();
+    specs[2] = node_spec("Notary").notary().with("notary.maxMemberDepositSize = 1MiB");
+    specs.extend([node_spec("PartyC"), node_spec("PartyD")]);
+    let world = TestNetwork::new(specs).await;
+    let [b, c, notary] = world.start_all(["PartyB", "PartyC", "Notary"]).await;
+    for member in HOSTILE {
+        let mut apps = world.apps(member);
+        apps.push(Arc::new(GiftApp));
+        let started = world.launch(member, &world.directory(member), apps).await;
+        let node = started.unwrap().wait_until_active().await.unwrap();
+        let client = node.client().await;
+        let coin = StateRef::new(issue(&client, "10").await, 0);
+        let content = member.repeat(150 * 1024);
+        let attachment = Some(client.upload_attachment(content.as_bytes()).await.unwrap());
+        let gift = Give { coin, attachment, is_informed: false };
+        assert_contains(&run(&client, Give::NAME, json!(gift)).await.unwrap_err(), "quota");
+        node.stop().await;
+    }
+    let honest = c.client().await;
+    issue(&honest, "10").await;
+    pay(&honest, "1", "PartyB").await.unwrap();
+
+    // More members would fill the shared part to its last byte.
+    let shared = 13 << 16;
+    let sql = format!("UPDATE deposits SET ends_at = {shared} WHERE member LIKE '%PartyB%'");
+    edit_notary(&world, &sql).await;
+    assert!(pay_until_rejected(&honest).await > 1);
+    issue(&b.client().await, "1").await;
+    stop_all([b, c, notary]).await;
+}
+
+/// Returns how many payments PartyB accepts. They must fit in a guaranteed part of at most 16 KiB.
+async fn pay_until_rejected(payer: &Client) -> usize {
+    for accepted in 0..25 {
+        if let Err(error) = pay(payer, "0.01", "PartyB").await {
+            assert_contains(&error, "has used its share");
+            return accepted;
+        }
+    }
+    panic!("the payer has exceeded its guaranteed part");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn expired_deposits_make_the_recovery_of_an_older_database_incomplete() {
     let world = party_and_notary().await;
     let notary = world.start("Notary").await;

@@ -474,7 +474,7 @@ async fn worker_with_a_vault_waits_for_the_operator() {
     one.stop().await;
     let [old, empty] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     directory::copy(&base, old.path()).unwrap();
-    cluster.start("One").await.stop().await;
+    cluster.start_with_vault("One").await.stop().await;
 
     // Only the marker shows the vault of an empty database, and an old one shows it by itself.
     for database in [empty, old] {
@@ -489,7 +489,7 @@ async fn worker_with_a_vault_waits_for_the_operator() {
     let options = RecoveryOptions::default();
     let recovered = recover_node(world.node_options("One"), &options, &|_, _, _| {});
     recovered.await.unwrap();
-    let one = cluster.start("One").await;
+    let one = cluster.start_with_vault("One").await;
     assert_eq!(balance(&one.client().await).await, 400);
     wait_until_agreed(&[&one, &two], 1).await;
     stop_all([a, one, two]).await;
@@ -582,23 +582,37 @@ impl Log for SilentLog {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn worker_spends_its_states_but_takes_no_new_ones() {
+async fn member_becomes_a_worker_only_without_states_and_takes_no_new_ones() {
     const REFUSAL: &str = "a notary's node takes no states";
     let cluster = Cluster::on_sqlite().await;
-    let (one, two) = tokio::join!(cluster.start_with_vault("One"), cluster.start("Two"));
+    let world = &cluster.world;
+    let start_as_member = async || {
+        let mut configuration = load_configuration(&world.directory("One"));
+        configuration.notary = None;
+        let apps = world.apps("One");
+        let launched = TestNetwork::launch_configured("One", configuration, apps, "1.2.3").await;
+        launched.unwrap().wait_until_active().await.unwrap()
+    };
+    let (two, three) = tokio::join!(cluster.start("Two"), cluster.start("Three"));
+    let a = world.start("PartyA").await;
+    let member = a.client().await;
+    let one = start_as_member().await;
     issue(&one.client().await, "10").await;
     one.stop().await;
-    let one = cluster.start("One").await;
-    let a = cluster.world.start("PartyA").await;
-    let worker = one.client().await;
-    let member = a.client().await;
+    let Err(error) = cluster.launch("One").await.wait_until_active().await else {
+        panic!("a node with states has become a worker");
+    };
+    assert_contains(&error, "cannot become a notary's node");
 
+    let one = start_as_member().await;
+    pay(&one.client().await, "10", "PartyA").await.unwrap();
+    until("PartyA has the coin", async || balance(&member).await == 1_000).await;
+    one.stop().await;
+    let one = cluster.start("One").await;
+    let worker = one.client().await;
     let issued = run(&worker, "cash.Issue", json!({ "amount": "1", "currency": "GBP" })).await;
     let error = issued.unwrap_err().to_string();
     assert!(error.contains(REFUSAL) && !error.contains("unknown"), "{error}");
-    issue(&member, "1").await;
     assert_contains(&pay(&member, "1", "One").await.unwrap_err(), REFUSAL);
-    pay(&worker, "4", "PartyA").await.unwrap();
-    assert_eq!(balance(&worker).await, 600);
-    stop_all([a, one, two]).await;
+    stop_all([a, one, two, three]).await;
 }
