@@ -18,6 +18,7 @@ mod backchains;
 mod backup;
 mod blobs;
 mod bootstrap;
+mod closed_notary;
 mod consent;
 mod contract_trust;
 mod control_socket;

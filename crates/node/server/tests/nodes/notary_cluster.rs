@@ -170,6 +170,32 @@ async fn validating_worker_retires_only_after_it_has_run_closed() {
     retire_as_closed(world, "One").await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_and_draining_workers_delay_no_payment() {
+    let cluster = Cluster::new([("One", false), ("Two", false), ("Three", false)], true).await;
+    let world = &cluster.world;
+    let mut configuration = load_configuration(&world.directory("One"));
+    configuration.notary.as_mut().unwrap().service.closed = true;
+    let log = Some(cluster.connector.clone());
+    let one = TestNetwork::launch_with_log("One", configuration, world.apps("One"), "1.2.3", log);
+    let one = one.await.unwrap().wait_until_active().await.unwrap();
+    let two = cluster.start("Two").await;
+    let three = cluster.start("Three").await;
+    wait_until_agreed(&[&one, &two, &three], 0).await;
+    two.client().await.set_flows_draining_mode(true).await.unwrap();
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+
+    // Each flow starts with a random worker.
+    let below_flow_timeout = std::time::Duration::from_secs(20);
+    for _ in 0..8 {
+        let paying = start_flow(&client, "cash.Payment", payment("1", "PartyB")).await;
+        paying.result(below_flow_timeout).await.unwrap();
+    }
+    stop_all([a, b, one, two, three]).await;
+}
+
 async fn status(worker: &ActiveNode) -> Option<NotaryWorkerStatus> {
     worker.socket.notary_worker_status().await.ok()
 }
