@@ -46,8 +46,11 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     let payment = json!({ "amount": "1", "currency": "GBP", "recipient": recipient });
     client.start_flow("cash.Payment", payment.clone()).await?;
     let node = network.node("PartyB");
+    // Any slow step of any flow is logged. A payment waits for its payee only after its deposit.
+    let wait = format!("a message from {recipient}");
+    let parts = ["a flow has been waiting for a long time", "cash.Payment", wait.as_str()];
     until("the stuck payment is logged", async || {
-        node.log().contains("a flow has been waiting for a long time")
+        node.log().lines().any(|line| parts.iter().all(|part| line.contains(*part)))
     })
     .await;
 
@@ -56,8 +59,7 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     ensure_contains(&node.run(&restore)?, &["quorate node recover"])?;
     network.node("PartyA").start().await?;
     let node = network.node("PartyB");
-    // The kill may precede the deposit of the payment, so either complete conclusion is right.
-    ensure_contains(&node.run(&["recover", "--dry-run"])?, &["is known to be missing"])?;
+    ensure_contains(&node.run(&["recover", "--dry-run"])?, &["will be recovered"])?;
     ensure_contains(&node.run(&["recover"])?, &["Nothing is known to be missing"])?;
     node.start().await?;
     let health = || node.command(&["health"]).output().ok().and_then(|it| it.status.code());
