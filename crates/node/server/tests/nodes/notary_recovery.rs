@@ -12,14 +12,16 @@ use quorate_ledger::{
 };
 use quorate_node::{NodeOptions, OfflineNode};
 use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, RecoveryReport};
+use quorate_node_network::notary_evidence;
 use quorate_node_network::peer_queries::{PeerQuery, QueryError, QueryRouter};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
-use quorate_storage::{NotaryRepair, Relevance, SignedSpends, Store, UnitOfWork};
+use quorate_storage::{NotaryRepair, Received, Relevance, SignedSpends, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
 use serde_json::json;
 
 use crate::backup::{OVERWRITE, backup_of, restore};
+use crate::ledger_recovery::edit_database;
 use crate::world::*;
 
 /// Runs a command with the options of a node, and then stops the node's tasks.
@@ -338,6 +340,14 @@ impl LostPayment {
         member.unwrap().is_complete()
     }
 
+    /// Makes PartyB respond from its database.
+    fn serve_honestly(&self) {
+        let mut router = QueryRouter::new();
+        let prepared = &self.member.prepared;
+        notary_evidence::serve(&mut router, &prepared.store, &prepared.network);
+        self.member.serve(router);
+    }
+
     async fn is_spent(&self, state: StateRef) -> bool {
         self.store.spent_state(&state).await.unwrap().is_some()
     }
@@ -384,6 +394,42 @@ async fn silent_member_does_not_hide_a_late_signature() {
     let lost = LostPayment::new().await;
     assert!(lost.recover_with(Vec::new(), None).await);
     assert!(lost.recover_with(vec![lost.proof()], None).await);
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resume_asks_the_members_again() {
+    let lost = LostPayment::new().await;
+    assert!(lost.recover_with(Vec::new(), None).await);
+    lost.serve_honestly();
+    resume_without_some_members(&lost.world).await;
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signature_that_is_not_final_is_not_missed() {
+    let lost = LostPayment::new().await;
+    lost.serve_honestly();
+    let mut envelope = Envelope::reset(name("Notary"), name("PartyB"));
+    envelope.from_initiator = false;
+    let payload = NotarisationResponse::Signed(vec![lost.proof().1]).encode();
+    envelope.body = SessionMessage::Data { payload, last: true };
+    let received = Received {
+        peer: name("Notary"),
+        epoch: Default::default(),
+        sequence: 1,
+        envelope: envelope.encode().into(),
+        partitions: envelope.partitions(),
+    };
+    let store = connect_store(&lost.world.directory("PartyB")).await;
+    commit(&store, UnitOfWork::receive(vec![received])).await;
+    let report = recover(&lost.world, "Notary", false).await;
+    assert_contains(&report.to_string(), "has not recorded");
+
+    // A signer that lacks another party's signature keeps a notarised transaction in flight.
+    let sql = "DELETE FROM inbox; UPDATE transactions SET status = 0";
+    edit_database(&lost.world, "PartyB", sql).await;
+    recover(&lost.world, "Notary", false).await;
     assert!(lost.is_spent(lost.coin).await);
 }
 

@@ -79,6 +79,30 @@ async fn node_restored_with_its_directory_is_quarantined_before_it_sends() {
     b.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn fetched_signature_reveals_a_rollback_of_the_notary() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "10").await;
+    stop_all([a, notary]).await;
+    let member_backup = back_up(&world, "PartyA");
+    let notary_backup = back_up(&world, "Notary");
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    pay(&a.client().await, "10", "PartyA").await.unwrap();
+    a.stop().await;
+
+    // PartyA loses the notary's message, and gets the signature from a status query.
+    restore(&world, "PartyA", member_backup.path());
+    recover(&world, "PartyA", RecoveryOptions::default()).await;
+    notary.stop().await;
+    restore(&world, "Notary", notary_backup.path());
+    let a = world.start("PartyA").await;
+    let notary = launch(&world, "Notary").await;
+    wait_for_quarantine_by_witness(&world, "Notary").await;
+    notary.stop().await;
+    a.stop().await;
+}
+
 /// An issuance sends no message. The client repeats it while only the notary, which is down, knows.
 #[tokio::test(flavor = "multi_thread")]
 async fn deposit_reveals_a_lost_issuance_before_it_is_repeated() {
