@@ -13,6 +13,7 @@ use futures::FutureExt as _;
 use quorate_flow::standard::dependencies_of;
 use quorate_flow::{Finality, HostError, Recording};
 use quorate_identity::SecureHash;
+use quorate_ledger::network::FormerNotary;
 use quorate_ledger::notary_history::Page;
 use quorate_ledger::{SignedTransaction, Timestamp, TxId, canonical};
 use quorate_node_network::map::NetworkSnapshot;
@@ -129,11 +130,20 @@ impl Forgeries {
         !self.network.borrow().parameters().former_notaries.is_empty()
     }
 
+    /// Returns whether only an audit or a history can show that `recording` adds no forgery.
+    fn may_be_forged(&self, recording: &Recording) -> bool {
+        let Recording { transaction, finality, .. } = recording;
+        self.has_former_notaries()
+            && *finality != Finality::Void
+            && (!dependencies_of(transaction).is_empty()
+                || former_signer(&self.network.borrow(), transaction).is_some())
+    }
+
     /// Orders a commit of `recordings` with the audits. A flow may have verified them long ago,
     /// under the old parameters. `now` makes a new trigger differ from the earlier ones.
     pub async fn permit(&self, recordings: &[Recording], now: Timestamp) -> CommitPermit<'_> {
         let commit = self.commits.read().await;
-        let Some(first) = recordings.first().filter(|_| self.has_former_notaries()) else {
+        let Some(first) = recordings.iter().find(|it| self.may_be_forged(it)) else {
             return CommitPermit { setting: None, _commit: commit };
         };
         // An audit locks `state` before `commits`, so keeping this guard could deadlock.
@@ -266,6 +276,17 @@ impl Forgeries {
     }
 }
 
+/// Returns the former notary whose key has notarised `transaction`, if there is one.
+fn former_signer<'a>(
+    network: &'a NetworkSnapshot,
+    transaction: &SignedTransaction,
+) -> Option<&'a FormerNotary> {
+    let wire = transaction.wire();
+    let notary = wire.notary().filter(|_| wire.needs_notary());
+    let former = notary.and_then(|notary| network.parameters().former_notary(notary));
+    former.filter(|it| transaction.is_signed_by(&it.identity.owning_key))
+}
+
 /// Returns whether a former notary's key has signed a transaction that its history does not list.
 /// `last_page` caches a page with its history's digest, which helps if the IDs ascend.
 async fn is_unlisted(
@@ -274,11 +295,7 @@ async fn is_unlisted(
     last_page: &mut Option<(SecureHash, Page)>,
 ) -> Result<bool> {
     let id = transaction.id();
-    let wire = transaction.wire();
-    let notary = wire.notary().filter(|_| wire.needs_notary());
-    let former = notary.and_then(|notary| network.parameters().former_notary(notary));
-    let former = former.filter(|it| transaction.is_signed_by(&it.identity.owning_key));
-    let Some(former) = former else { return Ok(false) };
+    let Some(former) = former_signer(network, transaction) else { return Ok(false) };
     if last_page.as_ref().is_some_and(|(of, page)| *of == former.history && page.contains(&id)) {
         return Ok(false);
     }
