@@ -114,7 +114,8 @@ struct StepSummary {
 pub struct FlowDriver {
     context: DriverContext,
     channel: CommandChannel,
-    commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
+    /// A commit that the shutdown has abandoned returns `None`.
+    commits: FuturesUnordered<BoxFuture<'static, Option<CommitResult>>>,
     starts: StartRegistry,
     releases: Releases,
     /// For each flow that awaits a node service, such as signing, a sender to cancel the request.
@@ -176,7 +177,7 @@ impl FlowDriver {
         }
         while let Some(completed) = self.commits.next().await {
             // Notify waiting callers and the router, but do not advance the state machine.
-            if let (Some(flow), Ok(committed)) = (completed.flow, completed.result) {
+            if let Some(CommitResult { flow: Some(flow), result: Ok(committed), .. }) = completed {
                 self.notify_started(flow);
                 self.context.router.enqueued(committed.outgoing);
             }
@@ -583,7 +584,7 @@ impl FlowDriver {
         self.releases.work_started(Partition::of_flow(flow));
         let commands = self.channel.flows.commands.clone();
         let timer = self.context.metrics.start_request_timer(request.kind());
-        let may_wait = host.may_wait(&request);
+        let may_wait = FlowHost::may_wait(&request);
         let shutdown = self.context.tasks.shutdown().clone();
         self.context.tasks.spawn("request", async move {
             // Box the future: it is large, and a task is moved several times before it starts.
@@ -730,7 +731,7 @@ impl FlowDriver {
     /// Queues a database commit for the flow driver. `unit` builds the work for each attempt.
     ///
     /// A step that records transactions waits for any [audit](crate::forgeries) that is due. Steps
-    /// of other flows may commit before it.
+    /// of other flows may commit before it. A shutdown abandons it, and the next owner repeats it.
     fn queue_commit(
         &mut self,
         flow: Option<FlowId>,
@@ -746,19 +747,21 @@ impl FlowDriver {
         self.releases.work_started(partitions);
         let forgeries = self.context.host.forgeries();
         let now = self.now();
+        let shutdown = self.context.tasks.shutdown().clone();
         self.commits.push(Box::pin(async move {
-            let permit = forgeries.permit(&summary.recorded, now).await;
+            let permit = forgeries.permit(&summary.recorded, now, &shutdown).await?;
             let permitted = || {
                 let mut unit = unit();
                 unit.settings.extend(permit.setting.clone());
                 unit
             };
             let result = commit_with_retries(&writer, permitted).await;
-            CommitResult { flow, partitions, summary, result }
+            Some(CommitResult { flow, partitions, summary, result })
         }));
     }
 
-    fn on_commit_result(&mut self, completed: CommitResult) {
+    fn on_commit_result(&mut self, completed: Option<CommitResult>) {
+        let Some(completed) = completed else { return };
         self.releases.work_ended(completed.partitions);
         let summary = completed.summary;
         match (completed.flow, completed.result) {

@@ -17,6 +17,7 @@ use quorate_ledger::network::FormerNotary;
 use quorate_ledger::notary_history::Page;
 use quorate_ledger::{SignedTransaction, Timestamp, TxId, canonical};
 use quorate_node_network::map::NetworkSnapshot;
+use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{DescendantSet, Store};
 use serde::{Deserialize, Serialize};
@@ -141,17 +142,24 @@ impl Forgeries {
 
     /// Orders a commit of `recordings` with the audits. A flow may have verified them long ago,
     /// under the old parameters. `now` makes a new trigger differ from the earlier ones.
-    pub async fn permit(&self, recordings: &[Recording], now: Timestamp) -> CommitPermit<'_> {
+    ///
+    /// Returns `None` if `shutdown` interrupts the check. The caller must then not commit.
+    pub async fn permit(
+        &self,
+        recordings: &[Recording],
+        now: Timestamp,
+        shutdown: &Shutdown,
+    ) -> Option<CommitPermit<'_>> {
         let commit = self.commits.read().await;
         let Some(first) = recordings.iter().find(|it| self.may_be_forged(it)) else {
-            return CommitPermit { setting: None, _commit: commit };
+            return Some(CommitPermit { setting: None, _commit: commit });
         };
         // An audit locks `state` before `commits`, so keeping this guard could deadlock.
         drop(commit);
         // `state` stays locked, so that no audit starts between the check and the permit.
-        let mut state = self.state.lock().await;
-        let is_covered = self.audit_if_due(&mut state).boxed().await.is_ok()
-            && matches!(self.adds_forgery(&mut state, recordings).boxed().await, Ok(false));
+        let mut state = shutdown.run(self.state.lock()).await?;
+        let adds_forgery = shutdown.run(self.adds_forgery(&mut state, recordings).boxed()).await?;
+        let is_covered = matches!(adds_forgery, Ok(false));
         if !is_covered {
             state.audited = None;
         }
@@ -159,10 +167,11 @@ impl Forgeries {
             let trigger = format!("{} {}", first.transaction.id(), now.as_micros());
             (TRIGGER_SETTING.to_owned(), Some(trigger))
         });
-        CommitPermit { setting, _commit: self.commits.read().await }
+        Some(CommitPermit { setting, _commit: self.commits.read().await })
     }
 
     async fn adds_forgery(&self, state: &mut State, recordings: &[Recording]) -> Result<bool> {
+        self.audit_if_due(state).await?;
         let network = Arc::clone(&self.network.borrow());
         for Recording { transaction, finality, .. } in recordings {
             if *finality == Finality::Void || state.contains(transaction.id()).await? {

@@ -270,12 +270,13 @@ impl FlowHost {
         }
     }
 
-    /// Returns whether a request may wait for other flows or for a peer. A node that is stopping
-    /// abandons it.
-    pub(crate) fn may_wait(&self, request: &HostRequest) -> bool {
-        let may_fetch = |(_, tx)| !self.contracts.not_installed(tx).is_empty();
-        matches!(request, HostRequest::Select(_) | HostRequest::Deposit { .. })
-            || received(request).into_iter().any(may_fetch)
+    /// Returns whether a request may wait for other flows, a peer or an audit. A node that is
+    /// stopping abandons it.
+    pub(crate) fn may_wait(request: &HostRequest) -> bool {
+        matches!(
+            request,
+            HostRequest::Select(_) | HostRequest::Deposit { .. } | HostRequest::Verify { .. }
+        )
     }
 
     /// Serves a request from `flow`, such as signing or a vault query, within the concurrency

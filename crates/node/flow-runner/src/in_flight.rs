@@ -20,8 +20,8 @@ use quorate_identity::{Party, X500Name};
 use quorate_ledger::{SignaturesError, StateRef, Timestamp, TransactionSignature, TxId};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::PeerClient;
-use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{CommitError, InFlightTransaction, Store, UnitOfWork, Writer};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -90,6 +90,7 @@ pub struct InFlightResolver {
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub clock: Clock,
     pub overdue: IntGauge,
+    pub shutdown: Shutdown,
 }
 
 /// The parts of an in-flight transaction that decide its outcome.
@@ -307,7 +308,8 @@ impl InFlightResolver {
         });
         let forgeries = self.host.forgeries();
         let now = Timestamp::from_micros(self.clock.now_micros());
-        let permit = forgeries.permit(&unit.recordings, now).await;
+        let permit = forgeries.permit(&unit.recordings, now, &self.shutdown).await;
+        let Some(permit) = permit else { return Ok(()) };
         unit.settings.extend(permit.setting.clone());
         let committed = self.writer.commit(unit).await?;
         drop(permit);

@@ -683,6 +683,7 @@ impl<'a> Startup<'a> {
             network: self.prepared.network.clone(),
             clock: self.prepared.clock.clone(),
             overdue: overdue_transactions_gauge(&self.prepared.metrics),
+            shutdown: jobs.shutdown().clone(),
         };
         let shutdown = jobs.shutdown().clone();
         jobs.spawn_essential("in-flight transactions", async move {

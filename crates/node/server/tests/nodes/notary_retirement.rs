@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_cash::cash;
 use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::{KeyPair, NodeKeys, Party, SecureHash, SignatureScheme, SigningKey};
@@ -18,6 +19,7 @@ use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::forgeries::{Forgeries, TRIGGER_SETTING};
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
+use quorate_runtime::Shutdown;
 use quorate_storage::UnitOfWork;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -257,15 +259,23 @@ async fn assert_late_recording_is_found(
 
     let id = forged.id();
     let now = store.recording_time().await.unwrap();
+    let running = Shutdown::new();
     let recordings = |transaction: &SignedTransaction, finality: Finality| {
         vec![Recording { transaction: transaction.clone(), states: StatesToRecord::None, finality }]
     };
     let mut unit = UnitOfWork::new();
     unit.recordings.extend(recordings(forged, Finality::Final));
-    let permit = audit.permit(&unit.recordings, now).await;
+    let permit = audit.permit(&unit.recordings, now, &running).await.unwrap();
     unit.settings.extend(permit.setting.clone());
     let early = tokio::time::timeout(Duration::from_millis(200), audit.contains(id)).await;
     early.expect_err("the audit waits for the commit");
+    // A shutdown interrupts both the commit that runs the audit and one that waits behind it.
+    let stopping = Shutdown::new();
+    let waiting = [(); 2].map(|()| audit.permit(&unit.recordings, now, &stopping));
+    let mut waiting = Box::pin(futures::future::join_all(waiting));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    stopping.request("the test stops the instance");
+    assert!(waiting.now_or_never().unwrap().iter().all(Option::is_none));
     commit(&store, unit).await;
     drop(permit);
     assert!(audit.contains(id).await.unwrap());
@@ -283,7 +293,7 @@ async fn assert_late_recording_is_found(
         (recordings(forged, Finality::Void), false),
         (recordings(forged, Finality::Final), true),
     ] {
-        let permit = failing.permit(&recorded, now).await;
+        let permit = failing.permit(&recorded, now, &running).await.unwrap();
         assert_eq!(permit.setting.is_some(), triggers_audits);
     }
     store.close().await;
