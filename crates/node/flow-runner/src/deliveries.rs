@@ -1,4 +1,5 @@
-//! Delivers final transactions to the parties that flows have only informed.
+//! Delivers final transactions to the parties that flows have only informed, and a validating
+//! worker's late copies to its notary.
 //!
 //! The store holds what is owed, so a kill, a restart or a failover only repeats an attempt. Each
 //! party has at most one attempt in progress, and an unreachable party has none. A party therefore
@@ -38,6 +39,8 @@ const PAGE_SIZE: u32 = 500;
 enum DeliveryError {
     #[error("the party is not in the network map")]
     UnknownParty,
+    #[error("{0} has no other worker to take a copy; add one")]
+    NoOtherWorker(X500Name),
     #[error("{0} is unreachable")]
     Unreachable(X500Name, #[source] QueryError),
     #[error("{0} has not accepted transaction {1}")]
@@ -50,6 +53,7 @@ enum DeliveryError {
 
 /// The singleton job that starts the flows of due deliveries.
 pub struct DeliveryService {
+    pub own_name: X500Name,
     pub store: Store,
     pub writer: Writer,
     pub flows: Arc<NodeFlows>,
@@ -108,6 +112,20 @@ impl DeliveryService {
         (key, result)
     }
 
+    /// Fails unless `party` responds. For a service, a worker other than this node must respond.
+    async fn ping(&self, network: &NetworkSnapshot, party: &X500Name) -> Result<(), DeliveryError> {
+        let mut nodes = network.serving_nodes(party);
+        nodes.retain(|node| node == party || *node != self.own_name);
+        let mut failure = DeliveryError::NoOtherWorker(party.clone());
+        for node in nodes {
+            let Err(error) = self.peers.ask(&node, Ping, PING_TIMEOUT).await else {
+                return Ok(());
+            };
+            failure = DeliveryError::Unreachable(node, error);
+        }
+        Err(failure)
+    }
+
     /// Attempts the due deliveries to one party in order, until one fails.
     async fn deliver_page(&self, key: &PublicKey) -> Result<(), DeliveryError> {
         let due = self.store.due_deliveries(key, PAGE_SIZE).await?;
@@ -118,9 +136,7 @@ impl DeliveryService {
         let party = network.parties().find(|party| party.owning_key == *key);
         let name = party.ok_or(DeliveryError::UnknownParty)?.name.clone();
         // Each attempt would otherwise leave an offer in the queue of an absent party.
-        if let Err(error) = self.peers.ask(&name, Ping, PING_TIMEOUT).await {
-            return Err(DeliveryError::Unreachable(name, error));
-        }
+        self.ping(&network, &name).await?;
         for (delivery, failures) in due {
             let tx = delivery.tx;
             let result = run_flow(&self.flows, &self.clock, &delivery).await;

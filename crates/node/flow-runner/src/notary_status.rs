@@ -187,7 +187,7 @@ impl SideEffect for AreProven {
             let marks = store.holdings(&Audience::Readers, &ids).await;
             let marks = marks.map_err(|error| HostError::Transient(error_chain(&error)))?;
             let is_proven = |id: &TxId| marks.get(id).is_some_and(|it| it.exchanged.is_some());
-            Ok(Value::Bool(ids.iter().all(is_proven)))
+            Ok(Value::Array(ids.iter().map(is_proven).map(Value::Bool).collect()))
         })
     }
 }

@@ -21,11 +21,15 @@ impl Context {
     }
 
     /// Writes a distribution record for each key that owns an output, except `submitter`.
-    pub(crate) fn record_owners(&self, transaction: &WireTransaction, submitter: &PublicKey) {
+    pub(crate) fn record_owners(
+        &self,
+        transaction: &WireTransaction,
+        submitter: Option<&PublicKey>,
+    ) {
         let keys: BTreeSet<_> =
             transaction.outputs().iter().flat_map(|output| &output.participants).collect();
         let mut state = self.state.lock();
-        for key in keys.into_iter().filter(|key| *key != submitter) {
+        for key in keys.into_iter().filter(|key| Some(*key) != submitter) {
             state.record_distribution(Distribution {
                 tx: transaction.id(),
                 peer: Audience::Owner(key.clone()),

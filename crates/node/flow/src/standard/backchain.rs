@@ -29,6 +29,7 @@ use crate::context::Session;
 use crate::error::FlowError;
 
 pub use proofs::ARE_PROVEN;
+pub(super) use proofs::ProofPolicy;
 pub use receive::receive_transaction;
 pub(super) use receive::{accept, accept_keeping, receive_and_verify, resolve_backchain};
 pub use send::send_transaction;
@@ -72,6 +73,8 @@ enum ExchangeMessage {
     /// From a validating notary, for delivered transactions with reference states. See [`proofs`].
     RequestProof(Vec<TxId>),
     DeliverProof(Vec<u8>),
+    /// Replaces the proof in a late copy: whether the sender has marked each transaction as proven.
+    DeliverMarks(Vec<bool>),
 }
 
 /// Requests transactions and their nearest ancestors.

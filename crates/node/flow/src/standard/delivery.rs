@@ -1,4 +1,5 @@
-//! Delivers a final transaction to an informed party. The node repeats the flow until it succeeds.
+//! Delivers a final transaction to an informed party, or to another worker of this node's notary.
+//! The node repeats the flow until it succeeds.
 
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use crate::commit::Delivery;
 use crate::context::Context;
 use crate::error::FlowError;
 use crate::standard::finality::distribute_final;
+use crate::standard::notarise::copies::{KEEP_COPY, deliver_late_copy};
 
 /// How long an attempt waits for each message. An absent party must not keep the node from
 /// draining, but the party sends nothing while it verifies a long backchain.
@@ -30,6 +32,10 @@ impl Flow for Delivery {
         let Some(transaction) = ctx.transactions(vec![self.tx]).await?.pop() else {
             return Err(FlowError::unknown(format_args!("final transaction {}", self.tx)));
         };
+        let notary_key = transaction.wire().notary().map(|notary| &notary.owning_key);
+        if self.flow == KEEP_COPY && notary_key == Some(&self.recipient) {
+            return deliver_late_copy(&ctx, &transaction, RECIPIENT_TIMEOUT).await;
+        }
         let recipient = ctx.party_of_key(&self.recipient).await?;
         let session = ctx.session_for(&recipient.name, &self.flow).await?;
         distribute_final(&ctx, &transaction, &[session.with_timeout(RECIPIENT_TIMEOUT)]).await

@@ -5,7 +5,7 @@ pub(super) mod copies;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_identity::{Party, X500Name};
+use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
     NotaryError, RequestDigest, SignedTransaction, TransactionSignature, TxId, WireTransaction,
@@ -18,7 +18,7 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{ServedBackchain, accept, resolve_backchain};
+use crate::standard::backchain::{ProofPolicy, ServedBackchain, accept, resolve_backchain};
 
 /// The flow name used to address a non-validating notary, and to cancel at any notary. The protocol
 /// is a single request and a single response.
@@ -375,7 +375,7 @@ impl Responder for ValidatingNotarise {
         // Do not fetch or store the backchain of a transaction that names a different notary.
         check_own_notary(&ctx, &session, &transaction).await?;
         let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
-        resolved.require_proofs();
+        resolved.require_proofs(ProofPolicy::Required);
         let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
         accept(&session).await?;
         let invalid = match verification {
@@ -427,7 +427,6 @@ async fn check_own_notary(
     Ok(())
 }
 
-/// Records a notarised transaction for its parties, and so that its successors can be verified.
 async fn record_if_signed(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -438,10 +437,19 @@ async fn record_if_signed(
         return Ok(());
     };
     let notarised = add_signatures(transaction, signatures.clone())?;
+    record_for_parties(ctx, notarised, Some(&requester.owning_key)).await
+}
+
+/// Records a notarised transaction for its parties, and so that its successors can be verified.
+async fn record_for_parties(
+    ctx: &Context,
+    notarised: SignedTransaction,
+    submitter: Option<&PublicKey>,
+) -> Result<(), FlowError> {
     if !notarised.wire().references().is_empty() {
         ctx.record_proven_references(notarised.id());
     }
-    ctx.record_owners(notarised.wire(), &requester.owning_key);
+    ctx.record_owners(notarised.wire(), submitter);
     ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await
 }
 

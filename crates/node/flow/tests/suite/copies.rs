@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::{StandardApp, VALIDATING_NOTARISE};
-use quorate_flow::{Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage};
+use quorate_flow::{
+    Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StatesToRecord,
+};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, TimeWindow,
     canonical, sign_transaction,
 };
 use quorate_testkit::assert_contains;
+use serde_json::json;
 
 use crate::harness::{Harness, LIMITS, data, key, name, party, registry, transaction};
 
@@ -48,7 +51,7 @@ impl Worker {
     /// Returns a second worker that has received a copy from `sender`.
     fn second(sender: &str) -> Self {
         let mut worker = Self::new();
-        let requester = serde_json::to_vec(&party("Other")).unwrap();
+        let requester = serde_json::to_vec(&json!({ "Request": party("Other") })).unwrap();
         worker.receive(sender, 0, initiate(KEEP_COPY, requester));
         worker.receive(sender, 1, data(request()));
         worker
@@ -59,11 +62,16 @@ impl Worker {
         let mut worker = Self::new();
         worker.receive("Other", 0, initiate(VALIDATING_NOTARISE, request()));
         assert_eq!(worker.pending, [], "the commit waits for the copy");
-        let mut sent = worker.harness.steps.iter().flat_map(|step| &step.outgoing);
-        let session = sent.find(|it| it.recipient == name("You")).unwrap().session;
-        let actions = worker.harness.run_delivery("You", session, false, 0, reply);
-        worker.serve(actions);
+        worker.reply_to_copy(reply);
         worker
+    }
+
+    /// Delivers the other worker's first message in the newest session.
+    fn reply_to_copy(&mut self, reply: SessionMessage) {
+        let mut sent = self.harness.steps.iter().flat_map(|step| &step.outgoing);
+        let session = sent.rfind(|it| it.recipient == name("You")).unwrap().session;
+        let actions = self.harness.run_delivery("You", session, false, 0, reply);
+        self.serve(actions);
     }
 
     fn receive(&mut self, from: &str, sequence: u64, body: SessionMessage) {
@@ -199,5 +207,32 @@ fn attempt_that_is_committed_after_a_refusal_is_recorded() {
 #[test]
 fn proof_for_an_undelivered_transaction_is_refused() {
     let request = canonical::encode(&(REQUEST_PROOF, vec![transaction().id()]));
-    assert_eq!(Worker::first(data(request)).recorded(), 0);
+    let mut worker = Worker::first(data(request));
+    // The other worker takes the empty copy, so this one must not commit alone.
+    worker.reply_to_copy(data(vec![ACCEPTED]));
+    assert_eq!(worker.recorded(), 0);
+}
+
+#[test]
+fn empty_copy_is_acknowledged() {
+    let mut worker = Worker::new();
+    let kind = serde_json::to_vec(&json!({ "Empty": name("Notary") })).unwrap();
+    worker.receive("You", 0, initiate(KEEP_COPY, kind));
+    let mut sent = worker.harness.steps.iter().flat_map(|step| &step.outgoing);
+    assert!(sent.any(|it| matches!(it.body, SessionMessage::Data { .. })));
+    assert_eq!(worker.recorded(), 0);
+}
+
+#[test]
+fn late_copy_needs_a_worker_and_stays_out_of_the_vault() {
+    let tx = transaction().sign(&key("Notary")).unwrap();
+    for (sender, recorded) in [("You", 1), ("Other", 0)] {
+        let mut worker = Worker::new();
+        worker.receive(sender, 0, initiate(KEEP_COPY, serde_json::to_vec("Late").unwrap()));
+        worker.receive(sender, 1, data(canonical::encode(&**tx.wire())));
+        worker.receive(sender, 2, data(canonical::encode(&tx.signatures())));
+        assert_eq!(worker.recorded(), recorded);
+        let mut recordings = worker.harness.steps.iter().flat_map(|step| &step.recordings);
+        assert!(recordings.all(|it| it.states == StatesToRecord::None));
+    }
 }

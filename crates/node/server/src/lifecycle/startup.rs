@@ -659,6 +659,7 @@ impl<'a> Startup<'a> {
 
     fn start_deliveries(&self, operations: &ActiveOperations, jobs: &Tasks) {
         let service = DeliveryService {
+            own_name: self.prepared.instance_info.legal_name.clone(),
             store: self.prepared.store.clone(),
             writer: self.writer.clone(),
             flows: Arc::clone(&operations.node_flows),

@@ -15,7 +15,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
 
-use super::proofs::compute_proof;
+use super::proofs::{ProofPolicy, compute_proof};
 use super::staging::{Key, Staging, corrupt, round};
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, PageRequest,
@@ -126,7 +126,7 @@ pub(super) struct Download {
     offered: SignedTransaction,
     staging: Staging,
     state: State,
-    pub(super) requires_proofs: bool,
+    pub(super) proofs: Option<ProofPolicy>,
 }
 
 // Fetching.
@@ -138,7 +138,7 @@ impl Download {
             offered: offered.clone(),
             staging: Staging::new(ctx, session, TransferStatus::Receiving),
             state: State::default(),
-            requires_proofs: false,
+            proofs: None,
         }
     }
 
@@ -342,10 +342,19 @@ impl Download {
 
     async fn receive_proof(&mut self) -> Result<(), FlowError> {
         const EXPECTED: &str = "a proof of the backchain's reference states";
-        let ExchangeMessage::DeliverProof(proof) = receive_message(&self.session).await? else {
-            return Err(self.session.malformed(EXPECTED, WRONG_TYPE));
-        };
+        let message = receive_message(&self.session).await?;
         let ids = mem::take(&mut self.state.unproven);
+        let accepts_marks = self.proofs == Some(ProofPolicy::SendersMarks);
+        let proof = match message {
+            ExchangeMessage::DeliverProof(proof) => proof,
+            ExchangeMessage::DeliverMarks(marks) if accepts_marks => {
+                for (id, _) in ids.into_iter().zip(marks).filter(|(_, is_proven)| *is_proven) {
+                    self.ctx.record_proven_references(id);
+                }
+                return Ok(());
+            }
+            _ => return Err(self.session.malformed(EXPECTED, WRONG_TYPE)),
+        };
         let expected = compute_proof(&self.ctx, Some(&self.staging), &ids).await?;
         // The duration of a comparison of hashes does not reveal the expected proof.
         if SecureHash::sha256(&proof) != SecureHash::sha256(&expected) {
@@ -373,7 +382,7 @@ impl Download {
             let is_verified = true;
             let key = Key::Summary(transaction.id());
             self.staging.put(key, &Summary { bytes, is_verified });
-            if self.requires_proofs && !transaction.wire().references().is_empty() {
+            if self.proofs.is_some() && !transaction.wire().references().is_empty() {
                 self.state.unproven.push(transaction.id());
             }
         }

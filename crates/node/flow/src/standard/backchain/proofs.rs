@@ -13,14 +13,28 @@ use super::{ExchangeMessage, send_message};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 
-/// The side effect that takes transaction IDs, and returns whether this worker has marked the
-/// references of all of them as proven.
+/// The side effect that takes transaction IDs, and returns for each whether this worker has marked
+/// its references as proven.
 pub const ARE_PROVEN: &str = "quorate.AreProven";
+
+/// What a worker accepts in response to [`ExchangeMessage::RequestProof`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::standard) enum ProofPolicy {
+    /// Only a proof.
+    Required,
+    /// Also the sender's marks. The sender must be a worker of the same notary.
+    SendersMarks,
+}
+
+/// Returns for each of `ids` whether this worker has marked its references as proven.
+pub(super) async fn load_marks(ctx: &Context, ids: &[TxId]) -> Result<Vec<bool>, FlowError> {
+    ctx.side_effect(ARE_PROVEN, &ids).await
+}
 
 /// Fails unless this worker has received proofs for `ids`. It could compute any proof from its own
 /// store, but that would show nothing about a submitter.
 pub(super) async fn check_proven(ctx: &Context, ids: &[TxId]) -> Result<(), FlowError> {
-    let are_proven: bool = ctx.side_effect(ARE_PROVEN, &ids).await?;
+    let are_proven = !load_marks(ctx, ids).await?.contains(&false);
     let reason = "the backchain has reference states without a proof; the submitter must send it \
                   to the other worker itself";
     are_proven.then_some(()).ok_or_else(|| FlowError::failed(reason))

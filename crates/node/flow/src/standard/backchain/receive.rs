@@ -6,8 +6,8 @@ use quorate_ledger::{SignedTransaction, TxId};
 
 use super::download::{Download, Page, fetch_attachments};
 use super::{
-    ExchangeMessage, WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
-    topological_sort,
+    ExchangeMessage, ProofPolicy, WRONG_TYPE, attachments_of, dependencies_of, receive_message,
+    send_message, topological_sort,
 };
 use crate::commit::{Deposit, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
@@ -105,9 +105,9 @@ pub(in crate::standard) async fn resolve_backchain(
 impl ResolvedOffer {
     /// Makes [`Self::verify`] demand [proofs](super::proofs) for the ancestors that were fetched. A
     /// notarisation request brings no others.
-    pub(in crate::standard) fn require_proofs(&mut self) {
+    pub(in crate::standard) fn require_proofs(&mut self, policy: ProofPolicy) {
         if let Backchain::Staged(download) = &mut self.backchain {
-            download.requires_proofs = true;
+            download.proofs = Some(policy);
         }
     }
 

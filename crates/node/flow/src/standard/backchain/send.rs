@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
-use super::proofs::{check_proven, send_proof};
+use super::proofs::{check_proven, load_marks, send_proof};
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, Origins, WRONG_TYPE, attachments_of, dependencies_of,
     receive_message, send_message,
@@ -82,10 +82,19 @@ pub(in crate::standard) struct ServedBackchain {
     attachment_bytes: usize,
     /// The size of the delivered attachments of each origin, in bytes.
     shares: BTreeMap<TxId, usize>,
-    /// Only a notary may request proofs, because they reveal which transactions this node has.
-    is_for_notary: bool,
-    /// True if this node is a worker that passes on a submitter's request.
-    is_copy: bool,
+    purpose: Purpose,
+}
+
+/// Determines the response to a request for a proof.
+#[derive(PartialEq, Eq)]
+enum Purpose {
+    /// The peer gets no proofs, because they reveal which transactions this node has.
+    Exchange,
+    Notarisation,
+    /// This node is a worker that passes on a submitter's request.
+    Copy,
+    /// This node is a worker that passes on a notarised transaction.
+    LateCopy,
 }
 
 impl ServedBackchain {
@@ -99,17 +108,20 @@ impl ServedBackchain {
             attachments: attachments.map(|id| (id, offered)).collect(),
             attachment_bytes: 0,
             shares: BTreeMap::new(),
-            is_for_notary: false,
-            is_copy: false,
+            purpose: Purpose::Exchange,
         }
     }
 
     pub(in crate::standard) fn for_notary(transaction: &SignedTransaction) -> Self {
-        Self { is_for_notary: true, ..Self::new(transaction) }
+        Self { purpose: Purpose::Notarisation, ..Self::new(transaction) }
     }
 
     pub(in crate::standard) fn for_copy(transaction: &SignedTransaction) -> Self {
-        Self { is_copy: true, ..Self::for_notary(transaction) }
+        Self { purpose: Purpose::Copy, ..Self::new(transaction) }
+    }
+
+    pub(in crate::standard) fn for_late_copy(transaction: &SignedTransaction) -> Self {
+        Self { purpose: Purpose::LateCopy, ..Self::new(transaction) }
     }
 
     /// Allows the peer to request what an ancestor in the offer refers to.
@@ -190,12 +202,17 @@ impl ServedBackchain {
                     self.add_attachment(parent, data.len())?;
                     send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
                 }
-                ExchangeMessage::RequestProof(ids) if self.is_for_notary => {
+                ExchangeMessage::RequestProof(ids) if self.purpose != Purpose::Exchange => {
                     let Some(pages) = &mut pages else {
                         return Err(session.malformed("a proof request", "no page was delivered"));
                     };
                     Box::pin(pages.authorise_proof(&ids)).await?;
-                    if self.is_copy {
+                    if self.purpose == Purpose::LateCopy {
+                        let marks = Box::pin(load_marks(ctx, &ids)).await?;
+                        send_message(session, &ExchangeMessage::DeliverMarks(marks)).await?;
+                        continue;
+                    }
+                    if self.purpose == Purpose::Copy {
                         Box::pin(check_proven(ctx, &ids)).await?;
                     }
                     Box::pin(send_proof(ctx, session, &ids)).await?;
@@ -221,8 +238,7 @@ mod tests {
             attachments: BTreeMap::new(),
             attachment_bytes: 0,
             shares: BTreeMap::new(),
-            is_for_notary: false,
-            is_copy: false,
+            purpose: Purpose::Exchange,
         };
         assert_eq!(served.add_attachment(large, MAX_DEPENDENCY_BYTES), Ok(()));
         let error = FlowError::BackchainTooLarge { tx, parent: large };

@@ -1,24 +1,27 @@
 //! Gives a second worker of a validating notary a copy of a request before the first commits it.
 //!
-//! The first worker runs [`copy_and_commit`], and the second [`KeepCopy`]. See decision 0054.
+//! The first worker runs [`copy_and_commit`], and the second [`KeepCopy`]. If the first has to
+//! commit alone, a delivery runs [`deliver_late_copy`] afterwards. See decision 0054.
 
 use std::time::Duration;
 
-use quorate_identity::Party;
+use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, SignedTransaction,
-    TxId,
+    TransactionSignature, TxId, WireTransaction, canonical,
 };
+use serde::{Deserialize, Serialize};
 
 use super::{
-    MAX_RETRY_DELAY, check_own_notary, commit_until_decided, notary_of, record_if_signed,
-    sign_payload,
+    MAX_RETRY_DELAY, check_own_notary, commit_until_decided, notary_of, record_for_parties,
+    record_if_signed, sign_payload,
 };
 use crate::api::Responder;
+use crate::commit::Delivery;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{ServedBackchain, accept, resolve_backchain};
+use crate::standard::backchain::{ProofPolicy, ServedBackchain, accept, resolve_backchain};
 
 /// The flow name with which a worker sends a copy.
 pub(crate) const KEEP_COPY: &str = "quorate.KeepCopy";
@@ -33,8 +36,21 @@ const RETRY_AFTER_MILLIS: u64 = 250;
 const FIRST_POLL_DELAY: Duration = Duration::from_secs(2);
 const CANCELLATION_DELAY: Duration = Duration::from_secs(3600);
 
-/// Commits a verified request once another worker has a copy, or if all others are unavailable or
-/// draining. Otherwise reports an overload, and has committed nothing.
+const EXPECTED: &str = "a copy of a notarisation request";
+
+/// The first message of a session.
+#[derive(Serialize, Deserialize)]
+enum CopyKind {
+    /// An undecided request of this party follows.
+    Request(Party),
+    /// A notarised transaction follows, and then its signatures.
+    Late,
+    /// Nothing follows. The response shows that the worker takes copies for this notary.
+    Empty(X500Name),
+}
+
+/// Commits a verified request once another worker has a copy, or if no other takes copies.
+/// Otherwise reports an overload, and has committed nothing.
 pub(super) async fn copy_and_commit(
     ctx: &Context,
     requester: &Party,
@@ -44,13 +60,15 @@ pub(super) async fn copy_and_commit(
     let notary = &notary_of(transaction)?.name;
     let mut sessions: Vec<Session> = Vec::new();
     let mut draining = Vec::new();
+    let mut is_alone = false;
     let may_commit = loop {
         let mut workers = ctx.other_workers(notary).await?;
         workers.retain(|worker| !draining.contains(worker));
         let untried =
             workers.iter().find(|worker| sessions.iter().all(|it| it.counterparty() != *worker));
         let Some(worker) = untried else {
-            break workers.is_empty();
+            is_alone = !any_takes_copies(ctx, notary, &workers).await?;
+            break is_alone;
         };
         let session = ctx.session_for(worker, KEEP_COPY).await?;
         let session = session.with_failover(notary, 0, Vec::new());
@@ -74,7 +92,32 @@ pub(super) async fn copy_and_commit(
     for session in &sessions {
         let _ = session.send_bytes(response.encode()).await;
     }
+    if is_alone && response.error().is_none() && ctx.nodes_of(notary).await?.len() > 1 {
+        ctx.record_deliveries(vec![Delivery {
+            tx: transaction.id(),
+            recipient: notary_of(transaction)?.owning_key.clone(),
+            flow: KEEP_COPY.to_owned(),
+        }]);
+    }
     Ok(response)
+}
+
+/// Returns true if one of `workers` takes an empty copy, whose content no submitter can choose.
+async fn any_takes_copies(
+    ctx: &Context,
+    notary: &X500Name,
+    workers: &[X500Name],
+) -> Result<bool, FlowError> {
+    for worker in workers {
+        let session = ctx.session_for(worker, KEEP_COPY).await?;
+        let session = session.with_failover(notary, 0, Vec::new());
+        session.send(&CopyKind::Empty(notary.clone())).await?;
+        match session.receive_bytes().await {
+            Ok(_) => return Ok(true),
+            Err(error) => ctx.progress(&format!("{worker} takes no copies: {error}")),
+        }
+    }
+    Ok(false)
 }
 
 /// Returns a refusal only if none of this flow's attempts can be committed later, because both
@@ -105,39 +148,114 @@ async fn send_copy(
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
     // The request may fill a whole message.
-    session.send(requester).await?;
+    session.send(&CopyKind::Request(requester.clone())).await?;
     session.send_bytes(message.encode()).await?;
     ServedBackchain::for_copy(transaction).serve(ctx, session).await.map(drop)
 }
 
-/// Holds a copy in its journal until the request is decided, and records it if it is committed.
+/// Gives a notarised transaction to one other worker. `timeout` applies to each message.
+pub(in crate::standard) async fn deliver_late_copy(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    timeout: Duration,
+) -> Result<(), FlowError> {
+    let mut failure = FlowError::failed("no other worker of the notary is available; start one");
+    for worker in ctx.other_workers(&notary_of(transaction)?.name).await? {
+        let session = ctx.session_for(&worker, KEEP_COPY).await?.with_timeout(timeout);
+        match send_late_copy(ctx, &session, transaction).await {
+            Ok(()) => return Ok(()),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+async fn send_late_copy(
+    ctx: &Context,
+    session: &Session,
+    transaction: &SignedTransaction,
+) -> Result<(), FlowError> {
+    session.send(&CopyKind::Late).await?;
+    // The submitter may have left no space in a message for the notary's signature.
+    session.send_bytes(canonical::encode::<WireTransaction>(transaction.wire())).await?;
+    session.send_bytes(canonical::encode(&transaction.signatures())).await?;
+    ServedBackchain::for_late_copy(transaction).serve(ctx, session).await.map(drop)
+}
+
+/// Takes a copy from another worker of this node's notary.
 pub(in crate::standard) struct KeepCopy;
 
 impl Responder for KeepCopy {
     const INITIATED_BY: &'static str = KEEP_COPY;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        const EXPECTED: &str = "a copy of a notarisation request";
-        let requester: Party = session.receive().await?;
-        let message = NotarisationMessage::decode(&session.receive_bytes().await?)
-            .map_err(|error| session.malformed(EXPECTED, error))?;
-        let NotarisationPayload::Full { tx, .. } = &message.payload else {
-            return Err(session.malformed(EXPECTED, "it lacks the whole transaction"));
-        };
-        check_own_notary(&ctx, &session, tx).await?;
-        let notary = notary_of(tx)?;
-        if !ctx.nodes_of(&notary.name).await?.contains(session.counterparty()) {
-            return Err(session.malformed(EXPECTED, "the sender is not a worker of this notary"));
+        let kind: CopyKind = session.receive().await?;
+        match kind {
+            CopyKind::Request(requester) => keep_request(&ctx, &session, &requester).await,
+            CopyKind::Late => keep_late_copy(&ctx, &session).await,
+            CopyKind::Empty(notary) => {
+                check_sender(&ctx, &session, &notary).await?;
+                accept(&session).await
+            }
         }
-        let transfer = session.with_timeout(CANCELLATION_DELAY);
-        let mut resolved = resolve_backchain(&ctx, &transfer, tx.clone(), Vec::new()).await?;
-        resolved.require_proofs();
-        resolved.verify(&ctx, &transfer, SignaturePolicy::AllButNotary).await?;
-        resolved.record_backchain(&ctx, None).await?;
-        accept(&session).await?;
-        let response = await_result(&ctx, &session, &requester, &message, notary).await?;
-        record_if_signed(&ctx, &tx.without_unrequired_signatures(), &requester, &response).await
     }
+}
+
+/// Holds a copy in the journal until the request is decided, and records it if it is committed.
+async fn keep_request(
+    ctx: &Context,
+    session: &Session,
+    requester: &Party,
+) -> Result<(), FlowError> {
+    let message = NotarisationMessage::decode(&session.receive_bytes().await?)
+        .map_err(|error| session.malformed(EXPECTED, error))?;
+    let NotarisationPayload::Full { tx, .. } = &message.payload else {
+        return Err(session.malformed(EXPECTED, "it lacks the whole transaction"));
+    };
+    verify_copy(ctx, session, tx, SignaturePolicy::AllButNotary, ProofPolicy::Required).await?;
+    accept(session).await?;
+    let response = await_result(ctx, session, requester, &message, notary_of(tx)?).await?;
+    record_if_signed(ctx, &tx.without_unrequired_signatures(), requester, &response).await
+}
+
+async fn keep_late_copy(ctx: &Context, session: &Session) -> Result<(), FlowError> {
+    let wire: WireTransaction = borsh::from_slice(&session.receive_bytes().await?)
+        .map_err(|error| session.malformed(EXPECTED, error))?;
+    let signatures: Vec<TransactionSignature> = borsh::from_slice(&session.receive_bytes().await?)
+        .map_err(|error| session.malformed(EXPECTED, error))?;
+    let tx = SignedTransaction::new(wire, signatures)
+        .map_err(|error| session.malformed(EXPECTED, error))?;
+    verify_copy(ctx, session, &tx, SignaturePolicy::All, ProofPolicy::SendersMarks).await?;
+    record_for_parties(ctx, tx.clone(), tx.wire().submitter()).await?;
+    accept(session).await
+}
+
+/// Checks that both nodes are workers of the notary, verifies `tx`, and records its backchain.
+async fn verify_copy(
+    ctx: &Context,
+    session: &Session,
+    tx: &SignedTransaction,
+    signatures: SignaturePolicy,
+    proofs: ProofPolicy,
+) -> Result<(), FlowError> {
+    check_own_notary(ctx, session, tx).await?;
+    check_sender(ctx, session, &notary_of(tx)?.name).await?;
+    let transfer = session.with_timeout(CANCELLATION_DELAY);
+    let mut resolved = resolve_backchain(ctx, &transfer, tx.clone(), Vec::new()).await?;
+    resolved.require_proofs(proofs);
+    resolved.verify(ctx, &transfer, signatures).await?;
+    resolved.record_backchain(ctx, None).await
+}
+
+async fn check_sender(
+    ctx: &Context,
+    session: &Session,
+    notary: &X500Name,
+) -> Result<(), FlowError> {
+    if !ctx.nodes_of(notary).await?.contains(session.counterparty()) {
+        return Err(session.malformed(EXPECTED, "the sender is not a worker of this notary"));
+    }
+    Ok(())
 }
 
 /// Returns the first worker's result, or obtains it from the notary without committing the request.
