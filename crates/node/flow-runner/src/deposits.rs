@@ -169,15 +169,17 @@ impl Depositor {
 async fn send(sender: &SenderHandle, packer: Packer, cause: Cause<'_>) -> Result<(), DepositError> {
     let shares = &sender.shares;
     for group in packer.0.chunks(MAX_PARCELS - 1) {
+        let pending = shares.begin(group);
         if let Cause::Peer(peer) = cause
             && shares.may_be_exhausted(peer)
         {
             // Obtain a new receipt, because parcels may have expired or the quota may be higher.
             sender.send(Vec::new()).await?;
-            shares.check(peer).await?;
+            Box::pin(shares.admit(peer, group)).await?;
         }
         let sending = try_join_all(group.iter().cloned().map(|pieces| sender.send(pieces)));
         sending.await?;
+        drop(pending);
         if let Cause::Peer(Some(peer)) = cause {
             shares.charge(peer, group).await;
         }

@@ -23,6 +23,9 @@ pub const MAX_PARCELS: usize = 4;
 /// The maximum size of a page that has more than one parcel.
 const MAX_PAGE_BYTES: u64 = 1024 * 1024;
 
+/// The quota divided by this number is reserved for the member's own transactions.
+const OWN_RESERVE_DIVISOR: u64 = 8;
+
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Stores parcels durably. Without any, it only asks for the [`Receipt`].
@@ -59,7 +62,7 @@ impl Receipt {
 
     /// Returns the free space before the last eighth of the quota.
     pub fn unreserved_bytes(&self) -> u64 {
-        (self.quota - self.quota / 8).saturating_sub(self.used)
+        (self.quota - self.quota / OWN_RESERVE_DIVISOR).saturating_sub(self.used)
     }
 }
 

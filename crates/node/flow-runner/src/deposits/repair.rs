@@ -30,6 +30,9 @@ const MARK_PREFIX: &str = "depositsRepaired ";
 /// The number of transactions that are loaded at once. Each may have several megabytes.
 const BATCH_SIZE: usize = 16;
 
+/// A repair leaves the quota divided by this number to the peers, including their guaranteed parts.
+const PEER_HEADROOM_DIVISOR: u64 = 8;
+
 /// The pause after a repair that has failed halfway. Each attempt may use quota.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
@@ -392,7 +395,7 @@ async fn flush(
 /// A repair may duplicate what the worker still has, and continues whenever parcels expire. It
 /// leaves an eighth of the quota to the peers, who could otherwise never pay this node again.
 fn check_space(receipt: &Receipt, bytes: u64) -> Result<(), RepairError> {
-    if receipt.unreserved_bytes() <= receipt.quota / 8 + bytes {
+    if receipt.unreserved_bytes() <= receipt.quota / PEER_HEADROOM_DIVISOR + bytes {
         return Err(RepairError::Reserved);
     }
     Ok(())

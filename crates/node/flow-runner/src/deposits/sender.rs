@@ -194,7 +194,7 @@ impl Sender {
         if holders.is_empty() {
             return Err(DepositError::Unavailable(failures.join("; ")));
         }
-        self.shares.update(receipts);
+        self.shares.update(receipts, &request.0);
         Ok(holders)
     }
 }

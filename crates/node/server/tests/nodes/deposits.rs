@@ -565,6 +565,7 @@ async fn one_peer_cannot_use_up_the_quota_for_the_others() {
     let result = run(&client_a, Give::NAME, json!(gift)).await;
     pay(&client_c, "1", "PartyB").await.unwrap();
     assert_contains(&result.unwrap_err(), "has used its share");
+    pay_until_rejected(&client_a).await;
 
     b.stop().await;
     let b = world.start("PartyB").await;
