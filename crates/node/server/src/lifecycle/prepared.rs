@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
-use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, x509};
+use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509};
 use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
@@ -112,6 +112,15 @@ impl ServingOperations {
 }
 
 impl PreparedNode {
+    /// Returns the names whose messages this node receives. A node that only holds a notary's key
+    /// must send its requests to that notary's workers.
+    pub(super) fn served_names(&self) -> Vec<X500Name> {
+        match self.configuration.notary {
+            Some(_) => self.keys.served_names(),
+            None => vec![self.keys.name().clone()],
+        }
+    }
+
     /// Returns the verifier for the current applications. It stores fetched modules with `writer`.
     pub fn contracts(&self, writer: &Writer, peers: &PeerClient) -> Contracts {
         Contracts::new(
@@ -217,7 +226,7 @@ impl PreparedNode {
         let address = resolved.next().ok_or_else(|| address_error(no_address()))?;
         let mut options =
             quorate_messaging::Options::new(self.instance_info.legal_name.clone(), address);
-        options.additional_names = self.keys.served_names();
+        options.additional_names = self.served_names();
         let max_message_size = self.network.borrow().parameters().max_message_size;
         options.max_message_bytes =
             usize::try_from(max_message_size).unwrap_or(usize::MAX).min(options.max_message_bytes);

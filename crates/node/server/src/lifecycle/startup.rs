@@ -163,7 +163,7 @@ impl<'a> Startup<'a> {
     }
 
     fn own_names(&self) -> BTreeSet<X500Name> {
-        self.prepared.keys.served_names().into_iter().collect()
+        self.prepared.served_names().into_iter().collect()
     }
 
     /// Records the node's identities in the database, and fills application tables from existing
