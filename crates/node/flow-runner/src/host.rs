@@ -51,9 +51,6 @@ const MAX_CONCURRENT_EFFECTS: usize = 32;
 /// The maximum number of concurrent requests from system flows (health checks, finality recovery).
 const MAX_SYSTEM_REQUESTS: usize = 8;
 
-/// The number of a transaction's inputs that one vault query searches for.
-const INPUTS_PER_QUERY: usize = 100;
-
 /// A category of flows with its own concurrency limits.
 ///
 /// The limits isolate the categories. A node flooded by peers still serves its clients, a node busy
@@ -341,8 +338,7 @@ impl FlowHost {
                     && signatures == SignaturePolicy::AllButNotary
                     && !transaction.wire().needs_notary()
                 {
-                    let states = StatesToRecord::OnlyRelevant;
-                    Box::pin(self.refuse_new_states(&transaction, states)).await?;
+                    self.refuse_new_states(&transaction, StatesToRecord::OnlyRelevant)?;
                 }
                 Ok(Reply::Done)
             }
@@ -359,7 +355,7 @@ impl FlowHost {
             HostRequest::Deposit { notary, peer, deposits, attachments, .. } => {
                 if self.refuses_states {
                     for it in &deposits {
-                        Box::pin(self.refuse_new_states(&it.transaction, it.states)).await?;
+                        self.refuse_new_states(&it.transaction, it.states)?;
                     }
                 }
                 // A peer also chooses the backchain that an initiator receives.
@@ -473,9 +469,8 @@ impl FlowHost {
         Ok(Reply::Selection(selection))
     }
 
-    /// Fails if the vault would keep an output. What the node held before it became a notary must
-    /// not freeze, so a transaction passes if it is already in flight or spends a vault state.
-    async fn refuse_new_states(
+    /// Fails if the vault would keep an output.
+    fn refuse_new_states(
         &self,
         transaction: &SignedTransaction,
         states: StatesToRecord,
@@ -492,17 +487,6 @@ impl FlowHost {
             return Ok(());
         }
         let id = transaction.id();
-        let stored = self.store.transactions(&[id]).await.map_err(store_error)?;
-        if stored.get(&id).is_some_and(|it| !it.is_final) {
-            return Ok(());
-        }
-        for inputs in wire.inputs().chunks(INPUTS_PER_QUERY) {
-            let mut query = VaultQuery::new(Criteria::Refs(inputs.to_vec()));
-            query.page = PageRequest::first(1);
-            if !self.store.vault_query(&query).await.map_err(query_error)?.states.is_empty() {
-                return Ok(());
-            }
-        }
         let reason = format!(
             "transaction {id} is refused: a notary's node takes no states, because it makes no \
              deposits and a restore would lose them; use a separate node as the party"

@@ -217,6 +217,13 @@ pub enum NodeError {
         /// The legal name of the notary.
         notary: X500Name,
     },
+    /// A node that needs deposits is configured as a notary's node, which makes none.
+    #[error(
+        "this node cannot become a notary's node, because it has unconsumed states or in-flight \
+         transactions, which a restore could then lose; start it with its previous node.conf and \
+         move the states to another node, or use a new node as the notary"
+    )]
+    NotaryHasStates,
     /// The notary has retired, or has been migrated to a notary cluster.
     #[error(
         "`quorate notary retire` or `quorate notary migrate` has permanently sealed this notary's \
@@ -406,7 +413,7 @@ impl NodeError {
             }
             // Loading the configuration normally reports this error first.
             Self::Users(_) => FailureReason::CONFIGURATION,
-            Self::PauseInHotHot => FailureReason::CONFIGURATION,
+            Self::PauseInHotHot | Self::NotaryHasStates => FailureReason::CONFIGURATION,
             Self::Oidc(_) | Self::HttpEndpoint(_) => FailureReason::CONFIGURATION,
             Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
             Self::Link(_) | Self::BrokerTls(_) => FailureReason::permanent("firewall-keys"),

@@ -51,6 +51,7 @@ mod spent_states;
 mod standby;
 mod startup;
 mod takeover;
+mod vault_role;
 
 pub use database::wait_for_databases;
 pub use departures::Departures;

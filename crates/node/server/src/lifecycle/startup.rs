@@ -58,6 +58,7 @@ use super::key_survey::KeySurvey;
 use super::notary::enforce_sole_provider;
 use super::overview::ReportServer;
 use super::prepared::{PreparedNode, unrecorded_identities};
+use super::vault_role;
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
 
@@ -172,6 +173,7 @@ impl<'a> Startup<'a> {
         let PreparedNode { store, keys, .. } = self.prepared;
         // An instance that stepped down on a full disk must not report itself as ready again.
         self.writer.health().check_space(store).await;
+        vault_role::record(self.prepared, &self.writer).await?;
         for (setting, identity) in unrecorded_identities(store, keys).await? {
             let unit = UnitOfWork::setting(setting, Some(identity));
             self.writer.commit(unit).await?;
@@ -246,7 +248,7 @@ impl<'a> Startup<'a> {
         let host = host.with_app_effects(&prepared.applications.effects);
         let failing = failing_deposits_gauge(&prepared.metrics);
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
-        let host = host.refusing_states(depositor.is_none() && !prepared.configuration.dev_mode);
+        let host = host.refusing_states(!vault_role::takes_states(&prepared.configuration));
         let host = host.with_depositor(depositor);
         let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
