@@ -8,7 +8,7 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_storage::{Store, UnitOfWork, Writer};
+use quorate_storage::{DatabaseIncarnation, Store, UnitOfWork, Writer};
 use tokio::sync::watch;
 
 use crate::map::NetworkSnapshot;
@@ -42,7 +42,7 @@ impl PeerQuery for StoreParcels {
 #[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
 pub struct Receipt {
     /// Changes when the worker's database is replaced or restored.
-    pub database: ([u8; 16], i64),
+    pub database: DatabaseIncarnation,
     /// The number of bytes that the caller has ever deposited. Only a rollback lowers it.
     pub end: u64,
     /// How long the worker keeps a parcel.

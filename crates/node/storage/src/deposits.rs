@@ -10,11 +10,14 @@ use crate::sql::{Row, Value, values};
 
 const OPERATION: &str = "reading deposits";
 
+/// A database's id and its incarnation number. A replacement or a recorded restore changes the pair.
+pub type DatabaseIncarnation = ([u8; 16], i64);
+
 /// What a notary worker holds for one member. A position counts the bytes deposited before it.
 #[derive(Debug, Clone, Copy)]
 pub struct DepositAccount {
-    /// The id and the incarnation of the worker's database. A recorded restore changes them.
-    pub database: ([u8; 16], i64),
+    /// The worker's database.
+    pub database: DatabaseIncarnation,
     /// The position of the oldest parcel that has not expired.
     pub start: u64,
     /// The position of the next parcel.

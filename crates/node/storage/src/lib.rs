@@ -100,7 +100,7 @@ pub use archive::{ArchiveBatch, ArchivePlan, ArchiveSummary};
 pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning};
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
-pub use deposits::{DepositAccount, StoredParcel};
+pub use deposits::{DatabaseIncarnation, DepositAccount, StoredParcel};
 pub use descendants::DescendantSet;
 pub use distributions::{Holding, StoredDistribution};
 pub use dump::{DumpError, RestoreConditions};

@@ -20,7 +20,7 @@ use quorate_node_flow_runner::deposits::repair::{all_workers, known_position, st
 use quorate_node_flow_runner::notary_status::{ask_notary, missing_signatures};
 use quorate_node_network::deposit_queries::{ListParcels, StoreParcels};
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Holding, NewAttachment, UnitOfWork};
+use quorate_storage::{DatabaseIncarnation, Holding, NewAttachment, UnitOfWork};
 
 use super::ledger::{Ledger, private_directory};
 use super::repairs::Repairs;
@@ -39,7 +39,7 @@ pub(super) struct DepositRecovery<'a> {
     spool: Spool,
     repairs: Repairs,
     /// The id and the incarnation of each worker's database.
-    databases: BTreeMap<X500Name, ([u8; 16], i64)>,
+    databases: BTreeMap<X500Name, DatabaseIncarnation>,
     /// The lost transactions whose states the node had agreed to keep.
     pub(super) consented: BTreeSet<TxId>,
     pub(super) report: DepositReport,

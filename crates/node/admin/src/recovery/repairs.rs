@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_node_flow_runner::deposits::parcel::RepairMark;
+use quorate_storage::DatabaseIncarnation;
 
 /// The newest repair mark for each worker.
 pub(super) struct Repairs {
@@ -42,7 +43,7 @@ impl Repairs {
     }
 
     /// Returns whether the worker's current `database` was restored or replaced without a repair.
-    pub(super) fn is_unrepaired(&self, worker: &X500Name, database: ([u8; 16], i64)) -> bool {
+    pub(super) fn is_unrepaired(&self, worker: &X500Name, database: DatabaseIncarnation) -> bool {
         let (_, incarnation) = database;
         self.newest.get(worker).map_or(incarnation != 0, |mark| mark.database != database)
     }

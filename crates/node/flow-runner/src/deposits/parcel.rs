@@ -9,7 +9,7 @@ use quorate_flow::Deposit;
 use quorate_identity::{DepositKey, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, canonical};
 use quorate_node_network::deposit_queries::MAX_PARCEL_BYTES;
-use quorate_storage::Position;
+use quorate_storage::{DatabaseIncarnation, Position};
 
 /// The space in a parcel, after its position and the overhead of its encryption.
 const CAPACITY: usize = MAX_PARCEL_BYTES - 1024;
@@ -30,7 +30,7 @@ pub enum Item {
 pub struct RepairMark {
     pub worker: X500Name,
     /// The id and the incarnation of that database.
-    pub database: ([u8; 16], i64),
+    pub database: DatabaseIncarnation,
     /// The workers of all notaries. The node no longer relies on any other.
     pub workers: BTreeSet<X500Name>,
     /// The time of the node's database.

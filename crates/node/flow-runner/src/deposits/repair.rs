@@ -14,7 +14,7 @@ use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::QueryError;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, DatabaseIncarnation, Store, UnitOfWork, Writer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -54,7 +54,7 @@ pub(super) enum RepairError {
 /// The last state in which a worker was known to have lost nothing.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Confirmed {
-    database: ([u8; 16], i64),
+    database: DatabaseIncarnation,
     end: u64,
     /// The workers of all notaries. One that leaves takes its copies along.
     workers: BTreeSet<X500Name>,
