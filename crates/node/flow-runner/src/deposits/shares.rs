@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_node_network::deposit_queries::Receipt;
+use quorate_node_network::deposit_queries::{MAX_PARCEL_BYTES, Receipt};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::{Store, UnitOfWork, Writer};
@@ -80,7 +80,7 @@ pub(super) struct Shares {
     notary: X500Name,
     /// The bytes of the deposits in progress, which no receipt shows yet.
     pending: AtomicU64,
-    /// The latest receipt. Every deposit is allowed until there is one.
+    /// The latest receipt. Until there is one, only one parcel's worth of deposits is allowed.
     receipt: Mutex<Option<Receipt>>,
     /// At most one entry for each member of the network.
     peers: Mutex<BTreeMap<X500Name, Usage>>,
@@ -116,10 +116,11 @@ impl Shares {
 
     /// Returns whether a deposit for `peer` needs [`Self::admit`].
     pub(super) fn may_be_exhausted(&self, peer: Option<&X500Name>) -> bool {
-        let Some(receipt) = self.receipt() else { return false };
+        let pending = self.pending.load(Ordering::Relaxed);
+        let Some(receipt) = self.receipt() else { return pending > MAX_PARCEL_BYTES as u64 };
         let saved = peer.map_or(Some(0), |peer| self.with_usage(peer, |usage| usage.saved));
         // No peer uses more than the whole node does.
-        is_exhausted(saved.unwrap_or(receipt.used), self.pending.load(Ordering::Relaxed), &receipt)
+        is_exhausted(saved.unwrap_or(receipt.used), pending, &receipt)
     }
 
     /// Fails unless `parcels` fit in the share of `peer`, or else in its guaranteed part. A
