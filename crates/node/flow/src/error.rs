@@ -138,6 +138,12 @@ pub enum FlowError {
     /// Sends the flow to the flow hospital for an operator to inspect, instead of failing it.
     #[error("this flow needs operator attention: {0}")]
     NeedsOperator(String),
+    /// A notary worker declined the session because it is in draining mode.
+    #[error("{peer} is draining; try another worker of its notary")]
+    Draining {
+        /// The legal name of the worker.
+        peer: X500Name,
+    },
 }
 
 impl FlowError {
@@ -164,6 +170,7 @@ impl FlowError {
             Self::BackchainTooLarge { .. } => true,
             Self::Counterparty { peer: subject, .. }
             | Self::Rejected { peer: subject, .. }
+            | Self::Draining { peer: subject }
             | Self::SessionEnded { peer: subject }
             | Self::SessionLost { peer: subject }
             | Self::TimedOut { peer: subject, .. }

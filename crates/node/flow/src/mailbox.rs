@@ -327,7 +327,7 @@ fn is_last(body: &SessionMessage) -> bool {
     match body {
         SessionMessage::Data { last, .. } => *last,
         SessionMessage::End | SessionMessage::Error { .. } | SessionMessage::Reject { .. } => true,
-        SessionMessage::Lost | SessionMessage::Reset => true,
+        SessionMessage::Lost | SessionMessage::Reset | SessionMessage::Draining => true,
         SessionMessage::Initiate { .. } | SessionMessage::Confirm => false,
     }
 }

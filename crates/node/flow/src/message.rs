@@ -72,6 +72,8 @@ pub enum SessionMessage {
     /// Reports that the sender has lost all its sessions with the recipient, because its database
     /// was restored. It belongs to no session. See [`Envelope::reset`].
     Reset,
+    /// Reports that a draining notary worker starts no responder, so another worker should be asked.
+    Draining,
 }
 
 /// A session message with the metadata needed to route and deduplicate it.
@@ -106,7 +108,7 @@ impl SessionMessage {
             Self::Initiate { flow, first, .. } => flow.len() + first.as_ref().map_or(0, Vec::len),
             Self::Data { payload, .. } => payload.len(),
             Self::Reject { reason: text } | Self::Error { message: text } => text.len(),
-            Self::Confirm | Self::End | Self::Lost | Self::Reset => 0,
+            Self::Confirm | Self::End | Self::Lost | Self::Reset | Self::Draining => 0,
         }
     }
 }

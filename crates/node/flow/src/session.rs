@@ -279,6 +279,7 @@ fn peer_error(peer: &X500Name, body: &SessionMessage) -> Option<FlowError> {
         SessionMessage::Reject { reason: text } => {
             Some(FlowError::Rejected { peer: peer.clone(), reason: truncate_reason(text) })
         }
+        SessionMessage::Draining => Some(FlowError::Draining { peer: peer.clone() }),
         SessionMessage::Lost => Some(FlowError::SessionLost { peer: peer.clone() }),
         _ => None,
     }

@@ -139,9 +139,9 @@ impl Machine {
                 class.chars().take(100).collect::<String>()
             );
             self.reject(delivery, reason);
-        } else if self.draining && class == standard::KEEP_COPY {
-            // Holding the session would stop the other workers too.
-            self.reject(delivery, standard::WORKER_IS_DRAINING.to_owned());
+        } else if self.draining && is_remote && self.is_for_any_worker(class) {
+            // Holding the session would delay its initiator until the flow timeout.
+            self.reply(delivery, SessionMessage::Draining);
         } else if !delivery.message.has_permits() && is_remote {
             // Without permits, the message would not count against the sender's storage quota.
             let reason = "your unfinished flows have used up your storage or message quota on the \
@@ -157,6 +157,15 @@ impl Machine {
                  already waiting; try again later";
             self.reject(delivery, reason.to_owned());
         }
+    }
+
+    /// Returns true if the initiator of `class` can do without this worker of a notary.
+    fn is_for_any_worker(&self, class: &str) -> bool {
+        let network = &self.env.network;
+        let mut notaries = network.providers.values();
+        class == standard::KEEP_COPY
+            || (class == standard::VALIDATING_NOTARISE
+                && notaries.any(|workers| workers.len() > 1 && workers.contains(&network.me.name)))
     }
 
     /// Returns true if `peer` has used up its storage quota. Local identities have no quota. Nor

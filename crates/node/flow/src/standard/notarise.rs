@@ -35,6 +35,9 @@ pub const MISSING_SIGNATURES: &str = "quorate.MissingSignatures";
 /// The limit of the backoff with which a validating notary's flow repeats an undecided request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// The pause before a request that a draining worker has declined goes to the next worker.
+const DRAINING_RETRY_MILLIS: u64 = 10;
+
 /// Maximum number of timed-out sessions with other notary nodes that stay open during failover. The
 /// first response from any session is used.
 const MAX_EARLIER_SESSIONS: usize = 8;
@@ -154,6 +157,10 @@ async fn request_until_decided(
             Err(FlowError::SessionLost { .. }) => {
                 session.close().await?;
                 continue;
+            }
+            Err(FlowError::Draining { .. }) => {
+                let error = NotaryError::Overloaded { retry_after_millis: DRAINING_RETRY_MILLIS };
+                NotarisationResponse::Refused(error).encode()
             }
             result => result?,
         };

@@ -17,6 +17,7 @@ fn body() -> impl Strategy<Value = SessionMessage> {
         ".{0,20}".prop_map(|reason| SessionMessage::Reject { reason }),
         (bytes(), any::<bool>()).prop_map(|(payload, last)| SessionMessage::Data { payload, last }),
         Just(SessionMessage::End),
+        Just(SessionMessage::Draining),
         ".{0,20}".prop_map(|message| SessionMessage::Error { message }),
     ]
 }

@@ -90,6 +90,7 @@ impl MessageSpans {
             SessionMessage::End => "end",
             SessionMessage::Lost => "lost",
             SessionMessage::Reset => "reset",
+            SessionMessage::Draining => "draining",
             SessionMessage::Error { .. } => "error",
         };
         let (verb, offset) = match kind {

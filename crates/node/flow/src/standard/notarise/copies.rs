@@ -26,9 +26,6 @@ use crate::standard::backchain::{ProofPolicy, ServedBackchain, accept, resolve_b
 /// The flow name with which a worker sends a copy.
 pub(crate) const KEEP_COPY: &str = "quorate.KeepCopy";
 
-/// The reason with which a draining worker rejects a copy.
-pub(crate) const WORKER_IS_DRAINING: &str = "the notary worker is draining";
-
 /// When the submitter may repeat a request of which no available worker has taken a copy.
 const RETRY_AFTER_MILLIS: u64 = 250;
 
@@ -76,9 +73,7 @@ pub(super) async fn copy_and_commit(
         sessions.push(session);
         match result {
             Ok(()) => break true,
-            Err(FlowError::Rejected { peer, reason }) if reason == WORKER_IS_DRAINING => {
-                draining.push(peer);
-            }
+            Err(FlowError::Draining { peer }) => draining.push(peer),
             // The submitter may have caused the failure, so the worker still counts as available.
             Err(error) => ctx.progress(&format!("Cannot copy the request to {worker}: {error}")),
         }
