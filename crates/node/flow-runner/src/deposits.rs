@@ -43,6 +43,11 @@ pub(crate) enum DepositError {
     #[error("{0}")]
     Unavailable(String),
     #[error(
+        "the notary '{0}' is closed, so new states under it could not be spent; choose another \
+         notary"
+    )]
+    Closed(String),
+    #[error(
         "this node accepts no transactions from peers, because its deposits with the notary are \
          close to their quota; the notary's operator can raise notary.maxMemberDepositSize"
     )]
@@ -149,6 +154,13 @@ impl Depositor {
             }
         }
         send(&sender, packer, cause).await
+    }
+
+    /// Sends an empty request, so that health reports an outage of the notary. Cancellation-safe.
+    pub(crate) async fn probe(&self, notary: Option<&X500Name>) {
+        if let Some(sender) = self.sender(notary) {
+            let _ = sender.send(Vec::new()).await;
+        }
     }
 
     /// Returns the sender for `preferred` if that is a notary, and otherwise for the first notary.

@@ -26,6 +26,7 @@ use quorate_ledger::{
 };
 use quorate_node_network::agreement::SeenParameters;
 use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::NotaryHandle as Notary;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{
@@ -38,6 +39,7 @@ use super::contracts::Contracts;
 use super::deposits::{Cause, DepositError, Depositor};
 use super::forgeries::Forgeries;
 use super::load_budget::LoadBudget;
+use super::open_notaries::OpenNotaries;
 use super::permits::CategoryPermits;
 
 /// The maximum number of flow requests, such as signing, handled at once for one [`FlowCategory`].
@@ -89,6 +91,7 @@ pub struct FlowHost {
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
     depositor: Option<Depositor>,
+    open_notaries: Option<OpenNotaries>,
     refuses_states: bool,
     forgeries: Arc<Forgeries>,
     initiator_permits: CategoryPermits,
@@ -177,6 +180,7 @@ impl FlowHost {
             network,
             notary,
             depositor: None,
+            open_notaries: None,
             refuses_states: false,
             initiator_permits: permits(),
             responder_permits: permits(),
@@ -198,6 +202,12 @@ impl FlowHost {
     /// Registers the side effects of the installed applications.
     pub fn with_app_effects(mut self, effects: &BTreeMap<String, Arc<dyn SideEffect>>) -> Self {
         self.effects.extend(effects.clone());
+        self
+    }
+
+    /// Makes the host refuse new states under a notary whose workers are closed.
+    pub fn refusing_closed_notaries(mut self, peers: PeerClient) -> Self {
+        self.open_notaries = Some(OpenNotaries::new(peers));
         self
     }
 
@@ -276,6 +286,26 @@ impl FlowHost {
         )
     }
 
+    /// Fails unless all `notaries` are open. The flow will deposit with `deposit_notary`.
+    async fn check_open(
+        &self,
+        notaries: &[X500Name],
+        deposit_notary: Option<&X500Name>,
+    ) -> Result<(), DepositError> {
+        let Some(open_notaries) = &self.open_notaries else {
+            return Ok(());
+        };
+        let network = Arc::clone(&self.network.borrow());
+        for notary in notaries {
+            let result = open_notaries.check(notary, &network).await;
+            if let (Err(_), Some(depositor)) = (&result, &self.depositor) {
+                depositor.probe(deposit_notary).await;
+            }
+            result?;
+        }
+        Ok(())
+    }
+
     /// Serves a request from `flow`, such as signing or a vault query, within the concurrency
     /// limits of `category`. `sequence` is the request's position among the flow's operations.
     pub(crate) async fn handle_request(
@@ -352,7 +382,7 @@ impl FlowHost {
                 Ok(Reply::Transactions(found))
             }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
-            HostRequest::Deposit { notary, peer, deposits, attachments, .. } => {
+            HostRequest::Deposit { notary, peer, deposits, attachments, must_be_open, .. } => {
                 if self.refuses_states {
                     for it in &deposits {
                         self.refuse_new_states(&it.transaction, it.states)?;
@@ -362,16 +392,21 @@ impl FlowHost {
                 let is_for_peer =
                     is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
                 let cause = if is_for_peer { Cause::Peer(peer.as_ref()) } else { Cause::Own };
-                if let Some(depositor) = &self.depositor {
-                    match depositor.deposit(notary.as_ref(), deposits, &attachments, cause).await {
-                        Ok(()) => {}
-                        Err(DepositError::Unavailable(reason)) => {
-                            return Ok(Reply::Unavailable(reason));
-                        }
-                        Err(error) => return Err(FlowError::failed(error.to_string()).into()),
+                let notary = notary.as_ref();
+                let mut result = match &self.depositor {
+                    Some(depositor) => {
+                        depositor.deposit(notary, deposits, &attachments, cause).await
                     }
+                    None => Ok(()),
+                };
+                if result.is_ok() && !must_be_open.is_empty() {
+                    result = Box::pin(self.check_open(&must_be_open, notary)).await;
                 }
-                Ok(Reply::Done)
+                match result {
+                    Ok(()) => Ok(Reply::Done),
+                    Err(DepositError::Unavailable(reason)) => Ok(Reply::Unavailable(reason)),
+                    Err(error) => Err(FlowError::failed(error.to_string()).into()),
+                }
             }
             HostRequest::Staged { transfer, keys } => {
                 let entries = self.store.staged(transfer, keys).await;

@@ -38,6 +38,7 @@ pub mod node_flows;
 pub mod node_info_exchange;
 pub mod notary_availability;
 pub mod notary_status;
+pub mod open_notaries;
 mod permits;
 pub mod scheduler;
 pub mod system;

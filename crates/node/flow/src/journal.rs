@@ -119,6 +119,8 @@ pub enum HostRequest {
         deposits: Vec<Deposit>,
         /// Those of their attachments that may not be in the store yet.
         attachments: Vec<Attachment>,
+        /// The request fails if one of these notaries is closed.
+        must_be_open: Vec<X500Name>,
         /// Whether the flow's step must be committed first.
         after_commit: bool,
     },

@@ -16,6 +16,16 @@ impl PeerQuery for IsServing {
     type Response = bool;
 }
 
+/// Asks a worker whether it runs without `notary.closed`.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct IsOpen;
+
+impl PeerQuery for IsOpen {
+    const NAME: &'static str = "notary-open";
+    const MAX_RESPONSE_BYTES: usize = 1;
+    type Response = bool;
+}
+
 /// Asks a worker which states are spent, and which transactions the notary has signed.
 #[derive(BorshSerialize, BorshDeserialize)]
 pub struct StatusQuery(pub NotaryStatusRequest);

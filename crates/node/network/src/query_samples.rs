@@ -23,7 +23,7 @@ use crate::ledger_queries::{
 };
 use crate::module_query::ModuleChunk;
 use crate::notary_evidence::EvidenceQuery;
-use crate::notary_queries::{GetReport, IsServing, Report, StatusQuery};
+use crate::notary_queries::{GetReport, IsOpen, IsServing, Report, StatusQuery};
 use crate::peer_queries::{self, PeerQuery, Ping, QueryError, Reply, decode_reply};
 use crate::witness::WitnessQuery;
 
@@ -141,6 +141,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         }),
         query::<FetchSignatures>((id, [2_u8; 32])),
         reply::<FetchSignatures>(vec![signature]),
+        query::<IsOpen>(IsOpen),
+        reply::<IsOpen>(true),
     ]
 });
 

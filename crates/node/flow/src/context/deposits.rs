@@ -1,6 +1,7 @@
 //! Deposits a flow's transactions with the notary, so that a rollback cannot lose them. Decision 0052
 //! explains when. Encryption and transport are left to the host.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_identity::X500Name;
@@ -66,14 +67,19 @@ impl Context {
         Ok(())
     }
 
-    /// Waits until the node's earlier deposits have shown no rollback of its database. After one,
-    /// `issuance` could be a client's second attempt at a lost issuance.
-    pub(crate) async fn check_earlier_deposits(
+    /// Fails if an issuance or a notary change would put states under a closed notary.
+    ///
+    /// It also waits until the node's earlier deposits have shown no rollback of its database. After
+    /// one, `transaction` could be a client's second attempt at a lost issuance.
+    pub(crate) async fn check_new_states(
         &self,
-        issuance: &SignedTransaction,
+        transaction: &SignedTransaction,
     ) -> Result<(), FlowError> {
+        if transaction.wire().needs_notary() && unasked_notaries(transaction).is_empty() {
+            return Ok(());
+        }
         let mut backoff = DepositBackoff::default();
-        while !self.try_deposit(None, issuance, Vec::new()).await? {
+        while !self.try_deposit(None, transaction, Vec::new()).await? {
             backoff.pause(self).await?;
         }
         Ok(())
@@ -100,6 +106,7 @@ impl Context {
             notary: notary.map(|notary| notary.name.clone()),
             peer: sender.map(|it| it.counterparty().clone()).or_else(|| self.initiating_peer()),
             attachments: self.held_attachments(deposits.iter().map(|it| &it.transaction)),
+            must_be_open: if deposits.is_empty() { unasked_notaries(tip) } else { Vec::new() },
             after_commit: deposits.iter().any(is_own_issuance),
             deposits,
         };
@@ -124,4 +131,13 @@ impl Context {
             .find(|it| !it.initiator)
             .map(|it| it.peer.clone())
     }
+}
+
+/// Returns the notaries that get states from a transaction without notarising it.
+fn unasked_notaries(transaction: &SignedTransaction) -> Vec<X500Name> {
+    let wire = transaction.wire();
+    let asked = wire.notary().filter(|_| wire.needs_notary());
+    let notaries = wire.outputs().iter().map(|output| &output.notary);
+    let names = notaries.filter(|it| Some(*it) != asked).map(|it| &it.name);
+    BTreeSet::from_iter(names).into_iter().cloned().collect()
 }

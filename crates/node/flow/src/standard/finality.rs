@@ -69,7 +69,6 @@ pub async fn finalise(
     let stage = final_stage(ctx, transaction, sessions);
     let Some(notary) = transaction.wire().notary().filter(|_| transaction.wire().needs_notary())
     else {
-        ctx.check_earlier_deposits(transaction).await?;
         // A recovery restores whatever is deposited, so a kill must not discard the transaction.
         record_in_flight(ctx, transaction).await?;
         ctx.reach_stage(transaction, Stage::InDoubt);
@@ -131,6 +130,7 @@ async fn check_finalisable(
             "a party that signs a transaction cannot be only informed",
         ));
     }
+    ctx.check_new_states(transaction).await?;
     Ok(deliveries)
 }
 

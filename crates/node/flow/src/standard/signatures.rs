@@ -130,6 +130,7 @@ where
     }
     check(transaction.clone()).await?;
     super::consent::check_offer(ctx, &transaction).await?;
+    ctx.check_new_states(&transaction).await?;
     let notary = transaction.wire().notary();
     let signatures = if notary.is_some_and(|notary| notary.owning_key == me.owning_key) {
         // A signature by the notary's key would count as notarisation without a double-spend check.

@@ -29,6 +29,7 @@ use quorate_node_flow_runner::notary_availability::{self, FailureDetector};
 use quorate_node_flow_runner::notary_status::{
     AreProven, Barrier, MissingSignatures, NotaryStatusServer,
 };
+use quorate_node_flow_runner::open_notaries;
 use quorate_node_flow_runner::scheduler::{self, Scheduler};
 use quorate_node_flow_runner::system::SystemFlows;
 use quorate_node_maintenance::metrics::MaintenanceMetrics;
@@ -250,6 +251,7 @@ impl<'a> Startup<'a> {
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
         let host = host.refusing_states(!vault_role::takes_states(&prepared.configuration));
         let host = host.with_depositor(depositor);
+        let host = host.refusing_closed_notaries(self.peers.clone());
         let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let signatures =
@@ -411,6 +413,9 @@ impl<'a> Startup<'a> {
         notary_evidence::serve(&mut queries, store, network);
         if let Some(server) = self.deposit_server() {
             server.register(&mut queries);
+        }
+        if let Some(notary) = &self.prepared.configuration.notary {
+            open_notaries::serve(&mut queries, !notary.service.closed);
         }
         if let Some(server) = self.notary_status.get() {
             server.clone().register(&mut queries);

@@ -51,6 +51,7 @@ async fn member_cannot_plant_a_state() {
     );
     let mallory = m.client().await;
     let victim = v.client().await;
+    let new = world.start("New").await;
     let secret = || Create { is_secret: true, ..Create::under("Old").with("Victim") };
     for (size, reason) in [(1_000, "must have no data"), (0, "of a probe state must sign")] {
         let probe = Create { contract: "quorate.Probe".to_owned(), sizes: vec![size], ..secret() };
@@ -78,7 +79,7 @@ async fn member_cannot_plant_a_state() {
     run_ok(&mallory, CHANGE, json!({ "states": upgraded["upgraded"], "notary": name("New") }))
         .await;
     only_state_under(&victim, "New").await;
-    stop_all([m, v, notary]).await;
+    stop_all([m, v, notary, new]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,7 +93,7 @@ async fn debtor_cannot_choose_the_notary_of_a_debt() {
         node_spec("Weak").notary(),
     ])
     .await;
-    let nodes = world.start_all(["Mallory", "Lender", "Old", "Unlisted"]).await;
+    let nodes = world.start_all(["Mallory", "Lender", "Old", "New", "Unlisted"]).await;
     let mallory = nodes[0].client().await;
     let lender = nodes[1].client().await;
     let debt = |notary: &str| {
@@ -130,6 +131,7 @@ async fn notarisation_is_not_the_consent_of_the_notary() {
     let unasked = Move { states: states.clone(), notary: name("New"), signer: None };
     assert_contains(&run_err(&mallory, Move::NAME, json!(unasked)).await, "only it can start");
     let old = notary.client().await;
+    let new = world.start("New").await;
     run_ok(&old, CHANGE, change(&states, "New")).await;
     run_ok(&mallory, "quorate.CheckNotary", json!({ "notary": name("Old") })).await;
     only_state_under(&old, "New").await;
@@ -143,7 +145,7 @@ async fn notarisation_is_not_the_consent_of_the_notary() {
     let row: Value = serde_json::from_str(&rows(&world, "Old", sql).await[0]).unwrap();
     let proposal: TxId = serde_json::from_value(row["id"].clone()).unwrap();
     assert!(old.transaction(proposal).await.unwrap().signed.signatures().is_empty());
-    notary.stop().await;
+    stop_all([notary, new]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,6 +32,7 @@ use crate::map_service::keys_in;
 use crate::metrics::metric_value;
 use crate::notary_recovery;
 use crate::rollback::replace_database;
+use crate::stand_in::NotaryStandIn;
 use crate::world::*;
 
 /// Gives a coin of 10.00 GBP to PartyB.
@@ -383,10 +384,14 @@ async fn force_killed_issuance_is_deposited_and_completed() {
     let notary = world.start("Notary").await;
     let a = start_repaired(&world, 1).await;
     notary.stop().await;
+    let stand_in = NotaryStandIn::without_deposits(world.node_options("Notary")).await;
     let client = a.client().await;
     let id = ClientId::new("killed").unwrap();
     let started = client.start_flow_with_client_id(id.clone(), "cash.Issue", five_pounds());
     let flow = started.await.unwrap().id().clone();
+    let sql = "SELECT 1 FROM transactions";
+    until("the issuance is in flight", async || rows(&world, "PartyA", sql).await.len() == 1).await;
+    stand_in.stop().await;
     wait_until_deposit_fails(&client).await;
 
     let refusal = client.kill_flow(flow.clone()).await.unwrap_err();

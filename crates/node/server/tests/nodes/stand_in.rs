@@ -3,6 +3,7 @@
 use std::future::ready;
 
 use quorate_node::{NodeOptions, OfflineNode};
+use quorate_node_flow_runner::open_notaries;
 use quorate_node_network::deposit_queries::{Receipt, StoreParcels};
 use quorate_node_network::peer_queries::QueryRouter;
 use quorate_runtime::Tasks;
@@ -18,8 +19,6 @@ pub(crate) struct NotaryStandIn {
 impl NotaryStandIn {
     /// Listens on the P2P port of a `worker` that is not running.
     pub(crate) async fn start(worker: NodeOptions) -> Self {
-        let tasks = worker.tasks.clone();
-        let node = Box::new(Box::pin(OfflineNode::open(worker)).await.unwrap());
         let receipt = Receipt {
             database: ([0; 16], 0),
             end: 0,
@@ -29,6 +28,18 @@ impl NotaryStandIn {
         };
         let mut router = QueryRouter::new();
         router.register(move |_, _: StoreParcels| ready(Ok(receipt)));
+        Self::serve(worker, router).await
+    }
+
+    /// Like [`Self::start`], but every deposit fails.
+    pub(crate) async fn without_deposits(worker: NodeOptions) -> Self {
+        Self::serve(worker, QueryRouter::new()).await
+    }
+
+    async fn serve(worker: NodeOptions, mut router: QueryRouter) -> Self {
+        let tasks = worker.tasks.clone();
+        let node = Box::new(Box::pin(OfflineNode::open(worker)).await.unwrap());
+        open_notaries::serve(&mut router, true);
         node.serve(router);
         Self { node, tasks }
     }
