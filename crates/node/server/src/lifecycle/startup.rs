@@ -455,9 +455,10 @@ impl<'a> Startup<'a> {
         // Probes are not delayed, because they would occupy the slots that witness queries need.
         let cleared = witnesses.cleared();
         let worker = self.notary_worker.get().map(Worker::status);
+        let is_closed = prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
         notary_availability::serve(&mut queries, move || {
             let is_signing = |it: &watch::Receiver<WorkerStatus>| it.borrow().not_serving.is_none();
-            *cleared.borrow() && worker.as_ref().is_none_or(is_signing)
+            !is_closed && *cleared.borrow() && worker.as_ref().is_none_or(is_signing)
         });
         if let Some(server) = self.notary_reports.get() {
             server.clone().register(&mut queries);
