@@ -75,7 +75,7 @@ enum Command {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show the result of the recovery and let the notary sign again
+    /// Ask the members once more, show the result of the recovery and let the notary sign again
     Resume {
         /// Resume although some members have not returned their transactions. A state that only
         /// they know as spent can then be spent again
@@ -126,7 +126,11 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             accept_double_spends: double_spends,
         } => {
             let accepted = Acceptance { missing_members, double_spends };
-            let resumed = notary::resume(node, accepted).await;
+            let resumed = {
+                let bar = Progress::new();
+                let on_progress = |fraction| show_collected(&bar, fraction);
+                notary::resume(node, accepted, &on_progress).await
+            };
             if let Err(NotaryCommandError::NotAccepted(report, _)) = &resumed {
                 show!("{report}");
             }
@@ -159,13 +163,15 @@ async fn retire(
     Ok(ExitCode::SUCCESS)
 }
 
+fn show_collected(bar: &Progress, fraction: f64) {
+    let percent = (fraction * 100.0).round() as u64;
+    bar.update("Collecting signed transactions (%)", percent, 100);
+}
+
 async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitCode> {
     let report = {
         let bar = Progress::new();
-        let on_progress = |fraction: f64| {
-            let percent = (fraction * 100.0).round() as u64;
-            bar.update("Collecting signed transactions (%)", percent, 100);
-        };
+        let on_progress = |fraction| show_collected(&bar, fraction);
         let pending = PendingQueries::default();
         let recovering = notary::recover(node, dry_run, &on_progress, &pending);
         bar.report_waiting(&pending, recovering).await?

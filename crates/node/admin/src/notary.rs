@@ -222,13 +222,18 @@ pub async fn recover(
     .await
 }
 
-/// Ends the recovery that [`recover`] started on this node, and lifts the quarantine. Waiting
-/// instances and workers then take over by themselves. Returns the result of the recovery.
+/// Asks all members again from the start, ends the recovery that [`recover`] started on this node,
+/// and lifts the quarantine. Waiting instances and workers then take over by themselves. Returns
+/// the result of the recovery. `on_progress` is as for [`recover`].
 ///
 /// # Errors
 /// Returns [`NotaryCommandError::NotAccepted`] if the recovery has a flaw that `accepted` does not
 /// cover, and [`NotaryCommandError::NoRecovery`] if none was started.
-pub async fn resume(options: NodeOptions, accepted: Acceptance) -> Result<RecoveryReport> {
+pub async fn resume(
+    options: NodeOptions,
+    accepted: Acceptance,
+    on_progress: &dyn Fn(f64),
+) -> Result<RecoveryReport> {
     with_notary(options, async |node, spent| {
         check_marks(node).await?;
         let is_started = spent.store.setting(STARTED_SETTING).await?.is_some();
@@ -240,7 +245,11 @@ pub async fn resume(options: NodeOptions, accepted: Acceptance) -> Result<Recove
             // The writer comes first. It stops a recovery that is running on another worker.
             with_spent_writer(node, spent, &own, async |writer, is_own| {
                 let unasked = unasked_members(node, spent.store).await?;
-                let members = MemberReport::load(spent.store, members(node, spent)).await?;
+                let mut members = MemberReport::load(spent.store, members(node, spent)).await?;
+                // The database may be a copy from an earlier recovery, so its progress proves nothing.
+                members.iter_mut().for_each(MemberReport::restart);
+                let collector = Collector::new(node, spent, Some(&writer), on_progress);
+                let members = collector.collect(members).await?;
                 let report = RecoveryReport::new(spent.store, members, unasked).await?;
                 if !report.objections(&accepted).is_empty() {
                     return Err(NotaryCommandError::NotAccepted(Box::new(report), accepted));

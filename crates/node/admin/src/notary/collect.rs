@@ -20,7 +20,8 @@ use super::report::MemberReport;
 pub(super) const MAX_CONCURRENT_MEMBERS: usize = 16;
 
 /// How long one run pages through one member. A hostile member could send slow or empty pages
-/// without end.
+/// without end. Each run that times out adds as much for later runs, because resuming has to read
+/// all pages in one run.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The number of new cancellations at which one run stops paging through a member. They have no
@@ -91,8 +92,8 @@ impl<'a> Collector<'a> {
         let mut done = 0.0;
         let started = Instant::now();
         let cancellation_limit = member.missing_cancellations + MAX_NEW_CANCELLATIONS;
-        while started.elapsed() < MEMBER_TIMEOUT {
-            let Some(from) = member.next else { break };
+        let time_limit = MEMBER_TIMEOUT * member.timeouts.saturating_add(1);
+        while let Some(from) = member.next {
             let mut unit = UnitOfWork::new();
             match self.fetch_with_retries(&member.name, from).await {
                 Ok((spends, page)) => {
@@ -110,6 +111,8 @@ impl<'a> Collector<'a> {
                 }
                 Err(error) => member.failure = Some(error_chain(&error)),
             }
+            let is_late = started.elapsed() >= time_limit;
+            member.timeouts += u32::from(is_late);
             if let Some(writer) = self.writer {
                 unit.settings.push(member.setting());
                 fail::fail_point!("notary_recovery::before_import");
@@ -122,7 +125,10 @@ impl<'a> Collector<'a> {
             done = reached;
             let is_at_limit =
                 self.writer.is_some() && member.missing_cancellations >= cancellation_limit;
-            if member.failure.is_some() || is_at_limit || (stop_at_first && member.transactions > 0)
+            if member.failure.is_some()
+                || is_late
+                || is_at_limit
+                || (stop_at_first && member.transactions > 0)
             {
                 break;
             }

@@ -45,6 +45,8 @@ pub struct MemberReport {
     pub failure: Option<String>,
     /// The start of the next page, or `None` after the last.
     pub(super) next: Option<Cursor>,
+    /// The number of runs that have reached their time limit with this member.
+    pub(super) timeouts: u32,
 }
 
 impl MemberReport {
@@ -59,6 +61,7 @@ impl MemberReport {
             contradicted_cancellations: 0,
             failure: None,
             next: Some(0),
+            timeouts: 0,
         }
     }
 

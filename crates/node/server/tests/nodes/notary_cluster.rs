@@ -289,7 +289,7 @@ async fn worker_explains_what_it_cannot_use() {
     for refused in [
         notary::initialise(options(), false).await.err(),
         notary::recover(options(), false, &|_| {}, &pending).await.err(),
-        notary::resume(options(), Acceptance::default()).await.err(),
+        notary::resume(options(), Acceptance::default(), &|_| {}).await.err(),
     ] {
         assert!(matches!(refused, Some(NotaryCommandError::ClusterWorker)));
     }

@@ -52,13 +52,13 @@ pub(crate) async fn resume(
     world: &TestNetwork,
     worker: &str,
 ) -> Result<RecoveryReport, NotaryCommandError> {
-    let run = async |node| notary::resume(node, Acceptance::default()).await;
+    let run = async |node| notary::resume(node, Acceptance::default(), &|_| {}).await;
     command(world, worker, run).await
 }
 
 pub(crate) async fn resume_without_some_members(world: &TestNetwork) {
     let accepted = Acceptance { missing_members: true, ..Acceptance::default() };
-    let run = async |node| notary::resume(node, accepted).await;
+    let run = async |node| notary::resume(node, accepted, &|_| {}).await;
     command(world, "Notary", run).await.unwrap();
 }
 
