@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_flow::{Envelope, InboxId, PartitionSet, SessionMessage};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
-    ComponentGroup, FilteredTransaction, SignedTransaction, StateRef, TransactionSignature, TxId,
-    canonical,
+    ComponentGroup, FilteredTransaction, NotarisationResponse, SignedTransaction, StateRef,
+    TransactionSignature, TxId, canonical,
 };
 use quorate_storage::Store;
 use tokio::sync::watch;
@@ -33,6 +34,9 @@ const MAX_EXAMINED_BYTES: u64 = 8 * 1024 * 1024;
 /// The maximum size of a page. A tear-off with the most inputs has less than half of this size.
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
+/// The number of flows or inbox messages per database query.
+const SCAN_PAGE_SIZE: u32 = 1_000;
+
 /// A position among a member's transactions: the first half of a transaction id. A whole id would
 /// reveal a transaction that the notary may have no right to know.
 pub type Cursor = u128;
@@ -41,12 +45,14 @@ pub type Cursor = u128;
 /// encoding is a stored format as well as a wire format.
 type Evidence = (FilteredTransaction, TransactionSignature);
 
-/// Asks a member for the next page of the final transactions that `notary` has signed.
+/// Asks a member for the next page of the transactions that `notary` has signed.
 #[derive(Clone, BorshSerialize, BorshDeserialize)]
 pub struct EvidenceQuery {
     pub notary: Party,
     /// 0 for the first page.
     pub from: Cursor,
+    /// Makes the member refuse while it holds a decision of the notary that no page would show.
+    pub require_recorded: bool,
 }
 
 impl PeerQuery for EvidenceQuery {
@@ -109,10 +115,76 @@ async fn respond(
             "{peer} is not a worker of the notary {name} in the network map"
         )));
     }
+    // A decision moves from the inbox to a journal, and then to the ledger. Read in that order.
+    if query.require_recorded
+        && (has_decision_in_inbox(&store, network.serving_nodes(name)).await?
+            || has_signature_in_journal(&store, &query.notary).await?)
+    {
+        return Err(QueryFailure::refused(
+            "a flow has not recorded a decision of the notary; the member must let it \
+             continue, or kill it",
+        ));
+    }
     let message_limit = usize::try_from(network.parameters().max_message_size);
     let page = read_page(&store, &query, message_limit.unwrap_or(usize::MAX)).await?;
     store.advance_high_water_mark().await?;
     Ok(page)
+}
+
+async fn has_decision_in_inbox(
+    store: &Store,
+    workers: Vec<X500Name>,
+) -> Result<bool, quorate_storage::Error> {
+    for peer in workers {
+        let mut after = InboxId { peer, sequence: 0 };
+        loop {
+            let mut page = store.inbox(Some(&after), SCAN_PAGE_SIZE).await?;
+            page.retain(|message| message.id.peer == after.peer);
+            if page.iter().any(|message| is_decision(&message.envelope)) {
+                return Ok(true);
+            }
+            let Some(last) = page.pop() else { break };
+            after = last.id;
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether a message is a notary's signed response to a flow of this node.
+fn is_decision(envelope: &[u8]) -> bool {
+    let Ok(Envelope { from_initiator: false, body: SessionMessage::Data { payload, .. }, .. }) =
+        Envelope::decode(envelope)
+    else {
+        return false;
+    };
+    match NotarisationResponse::decode(&payload) {
+        Ok(NotarisationResponse::Signed(signatures)) => !signatures.is_empty(),
+        Ok(NotarisationResponse::SignedRefusal(_)) => true,
+        Ok(NotarisationResponse::Refused(_)) | Err(_) => false,
+    }
+}
+
+/// Returns whether a flow holds a signature of `notary` that its stored transaction lacks.
+async fn has_signature_in_journal(
+    store: &Store,
+    notary: &Party,
+) -> Result<bool, quorate_storage::Error> {
+    let mut after = None;
+    loop {
+        let page = store.unfinished_flows(PartitionSet::ALL, after, SCAN_PAGE_SIZE).await?;
+        for flow in &page.flows {
+            for id in flow.notarised_in_doubt(&notary.owning_key) {
+                let stored = store.transactions(&[id]).await?.remove(&id);
+                if stored.is_none_or(|it| evidence(&it.transaction).is_none()) {
+                    return Ok(true);
+                }
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(false);
+        }
+    }
 }
 
 /// Reads one page that fits in a message of `max_bytes`, or that has only one transaction.
@@ -123,7 +195,7 @@ pub async fn read_page(
 ) -> Result<EvidencePage, quorate_storage::Error> {
     let from = query.from.to_be_bytes();
     let limit = MAX_PAGE_TRANSACTIONS as u32 + 1;
-    let mut listed = store.final_transactions_from(&from, limit).await?;
+    let mut listed = store.transactions_from(&from, limit).await?;
     listed.extend(store.tombstones_from(&from, limit).await?);
     let void = store.void_transactions_from(&query.notary.name, &from, limit).await?;
     listed.extend(void.iter().map(|id| (*id, 0)));
@@ -150,7 +222,11 @@ pub async fn read_page(
     for id in &ids {
         let item = match archived.get(id) {
             Some(bytes) => Some(decode_evidence(id, bytes)?),
-            None => stored.get(id).and_then(|it| evidence(&it.transaction)),
+            // A peer's forgery in an in-flight transaction must not invalidate the page.
+            None => stored.get(id).and_then(|it| {
+                evidence(&it.transaction)
+                    .filter(|(_, signature)| it.is_final || signature.verify(id).is_ok())
+            }),
         };
         let item = item.filter(|(tear_off, _)| tear_off.notary() == Some(&query.notary));
         page_bytes += match &item {

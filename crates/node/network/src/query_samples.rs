@@ -91,7 +91,7 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
     let exchange = (1_i64, id, Direction::Sent, true, states, states);
     let delivery = (1_u32, vec![(transaction, vec![(parent, ticket)])]);
     let evidence = (vec![(tear_off.unwrap(), signature.clone())], vec![parent], None::<u128>);
-    let evidence_query = EvidenceQuery { notary, from: 0 };
+    let evidence_query = EvidenceQuery { notary, from: 0, require_recorded: true };
     let request =
         NotaryStatusRequest { nonce: [3; 16], states: vec![state], transactions: vec![id] };
     let status = NotaryStatus {

@@ -152,15 +152,15 @@ impl Store {
         Ok(counts.await?.pop().unwrap_or_default())
     }
 
-    /// Returns the ids and sizes in bytes of up to `limit` final transactions, ordered by id. The
-    /// first id is the lowest that is not less than `from`.
-    pub async fn final_transactions_from(
+    /// Returns the ids and sizes in bytes of up to `limit` final or in-flight transactions, ordered
+    /// by id. The first id is the lowest that is not less than `from`.
+    pub async fn transactions_from(
         &self,
         from: &[u8],
         limit: u32,
     ) -> Result<Vec<(TxId, u64)>, Error> {
         let sql = "SELECT tx_id, CAST(LENGTH(bytes) AS BIGINT) FROM transactions
-                   WHERE tx_id >= $1 AND status = 1 ORDER BY tx_id LIMIT $2";
+                   WHERE tx_id >= $1 AND status IN (0, 1) ORDER BY tx_id LIMIT $2";
         let operation = "listing transactions";
         let parameters = values![from, limit.min(MAX_ROWS)];
         let decode = |row: &Row| Ok((row.tx_id(0)?, row.count(1)?));

@@ -199,7 +199,8 @@ impl<'a> Collector<'a> {
 
     async fn fetch(&self, member: &X500Name, from: Cursor) -> std::result::Result<Page, PageError> {
         let notary = self.spent.notary.party();
-        let query = EvidenceQuery { notary, from };
+        let require_recorded = from == 0 && self.writer.is_some();
+        let query = EvidenceQuery { notary, from, require_recorded };
         let page = if self.is_own(member) {
             read_page(&self.node.prepared.store, &query, usize::MAX).await?
         } else {

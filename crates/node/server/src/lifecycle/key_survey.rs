@@ -107,7 +107,11 @@ impl KeySurvey {
     /// Stops the worker if the history lacks a spend of the member's next page. After a failure, it
     /// returns `None` and leaves `sample` unchanged.
     async fn compare_page(&self, sample: &mut Sample) -> Option<()> {
-        let query = EvidenceQuery { notary: self.notary.clone(), from: sample.next? };
+        let query = EvidenceQuery {
+            notary: self.notary.clone(),
+            from: sample.next?,
+            require_recorded: false,
+        };
         let page = self.peers.ask(&sample.member, query.clone(), MEMBER_TIMEOUT).await.ok()?;
         let mut spends = page.verify(&query)?;
         spends.retain(|_, inputs| !inputs.is_empty());
@@ -178,7 +182,8 @@ impl KeySurvey {
     async fn search(&self, member: &X500Name) -> Option<bool> {
         let mut next = Some(0);
         while let Some(from) = next {
-            let query = EvidenceQuery { notary: self.notary.clone(), from };
+            let query =
+                EvidenceQuery { notary: self.notary.clone(), from, require_recorded: false };
             let page = self.peers.ask(member, query.clone(), MEMBER_TIMEOUT).await.ok()?;
             if !page.verify(&query)?.is_empty() {
                 return Some(true);

@@ -261,7 +261,7 @@ async fn interrupted_pruning_keeps_backchains(on_postgres: bool) {
     let ArchiveError::Node(RecoveryError::Commit(CommitError::Fenced(_))) = error else {
         panic!("{error:?}");
     };
-    let listed = store.final_transactions_from(&[], 1_000).await.unwrap();
+    let listed = store.transactions_from(&[], 1_000).await.unwrap();
     let ids = Vec::from_iter(listed.into_iter().map(|(id, _)| id));
     assert_eq!(ids.len(), 10);
     for stored in store.transactions(&ids).await.unwrap().into_values() {

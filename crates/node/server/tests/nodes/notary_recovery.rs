@@ -264,7 +264,7 @@ async fn notary_refuses_a_database_that_is_bound_to_another_key() {
 
 /// The request for the transactions that a notary has signed, as a hostile member would build it.
 #[derive(BorshSerialize, BorshDeserialize)]
-struct EvidenceQuery(Party, u128);
+struct EvidenceQuery(Party, u128, bool);
 
 impl PeerQuery for EvidenceQuery {
     const NAME: &'static str = "notary-evidence";
@@ -281,7 +281,7 @@ async fn members_return_evidence_only_to_the_notary() {
     command(&world, "PartyB", async |options| {
         let hostile = OfflineNode::open(options).await.unwrap();
         let victim = name("PartyA");
-        let query = EvidenceQuery(notary, 0);
+        let query = EvidenceQuery(notary, 0, false);
         let refused = hostile.peers().ask(&victim, query, TIMEOUT).await;
         assert!(matches!(refused, Err(QueryError::Refused(_))), "{refused:?}");
     })

@@ -131,7 +131,7 @@ impl Store {
         rows.await?.iter().map(|row| row.tx_id(0)).collect()
     }
 
-    /// Like [`Store::final_transactions_from`], for pruned transactions. The sizes are those of the
+    /// Like [`Store::transactions_from`], for pruned transactions. The sizes are those of the
     /// proofs of their spends.
     pub async fn tombstones_from(
         &self,
