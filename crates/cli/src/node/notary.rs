@@ -74,6 +74,9 @@ enum Command {
         /// Count what is missing, and write nothing
         #[arg(long)]
         dry_run: bool,
+        /// Only respond to the recovery on another worker of this validating notary, until it resumes
+        #[arg(long, conflicts_with = "dry_run")]
+        serve: bool,
     },
     /// Ask the members once more, show the result of the recovery and let the notary sign again
     Resume {
@@ -120,7 +123,12 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         Command::Migrate(arguments) => migrate::run(arguments, node).await,
         Command::Retire { abandon_vault, output } => retire(node, &output, abandon_vault).await,
         Command::Snapshot(command) => snapshot::run(command, node).await,
-        Command::Recover { dry_run } => recover(node, dry_run).await,
+        Command::Recover { serve: true, .. } => {
+            show!("Responding to the recovery on another worker until the notary resumes.");
+            notary::serve(node).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Recover { dry_run, .. } => recover(node, dry_run).await,
         Command::Resume {
             accept_missing_members: missing_members,
             accept_double_spends: double_spends,

@@ -13,6 +13,7 @@ mod retire;
 pub mod snapshot;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_identity::X500Name;
@@ -23,7 +24,8 @@ use quorate_node::restore::{
 };
 use quorate_node::seal::check_not_migrated;
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
-use quorate_node_network::peer_queries::PendingQueries;
+use quorate_node_network::notary_evidence;
+use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{CommitError, NotaryRepair, Relevance, Store, UnitOfWork, Writer};
 
@@ -36,6 +38,9 @@ pub use self::retire::{RetirementError, retire};
 /// The lease under which the commands write to spent states without being the node's active
 /// instance. A second command takes it from the first.
 const COMMAND_LEASE: &str = "notary command";
+
+/// The poll interval of [`serve`]. It is short, because a waiting instance needs the P2P port.
+const RESUME_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const QUARANTINE_REASON: &str = "the notary is being recovered, and signs again only after \
      `quorate notary resume`";
@@ -70,6 +75,9 @@ pub enum NotaryCommandError {
     /// There is no recovery to conclude.
     #[error("no recovery has been started on this node; run `quorate notary recover` first")]
     NoRecovery,
+    /// There is no recovery to respond to.
+    #[error("the notary is not quarantined; run `quorate notary recover` on another worker first")]
+    NotQuarantined,
     /// The recovery has a flaw that the operator has not accepted.
     #[error(
         "the notary stays quarantined, because {}",
@@ -129,7 +137,7 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
             return Err(NotaryCommandError::AlreadyInitialised);
         }
         let collector = Collector::new(node, spent, None, &|_| {});
-        let asked = members(node, spent).into_iter().chain(former_members(node));
+        let asked = without_other_workers(node, spent).into_iter().chain(former_members(node));
         let asked = asked.filter(|_| !is_new_key);
         let asked = futures::stream::iter(asked).map(MemberReport::new);
         let searches = asked.map(|member| collector.search(member));
@@ -222,6 +230,27 @@ pub async fn recover(
     .await
 }
 
+/// Returns this worker's transactions to the recovery on another worker, until the notary resumes.
+/// A quarantined instance cannot do that, because it has closed its ports.
+///
+/// # Errors
+/// Returns [`NotaryCommandError::NotQuarantined`], or an error of the database.
+pub async fn serve(options: NodeOptions) -> Result<()> {
+    with_notary(options, async |node, spent| {
+        if spent.store.quarantine_status().await?.is_none() {
+            return Err(NotaryCommandError::NotQuarantined);
+        }
+        let mut router = QueryRouter::new();
+        notary_evidence::serve(&mut router, &node.prepared.store, &node.prepared.network);
+        node.serve(router);
+        while spent.store.quarantine_status().await?.is_some() {
+            tokio::time::sleep(RESUME_POLL_INTERVAL).await;
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Asks all members again from the start, ends the recovery that [`recover`] started on this node,
 /// and lifts the quarantine. Waiting instances and workers then take over by themselves. Returns
 /// the result of the recovery. `on_progress` is as for [`recover`].
@@ -305,9 +334,19 @@ async fn release_overridden(writer: &Writer) -> Result<()> {
     Ok(())
 }
 
-/// Returns the nodes that may hold the notary's signatures, including this one. The other workers
-/// are left out, because the quarantine closes their ports.
+/// Returns the nodes that a recovery asks, including this one. The other workers store the members'
+/// transactions only if the notary is validating, and respond through [`serve`].
 fn members(node: &OfflineNode, spent: &SpentStates<'_>) -> Vec<X500Name> {
+    let network = Arc::clone(&node.prepared.network.borrow());
+    let notary = spent.notary.party();
+    if network.notaries().iter().any(|it| it.identity == notary && it.validating) {
+        return network.member_names().into_iter().cloned().collect();
+    }
+    without_other_workers(node, spent)
+}
+
+/// Returns all nodes except the notary's other workers.
+fn without_other_workers(node: &OfflineNode, spent: &SpentStates<'_>) -> Vec<X500Name> {
     let network = Arc::clone(&node.prepared.network.borrow());
     let own = &node.prepared.configuration.my_legal_name;
     let names = network.member_names().into_iter();

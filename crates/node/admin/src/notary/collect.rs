@@ -104,7 +104,7 @@ impl<'a> Collector<'a> {
                     unit.notary_repair = Some(NotaryRepair::Import(SignedSpends {
                         member: member.name.clone(),
                         // A validating notary also stores what it has signed but never sent.
-                        is_proof: !self.is_own(&member.name),
+                        is_proof: !self.is_worker(&member.name),
                         spends,
                         cancelled: page.cancelled,
                     }));
@@ -139,6 +139,11 @@ impl<'a> Collector<'a> {
 
     fn is_own(&self, member: &X500Name) -> bool {
         *member == self.node.prepared.configuration.my_legal_name
+    }
+
+    fn is_worker(&self, member: &X500Name) -> bool {
+        let network = self.node.prepared.network.borrow();
+        self.is_own(member) || network.can_act_for(member, self.spent.notary.name())
     }
 
     fn advance(&self, fraction: f64) {

@@ -229,6 +229,40 @@ async fn workers_recover_their_shared_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn other_validating_worker_returns_a_withheld_spend() {
+    let shared = tempfile::tempdir().unwrap();
+    let section = format!(
+        r#"notary {{ validating = true, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
+        name("Service"),
+        shared.path().display()
+    );
+    let workers = ["Notary", "Worker"].map(|worker| node_spec(worker).with(&section));
+    let parties = ["PartyA", "PartyB"].map(node_spec);
+    let world = TestNetwork::new(parties.into_iter().chain(workers).collect()).await;
+    let [a, b, worker] = world.start_all(["PartyA", "PartyB", "Worker"]).await;
+    let (_, paid) = spend_coin(&a, &b).await;
+    stop_all([a, b, worker]).await;
+    delete(shared.path(), "spent.db");
+
+    let of_worker = |report: RecoveryReport| {
+        report.members.into_iter().find(|it| it.name == name("Worker")).unwrap()
+    };
+    assert!(!of_worker(recover(&world, "Notary", false).await).is_complete());
+    let serving = command(&world, "Worker", async |node| notary::serve(node).await.unwrap());
+    let recovering = async {
+        let member = until("the worker responds", async || {
+            let member = of_worker(recover(&world, "Notary", false).await);
+            member.is_complete().then_some(member)
+        })
+        .await;
+        assert_eq!(member.missing, 1, "{paid} was not returned");
+        resume_without_some_members(&world).await;
+    };
+    tokio::join!(Box::pin(serving), Box::pin(recovering));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn notary_signs_only_after_one_initialisation() {
     let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
     let specs = two_parties_and_notary().into_iter();
