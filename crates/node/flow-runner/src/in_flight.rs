@@ -204,9 +204,12 @@ impl InFlightResolver {
             let states = Vec::from_iter(group.iter().flat_map(|(_, it)| &it.states).copied());
             let ids: Vec<TxId> = group.iter().map(|(_, it)| it.tx).collect();
             let peers = &self.peers;
+            let database = Some((&self.store, &self.writer));
             let network = &network;
             let notary = &group[0].0;
-            asking.push(async move { ask_notary(peers, network, notary, &states, &ids).await });
+            asking.push(async move {
+                ask_notary(peers, database, network, notary, &states, &ids).await
+            });
         }
         let responses = join_all(asking).await;
         for (group, response) in groups.iter().zip(responses) {

@@ -4,7 +4,7 @@
 //! database that was rolled back. [`ask_notary`] is the client and [`NotaryStatusServer`]
 //! the server. [`missing_signatures`] completes a transaction that the notary has committed.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -17,10 +17,12 @@ use quorate_ledger::{
     HashedTxId, NotarisationRequest, NotaryStatusRequest, SignedNotaryStatus, SignedTransaction,
     StateRef, TransactionSignature, TxId, try_sign_batch,
 };
+use quorate_messaging::{MAX_WITNESS_BYTES, OutboundQueue as _};
 use quorate_node_network::ledger_queries::FetchSignatures;
 use quorate_node_network::notary_queries::StatusQuery;
+use quorate_node_network::witness::{Witnesses, keep_status_witness, status_witness};
 use quorate_notary::cluster::Worker;
-use quorate_storage::{NotaryCommit, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, NotaryCommit, Store, UnitOfWork, Writer};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -57,8 +59,11 @@ pub struct NotaryStatusError {
 ///
 /// A former notary is not asked, because its key proves nothing. Its final history gives the
 /// signatures, all other `transactions` count as cancelled, and `states` are not looked up.
+///
+/// A caller that may record the result must pass its `database`, which keeps the worker's witness.
 pub async fn ask_notary(
     client: &PeerClient,
+    database: Option<(&Store, &Writer)>,
     network: &NetworkSnapshot,
     notary: &Party,
     states: &[StateRef],
@@ -82,13 +87,34 @@ pub async fn ask_notary(
             transactions: transactions.to_vec(),
         };
         let ask = |worker: X500Name| async move {
-            let query = client.ask(&worker, StatusQuery(request.clone()), QUERY_TIMEOUT);
-            let status = query.await?.verify(&notary.owning_key, request);
-            status.ok_or(WorkerFailure::NotSigned)
+            ask_worker(client, database, notary, &worker, request).await
         };
         let page = ask_any_worker(&notary.name, &mut workers, ask).await?;
         status.spent.extend(page.spent);
         status.signatures.extend(page.signatures);
+    }
+    Ok(status)
+}
+
+async fn ask_worker(
+    client: &PeerClient,
+    database: Option<(&Store, &Writer)>,
+    notary: &Party,
+    worker: &X500Name,
+    request: &NotaryStatusRequest,
+) -> Result<NotaryStatus, WorkerFailure> {
+    let witness = match database {
+        Some((store, _)) => status_witness(store, worker).await?,
+        None => None,
+    };
+    let query = StatusQuery { request: request.clone(), witness };
+    let (signed, witness) = client.ask(worker, query, QUERY_TIMEOUT).await?;
+    let status = signed.verify(&notary.owning_key, request).ok_or(WorkerFailure::NotSigned)?;
+    if let Some((_, writer)) = database
+        && let Some(witness) = witness.filter(|it| it.len() <= MAX_WITNESS_BYTES)
+        && status != NotaryStatus::default()
+    {
+        writer.commit(keep_status_witness(worker, &witness)).await?;
     }
     Ok(status)
 }
@@ -201,6 +227,10 @@ enum WorkerFailure {
     NotSigned,
     #[error("the worker does not have the transaction, or has archived it")]
     Incomplete,
+    #[error("this node cannot read the worker's witness")]
+    Read(#[from] quorate_storage::Error),
+    #[error("this node cannot store the worker's witness")]
+    Commit(#[from] CommitError),
 }
 
 /// Tries each worker once. The next worker is asked as soon as a query fails or is slow. The worker
@@ -288,19 +318,28 @@ pub struct NotaryStatusServer {
 }
 
 impl NotaryStatusServer {
-    pub fn register(self, router: &mut QueryRouter) {
-        router.register(move |_, query: StatusQuery| self.clone().respond(query.0));
+    pub fn register(self, router: &mut QueryRouter, witnesses: Weak<Witnesses>) {
+        router.register(move |peer, query: StatusQuery| {
+            self.clone().respond(witnesses.clone(), peer, query)
+        });
     }
 
     async fn respond(
         self,
-        request: NotaryStatusRequest,
-    ) -> Result<SignedNotaryStatus, QueryFailure> {
+        witnesses: Weak<Witnesses>,
+        peer: X500Name,
+        query: StatusQuery,
+    ) -> Result<(SignedNotaryStatus, Option<Vec<u8>>), QueryFailure> {
+        let StatusQuery { request, witness } = query;
         if request.states.len().max(request.transactions.len()) > MAX_PAGE_SIZE {
             return Err(QueryFailure::refused(format!(
                 "a query may name at most {MAX_PAGE_SIZE} states and as many transactions"
             )));
         }
+        let witnesses =
+            witnesses.upgrade().ok_or_else(|| QueryFailure::refused("this worker is stopping"))?;
+        // The response replaces the peer's witness, which may be the only evidence of a rollback.
+        witnesses.check_witness(peer, witness).await.map_err(QueryFailure::internal)?;
         self.barrier.before_read().await?;
         let consumers = self.store.consumers(&request.states).await?;
         let committed = Vec::from_iter(self.store.notarised(&request.transactions).await?);
@@ -316,7 +355,8 @@ impl NotaryStatusServer {
             SignedNotaryStatus::sign(&key, &request, status)
         };
         let signed = blocking("signing a notary status", sign).await;
-        signed.map_err(QueryFailure::internal)?.map_err(QueryFailure::internal)
+        let signed = signed.map_err(QueryFailure::internal)?.map_err(QueryFailure::internal)?;
+        Ok((signed, witnesses.witness().map(|it| it.to_vec())))
     }
 }
 

@@ -28,11 +28,16 @@ impl PeerQuery for IsOpen {
 
 /// Asks a worker which states are spent, and which transactions the notary has signed.
 #[derive(BorshSerialize, BorshDeserialize)]
-pub struct StatusQuery(pub NotaryStatusRequest);
+pub struct StatusQuery {
+    pub request: NotaryStatusRequest,
+    /// The witness that the caller has kept from an earlier response of this worker.
+    pub witness: Option<Vec<u8>>,
+}
 
 impl PeerQuery for StatusQuery {
     const NAME: &'static str = "notary-status";
-    type Response = SignedNotaryStatus;
+    /// The status, and a witness that covers it.
+    type Response = (SignedNotaryStatus, Option<Vec<u8>>);
 }
 
 /// Requests a [`Report`] from a worker of the same notary.

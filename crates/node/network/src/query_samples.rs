@@ -135,8 +135,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         verified_reply::<EvidenceQuery>(evidence, move |page| {
             page.verify(&evidence_query).is_some()
         }),
-        query::<StatusQuery>(&request),
-        verified_reply::<StatusQuery>(status, move |status| {
+        query::<StatusQuery>((&request, Some(vec![6_u8]))),
+        verified_reply::<StatusQuery>((status, None::<Vec<u8>>), move |(status, _)| {
             status.verify(&signer, &request).is_some()
         }),
         query::<FetchSignatures>((id, [2_u8; 32])),

@@ -33,7 +33,7 @@ use quorate_messaging::{
 use quorate_notary::cluster::Worker;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_runtime::{Backoff, Shutdown, Tasks};
-use quorate_storage::{CommitError, Error as StoreError, Position, Store};
+use quorate_storage::{CommitError, Error as StoreError, Position, Store, UnitOfWork};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -53,8 +53,8 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Maximum number of members that a survey asks at a time.
 const SURVEY_CONCURRENCY: usize = 64;
-/// Maximum number of witnesses that one member returns in a survey.
-const MAX_SURVEY_WITNESSES: usize = 16;
+/// Maximum number of witnesses that one member returns in a survey: two for each worker.
+const MAX_SURVEY_WITNESSES: usize = 32;
 /// The poll interval while a survey waits for a firewall bridge to connect.
 const BRIDGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay before retrying after the database or the HSM has failed.
@@ -149,6 +149,25 @@ fn fellow_workers(network: &NetworkSnapshot, node: &X500Name) -> BTreeSet<X500Na
     workers.filter(|worker| worker != node).collect()
 }
 
+fn status_setting(worker: &X500Name) -> String {
+    format!("statusWitness {worker}")
+}
+
+/// Returns the witness of a worker's last status response. It is kept apart from the witness of the
+/// worker's messages, because either may be the newer one.
+pub async fn status_witness(
+    store: &Store,
+    worker: &X500Name,
+) -> Result<Option<Vec<u8>>, StoreError> {
+    let stored = store.setting(&status_setting(worker)).await?;
+    Ok(stored.and_then(|json| serde_json::from_str(&json).ok()))
+}
+
+/// Returns the change that replaces the [`status_witness`] of `worker`.
+pub fn keep_status_witness(worker: &X500Name, witness: &[u8]) -> UnitOfWork {
+    UnitOfWork::setting(status_setting(worker), Some(serde_json::json!(witness).to_string()))
+}
+
 /// Responds to the surveys of other members.
 pub fn serve(
     router: &mut QueryRouter,
@@ -161,10 +180,12 @@ pub fn serve(
         let store = store.clone();
         let workers = fellow_workers(&network.borrow(), &peer);
         let mut nodes = vec![peer];
-        nodes.extend(workers.into_iter().take(MAX_SURVEY_WITNESSES - 1));
+        nodes.extend(workers.into_iter().take(MAX_SURVEY_WITNESSES / 2 - 1));
         async move {
             let mut witnesses = Vec::new();
             for node in nodes {
+                let of_status = status_witness(&store, &node).await?;
+                witnesses.extend(of_status.map(|witness| (node.clone(), witness)));
                 let stored = store.witness(&node).await?;
                 witnesses.extend(stored.map(|witness| (node, witness)));
             }

@@ -279,7 +279,9 @@ impl<'a> DepositRecovery<'a> {
         }
         for (notary, transactions) in by_notary {
             let ids = Vec::from_iter(transactions.iter().map(|it| it.id()));
-            let Ok(mut status) = ask_notary(node.peers(), &network, &notary, &[], &ids).await
+            let database = Some((&node.prepared.store, self.ledger.writer));
+            let Ok(mut status) =
+                ask_notary(node.peers(), database, &network, &notary, &[], &ids).await
             else {
                 silent.insert(notary);
                 continue;

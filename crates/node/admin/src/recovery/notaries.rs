@@ -235,7 +235,8 @@ impl Comparison<'_> {
             }
             None => "it is not in the network map, or is distrusted".to_owned(),
             Some(notary) => {
-                match ask_notary(self.node.peers(), &network, notary, states, ids).await {
+                let database = Some((&self.node.prepared.store, self.ledger.writer));
+                match ask_notary(self.node.peers(), database, &network, notary, states, ids).await {
                     Ok(status) => return status,
                     Err(error) => error_chain(&error),
                 }

@@ -404,7 +404,7 @@ impl<'a> Startup<'a> {
     }
 
     /// Returns the handlers for the queries of peers.
-    fn query_router(&self) -> QueryRouter {
+    fn query_router(&self, witnesses: &Arc<Witnesses>) -> QueryRouter {
         let mut queries = QueryRouter::new();
         let store = &self.prepared.store;
         let network = &self.prepared.network;
@@ -418,7 +418,7 @@ impl<'a> Startup<'a> {
             open_notaries::serve(&mut queries, !notary.service.closed);
         }
         if let Some(server) = self.notary_status.get() {
-            server.clone().register(&mut queries);
+            server.clone().register(&mut queries, Arc::downgrade(witnesses));
             ledger_queries::serve_signatures(
                 &mut queries,
                 store.clone(),
@@ -450,7 +450,7 @@ impl<'a> Startup<'a> {
             network: prepared.network.clone(),
             shutdown: self.core.shutdown().clone(),
         });
-        let mut queries = self.query_router();
+        let mut queries = self.query_router(&witnesses);
         queries.delay_until(&witnesses.cleared());
         // Probes are not delayed, because they would occupy the slots that witness queries need.
         let cleared = witnesses.cleared();

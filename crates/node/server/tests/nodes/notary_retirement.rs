@@ -68,7 +68,7 @@ async fn status(
     command(world, "PartyA", async |options| {
         let node = Box::pin(OfflineNode::open(options)).await.unwrap();
         let network = Arc::clone(&node.prepared.network.borrow());
-        let status = ask_notary(node.peers(), &network, notary, &[], ids).await;
+        let status = ask_notary(node.peers(), None, &network, notary, &[], ids).await;
         node.close().await;
         node.prepared.store.close().await;
         status
