@@ -457,14 +457,16 @@ async fn signature_that_is_not_final_is_not_missed() {
     };
     let store = connect_store(&lost.world.directory("PartyB")).await;
     commit(&store, UnitOfWork::receive(vec![received])).await;
+    // A signer that lacks another party's signature keeps a notarised transaction in flight.
+    edit_database(&lost.world, "PartyB", "UPDATE transactions SET status = 0").await;
     let report = recover(&lost.world, "Notary", false).await;
     assert_contains(&report.to_string(), "has not recorded");
+    assert!(lost.is_spent(lost.coin).await, "the refusal hides a recorded spend");
 
-    // A signer that lacks another party's signature keeps a notarised transaction in flight.
-    let sql = "DELETE FROM inbox; UPDATE transactions SET status = 0";
-    edit_database(&lost.world, "PartyB", sql).await;
-    recover(&lost.world, "Notary", false).await;
-    assert!(lost.is_spent(lost.coin).await);
+    edit_database(&lost.world, "PartyB", "DELETE FROM inbox").await;
+    let report = recover(&lost.world, "Notary", false).await;
+    let member = report.members.iter().find(|it| it.name == name("PartyB")).unwrap();
+    assert_eq!((member.is_complete(), member.transactions), (true, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
