@@ -93,9 +93,15 @@ impl<'a> Collector<'a> {
         let started = Instant::now();
         let cancellation_limit = member.missing_cancellations + MAX_NEW_CANCELLATIONS;
         let time_limit = MEMBER_TIMEOUT * member.timeouts.saturating_add(1);
+        if member.next == Some(0) {
+            member.restart();
+        }
+        let mut refusal = None;
         while let Some(from) = member.next {
             let mut unit = UnitOfWork::new();
-            match self.fetch_with_retries(&member.name, from).await {
+            let require_recorded = from == 0 && self.writer.is_some() && refusal.is_none();
+            let query = EvidenceQuery { notary: self.spent.notary.party(), from, require_recorded };
+            match self.fetch_with_retries(&member.name, &query).await {
                 Ok((spends, page)) => {
                     self.compare(&spends, &mut member).await?;
                     self.compare_cancellations(&page.cancelled, &mut member).await?;
@@ -109,7 +115,16 @@ impl<'a> Collector<'a> {
                         cancelled: page.cancelled,
                     }));
                 }
+                // A hostile payer can cause this refusal, which must not hide the recorded spends.
+                Err(error @ PageError::Query(QueryError::Refused(_))) if require_recorded => {
+                    refusal = Some(error_chain(&error));
+                    continue;
+                }
                 Err(error) => member.failure = Some(error_chain(&error)),
+            }
+            if member.is_complete() && refusal.is_some() {
+                member.next = Some(0);
+                member.failure = refusal.take();
             }
             let is_late = started.elapsed() >= time_limit;
             member.timeouts += u32::from(is_late);
@@ -191,27 +206,28 @@ impl<'a> Collector<'a> {
     async fn fetch_with_retries(
         &self,
         member: &X500Name,
-        from: Cursor,
+        query: &EvidenceQuery,
     ) -> std::result::Result<Page, PageError> {
         for _ in 1..MAX_ATTEMPTS {
-            match self.fetch(member, from).await {
+            match self.fetch(member, query).await {
                 Err(PageError::Query(_)) => tokio::time::sleep(RETRY_DELAY).await,
                 result => return result,
             }
         }
-        self.fetch(member, from).await
+        self.fetch(member, query).await
     }
 
-    async fn fetch(&self, member: &X500Name, from: Cursor) -> std::result::Result<Page, PageError> {
-        let notary = self.spent.notary.party();
-        let require_recorded = from == 0 && self.writer.is_some();
-        let query = EvidenceQuery { notary, from, require_recorded };
+    async fn fetch(
+        &self,
+        member: &X500Name,
+        query: &EvidenceQuery,
+    ) -> std::result::Result<Page, PageError> {
         let page = if self.is_own(member) {
-            read_page(&self.node.prepared.store, &query, usize::MAX).await?
+            read_page(&self.node.prepared.store, query, usize::MAX).await?
         } else {
             let asking = self.node.peers().ask(member, query.clone(), PAGE_TIMEOUT);
             asking.await?
         };
-        Ok((page.verify(&query).ok_or(PageError::Invalid)?, page))
+        Ok((page.verify(query).ok_or(PageError::Invalid)?, page))
     }
 }
