@@ -290,6 +290,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn wildcard_accepts_both_families_and_reports_ipv4_peers_as_ipv4() {
+        for wildcard in ["0.0.0.0", "[::]", "::", ""] {
+            let listener = Listener::bind("test", &format!("{wildcard}:0")).await.unwrap();
+            let port = listener.address().port();
+            assert!(Listener::bind("test", &format!("localhost:{port}")).await.is_err());
+            let (sender, mut peers) = tokio::sync::mpsc::unbounded_channel();
+            tokio::spawn(listener.serve(Tasks::new("test"), move |_, peer| {
+                sender.send(peer).unwrap();
+                Some(async {})
+            }));
+            for host in ["127.0.0.1", "::1"] {
+                if std::net::TcpListener::bind((host, 0)).is_ok() {
+                    let client = TcpStream::connect((host, port)).await.unwrap();
+                    assert_eq!(peers.recv().await, client.local_addr().ok());
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
     async fn oldest_evictable_connection_loses_its_slot() {
         let slots = Slots::new(3);
         let acquire = |evictable| slots.try_acquire(evictable, |evictable| *evictable);
