@@ -168,7 +168,7 @@ pub(crate) async fn connect(options: Options) -> Result<Client, ClientError> {
 
 pub(crate) fn client_options(args: &ConnectionArgs) -> anyhow::Result<Options> {
     let addresses = if args.address.is_empty() {
-        vec![format!("{}:{}", args.host, args.port)]
+        vec![format!("{}:{}", quorate_runtime::net::bracketed(&args.host), args.port)]
     } else {
         args.address.clone()
     };

@@ -106,7 +106,7 @@ fn listen(
     http::serve_with(listener, tasks, move |mut tcp| {
         let tls = tls.clone();
         let router = router.clone();
-        let peer = tcp.peer_addr().ok().and_then(|peer| {
+        let peer = tcp.peer_addr().map(quorate_runtime::net::canonical).ok().and_then(|peer| {
             Some(Peer { address: peer.ip(), _permit: connections.admit(client(peer.ip()), limit)? })
         });
         async move {

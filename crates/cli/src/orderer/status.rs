@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -86,8 +85,8 @@ pub(super) async fn run(
 /// Converts a listen address to an address to connect to, replacing a wildcard IP address with
 /// `localhost`.
 fn connect_address(listen_address: &str) -> String {
-    match listen_address.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_unspecified() => format!("localhost:{}", address.port()),
+    match listen_address.rsplit_once(':') {
+        Some(("" | "0.0.0.0" | "::" | "[::]", port)) => format!("localhost:{port}"),
         _ => listen_address.to_owned(),
     }
 }

@@ -308,7 +308,9 @@ impl fmt::Display for DatabaseUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Postgres { servers, database, .. } => {
-                let address = |server: &ServerAddress| format!("{}:{}", server.host, server.port);
+                let address = |server: &ServerAddress| {
+                    format!("{}:{}", quorate_runtime::net::bracketed(&server.host), server.port)
+                };
                 let servers = Vec::from_iter(servers.iter().map(address)).join(",");
                 write!(f, "postgres://{servers}/{database}")
             }

@@ -203,7 +203,7 @@ impl Servers {
 
     fn address(&self, server: usize) -> String {
         let options = &self.servers[server];
-        format!("{}:{}", options.get_host(), options.get_port())
+        format!("{}:{}", quorate_runtime::net::bracketed(options.get_host()), options.get_port())
     }
 
     fn observe(&self, server: usize, timeline: Option<u32>) {

@@ -19,11 +19,11 @@ use hyper_util::rt::TokioIo;
 use quorate_blockstore::PruneSummary;
 use quorate_fabric::BlockNumber;
 use quorate_identity::mutual_tls::ClientTls;
+use quorate_runtime::net;
 use rustls_pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -264,7 +264,7 @@ impl AdminClient {
         let work = async {
             let unreachable =
                 |source| AdminError::Unreachable { address: self.address.clone(), source };
-            let stream = TcpStream::connect(&self.address).await.map_err(unreachable)?;
+            let stream = net::connect(&self.address).await.map_err(unreachable)?;
             let _ = stream.set_nodelay(true);
             let request = self.build_request(method, path, form)?;
             let Some(tls) = &self.tls else {

@@ -36,6 +36,7 @@ pub mod http_client;
 pub mod in_use;
 pub mod listener;
 pub mod metrics;
+pub mod net;
 pub mod operations;
 pub mod tasks;
 pub mod telemetry;

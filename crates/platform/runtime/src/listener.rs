@@ -11,15 +11,16 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::net;
 use crate::tasks::{Tasks, lock};
 
 /// The number of connections that the kernel queues until they are accepted.
@@ -56,37 +57,30 @@ impl Listener {
     /// # Errors
     /// Returns an error if the address cannot be resolved or bound.
     pub async fn bind(endpoint: &'static str, address: &str) -> Result<Self, BindError> {
-        let bound = async {
-            let candidates: Vec<_> = if address.rfind(':') == Some(0) {
-                // IPv4 is the fallback for hosts without IPv6.
-                let any = ["[::]", "0.0.0.0"].map(|host| format!("{host}{address}"));
-                any.iter().filter_map(|any| any.parse().ok()).collect()
-            } else {
-                lookup_host(address).await?.collect()
-            };
-            let mut bound = Err(io::Error::other("could not resolve to any address"));
-            for candidate in candidates {
-                bound = bound.or_else(|_| Self::bind_resolved(endpoint, candidate));
-            }
-            bound
-        };
-        bound.await.map_err(|source| BindError { endpoint, address: address.to_owned(), source })
+        let resolved = net::resolve(address).await.and_then(net::preferred);
+        let bound = resolved.and_then(|resolved| Self::bind_resolved(endpoint, resolved));
+        bound.map_err(|source| BindError { endpoint, address: address.to_owned(), source })
     }
 
-    /// Binds an IP address and port.
+    /// Binds an IP address and port. Both `0.0.0.0` and `::` mean every IPv4 and IPv6 address of
+    /// this host, and are reported as `0.0.0.0`.
     ///
     /// # Errors
     /// Returns an error if the port is in use or privileged, or the address is not this host's.
     pub fn bind_resolved(endpoint: &'static str, address: SocketAddr) -> io::Result<Self> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        let mut address = net::canonical(address);
+        let socket = if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+            match listen((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+                // The host may lack IPv6.
+                Err(error) if error.kind() != io::ErrorKind::AddrInUse => listen(address)?,
+                bound => bound?,
+            }
+        } else {
+            listen(address)?
         };
-        // A restarted server must be able to bind its port while connections of the previous
-        // process are still in TIME_WAIT.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        Ok(Self { endpoint, address: socket.local_addr()?, socket: socket.listen(BACKLOG)? })
+        address.set_port(socket.local_addr()?.port());
+        Ok(Self { endpoint, socket, address })
     }
 
     /// Returns the server's name for logs and errors, such as `operations endpoint`.
@@ -104,7 +98,12 @@ impl Listener {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        accept_loop(self.endpoint, &tasks, || self.socket.accept(), admit).await;
+        accept_loop(self.endpoint, &tasks, || self.accept(), admit).await;
+    }
+
+    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        let (tcp, peer) = self.socket.accept().await?;
+        Ok((tcp, net::canonical(peer)))
     }
 
     /// Accepts and immediately closes every connection, until the future is dropped.
@@ -113,6 +112,19 @@ impl Listener {
             next_connection(self.endpoint, || self.socket.accept()).await;
         }
     }
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if address.is_ipv6() {
+        // The default depends on `net.ipv6.bindv6only`.
+        socket2::SockRef::from(&socket).set_only_v6(false)?;
+    }
+    // A restarted server must be able to bind its port while connections of the previous process
+    // are still in TIME_WAIT.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 impl AsFd for Listener {

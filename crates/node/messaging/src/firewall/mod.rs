@@ -447,10 +447,9 @@ fn in_process_endpoint(hub: Arc<Hub>, tasks: Tasks) -> Endpoint {
 }
 
 fn socket_address(key: &'static str, address: &HostAndPort) -> Result<SocketAddr, FirewallError> {
-    let no_address = || io::Error::other("the host name resolves to no address");
     (address.host.as_str(), address.port)
         .to_socket_addrs()
-        .and_then(|mut found| found.next().ok_or_else(no_address))
+        .and_then(quorate_runtime::net::preferred)
         .map_err(|source| address_error(key, address, source))
 }
 

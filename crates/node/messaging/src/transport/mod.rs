@@ -9,13 +9,12 @@ pub(crate) mod query_frame;
 use std::io;
 use std::time::Duration;
 
+use quorate_runtime::net;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 
 pub use address::{AddressError, HostAndPort};
 
-/// Maximum number of IP addresses that are tried for one host name.
-const MAX_RESOLVED_ADDRESSES: usize = 8;
 /// Idle time before TCP keepalive probes start. AMQP heartbeats detect failures sooner, so this
 /// matters only for connections whose handshake is incomplete.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -41,22 +40,13 @@ pub(crate) enum ConnectError {
 
 /// Resolves `address` and connects to the first of its IP addresses that accepts.
 pub(crate) async fn connect(address: &HostAndPort) -> Result<TcpStream, ConnectError> {
-    let found = lookup_host((address.host.as_str(), address.port))
+    let found = net::resolve(&address.to_string())
         .await
         .map_err(|error| ConnectError::Resolve(address.clone(), error))?;
-    let mut last_error =
-        io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
-    for candidate in found.take(MAX_RESOLVED_ADDRESSES) {
-        match TcpStream::connect(candidate).await {
-            Ok(tcp) => {
-                configure_socket(&tcp)
-                    .map_err(|error| ConnectError::Connect(address.clone(), error))?;
-                return Ok(tcp);
-            }
-            Err(error) => last_error = error,
-        }
-    }
-    Err(ConnectError::Connect(address.clone(), last_error))
+    let failed = |error| ConnectError::Connect(address.clone(), error);
+    let tcp = net::connect_any(found).await.map_err(failed)?;
+    configure_socket(&tcp).map_err(failed)?;
+    Ok(tcp)
 }
 
 /// Sets `TCP_NODELAY` and TCP keepalive on an inbound or outbound connection.

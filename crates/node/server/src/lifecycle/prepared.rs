@@ -220,10 +220,8 @@ impl PreparedNode {
             address: listen.to_string(),
             source,
         };
-        let mut resolved =
-            (listen.host(), listen.port()).to_socket_addrs().map_err(address_error)?;
-        let no_address = || std::io::Error::other("the host name resolves to no address");
-        let address = resolved.next().ok_or_else(|| address_error(no_address()))?;
+        let resolved = (listen.host(), listen.port()).to_socket_addrs();
+        let address = resolved.and_then(quorate_runtime::net::preferred).map_err(address_error)?;
         let mut options =
             quorate_messaging::Options::new(self.instance_info.legal_name.clone(), address);
         options.additional_names = self.served_names();

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_identity::mutual_tls::{CertificateSummary, ClientTls, failure_text};
-use quorate_runtime::Tasks;
+use quorate_runtime::{Tasks, net};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -63,7 +63,7 @@ impl Destination {
 
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.host, self.port)
+        write!(f, "{}:{}", net::bracketed(&self.host), self.port)
     }
 }
 
@@ -167,9 +167,8 @@ pub async fn dial(
     tasks: &Tasks,
 ) -> Result<(Link, Driver), ConnectError> {
     let to_error = |text: String| ConnectError(text.into());
-    let host = &destination.host;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let tcp = TcpStream::connect((host, destination.port))
+    let host = net::unbracketed(&destination.host);
+    let tcp = net::connect(&destination.to_string())
         .await
         .map_err(|error| to_error(format!("dial tcp {destination}: {error}")))?;
     configure_socket(&tcp).map_err(|error| to_error(error.to_string()))?;

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use prometheus::proto::{Histogram, MetricType};
 use quorate_runtime::Tasks;
+use quorate_runtime::net;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -259,8 +260,7 @@ impl StatsdSender {
 
     async fn send_datagrams(&self, lines: &[String]) -> io::Result<()> {
         // Resolve the address every time, because its DNS record may change.
-        let mut resolved = tokio::net::lookup_host(&self.address).await?;
-        let server = resolved.next().ok_or(io::ErrorKind::NotFound)?;
+        let server = net::preferred(net::resolve(&self.address).await?)?;
         let local = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(local).await?;
         socket.connect(server).await?;
@@ -281,7 +281,7 @@ impl StatsdSender {
     async fn send_stream(&mut self, lines: &[String]) -> io::Result<()> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
-            empty => empty.insert(TcpStream::connect(&self.address).await?),
+            empty => empty.insert(net::connect(&self.address).await?),
         };
         stream.write_all(lines.concat().as_bytes()).await?;
         stream.flush().await

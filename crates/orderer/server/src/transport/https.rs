@@ -77,7 +77,7 @@ pub(crate) fn serve_tls(
         let router = router.clone();
         let limiter = limiter.clone();
         async move {
-            let peer = tcp.peer_addr().ok()?;
+            let peer = tcp.peer_addr().map(quorate_runtime::net::canonical).ok()?;
             let log_failure = |reason: &str| {
                 if let Some(suppressed) = limiter.admit() {
                     tracing::warn!(target: "orderer.operations", listener = %address,
