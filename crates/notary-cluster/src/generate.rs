@@ -23,10 +23,11 @@ mod worker;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use quorate_identity::{SealingKey, X500Name};
+use quorate_runtime::net::{bracketed, unbracketed};
 
 pub use self::admin::{ClusterAdmin, Revocation};
 use self::credentials::Credentials;
@@ -49,7 +50,7 @@ const GENESIS_FILE: &str = "genesis.block";
 /// One machine of a cluster, which runs an orderer and a worker.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// The DNS name or IPv4 address at which the other machines and the members reach this one.
+    /// The DNS name or IP address at which the other machines and the members reach this one.
     pub host: String,
     /// The orderer's port for workers and other orderers.
     pub orderer_port: u16,
@@ -87,11 +88,11 @@ impl Machine {
     }
 
     fn orderer_address(&self) -> String {
-        format!("{}:{}", self.host, self.orderer_port)
+        format!("{}:{}", bracketed(&self.host), self.orderer_port)
     }
 
     fn orderer_admin_address(&self) -> String {
-        format!("{}:{}", self.host, self.orderer_admin_port)
+        format!("{}:{}", bracketed(&self.host), self.orderer_admin_port)
     }
 
     fn worker_address(&self) -> WorkerAddress {
@@ -218,29 +219,29 @@ fn directory_name(service: &X500Name, role: &str) -> String {
     words.collect::<Vec<_>>().join("-")
 }
 
-/// Checks that a host needs no quoting in the generated files. Fabric cannot name a consenter by an
-/// IPv6 address.
+/// Checks that a host needs no escaping in the generated files.
 fn check_host(host: &str) -> Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    if host.is_empty() || !host.bytes().all(is_allowed) {
+    let is_name = !host.is_empty() && host.bytes().all(is_allowed);
+    if !is_name && unbracketed(host).parse::<Ipv6Addr>().is_err() {
         return Err(GenerateError::Host(host.to_owned()));
     }
     Ok(())
 }
 
-fn loopback(host: &str) -> Option<Ipv4Addr> {
+fn loopback(host: &str) -> Option<IpAddr> {
     if host.eq_ignore_ascii_case("localhost") {
-        return Some(Ipv4Addr::LOCALHOST);
+        return Some(Ipv4Addr::LOCALHOST.into());
     }
-    host.parse().ok().filter(Ipv4Addr::is_loopback)
+    unbracketed(host).parse().ok().filter(IpAddr::is_loopback)
 }
 
 /// Returns the listen address of a port that other machines use. Such ports require mutual TLS.
-fn public_interface(host: &str) -> Ipv4Addr {
-    loopback(host).unwrap_or(Ipv4Addr::UNSPECIFIED)
+fn public_interface(host: &str) -> String {
+    bracketed(&loopback(host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()).to_string())
 }
 
 /// Returns the listen address of a port without TLS.
-fn private_interface(host: &str) -> Ipv4Addr {
-    loopback(host).unwrap_or(Ipv4Addr::LOCALHOST)
+fn private_interface(host: &str) -> String {
+    bracketed(&loopback(host).unwrap_or(Ipv4Addr::LOCALHOST.into()).to_string())
 }

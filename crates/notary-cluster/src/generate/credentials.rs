@@ -77,6 +77,7 @@ impl Credentials {
         let mut orderers = Vec::new();
         let mut workers = Vec::new();
         for (number, Machine { host, .. }) in (1..).zip(machines) {
+            let host = quorate_runtime::net::unbracketed(host);
             // Commands on an orderer's own machine connect to the loopback address.
             let names = format!("[\"{host}\", localhost, 127.0.0.1]");
             orderers.push(format!("{{Hostname: orderer{number}, SANS: {names}}}"));

@@ -19,7 +19,7 @@ pub enum GenerateError {
          tolerate the loss of two"
     )]
     MachineCount(usize),
-    #[error("{0:?} is not a valid host; use a DNS name or an IPv4 address, without a port")]
+    #[error("{0:?} is not a valid host; use a DNS name or an IP address, without a port")]
     Host(String),
     #[error(
         "other machines cannot reach a loopback address; use loopback addresses for all machines \

@@ -40,7 +40,7 @@ fn configtx(machines: &[Machine]) -> String {
     let mut consenters = String::new();
     let mut endpoints = Vec::new();
     for (number, machine) in (1..).zip(machines) {
-        let host = &machine.host;
+        let host = quorate_runtime::net::bracketed(&machine.host);
         let port = machine.orderer_port;
         let certificate = format!("{}/tls/server.crt", Organisation::Orderers.member(number));
         consenters += &format!(
@@ -132,7 +132,7 @@ fn configuration(machine: &Machine) -> String {
     let Machine { orderer_port, orderer_admin_port, orderer_operations_port, .. } = machine;
     format!(
         "General:
-  ListenAddress: {public}
+  ListenAddress: '{public}'
   ListenPort: {orderer_port}
   BootstrapMethod: none
   LocalMSPID: {ORDERER_MSP}
@@ -158,7 +158,7 @@ Consensus:
 ChannelParticipation:
   Enabled: true
 Admin:
-  ListenAddress: {public}:{orderer_admin_port}
+  ListenAddress: '{public}:{orderer_admin_port}'
   TLS:
     Enabled: true
     Certificate: tls/server.crt
@@ -166,7 +166,7 @@ Admin:
     ClientAuthRequired: true
     ClientRootCAs: [tls/ca.crt]
 Operations:
-  ListenAddress: {private}:{orderer_operations_port}
+  ListenAddress: '{private}:{orderer_operations_port}'
 Metrics:
   Provider: prometheus
 "

@@ -21,7 +21,7 @@ const SETTINGS_FILE: &str = "cluster.json";
 /// The host and ports of a worker.
 #[derive(Debug, Clone)]
 pub struct WorkerAddress {
-    /// The DNS name or IPv4 address at which members reach the worker.
+    /// The DNS name or IP address at which members reach the worker.
     pub host: String,
     /// The port for other nodes.
     pub p2p_port: u16,
@@ -87,6 +87,7 @@ impl ClusterSettings {
         check_host(host)?;
         let public = public_interface(host);
         let private = private_interface(host);
+        let host = quorate_runtime::net::bracketed(host);
         let name = quote(self.worker_name(number)?.as_str());
         let service = quote(self.service_name.as_str());
         let validating = self.validating;

@@ -227,6 +227,22 @@ fn failed_generation_leaves_the_directory_unchanged() {
 }
 
 #[test]
+fn machines_can_have_ipv6_addresses() {
+    for (hosts, advertised) in [
+        (["2001:db8::1", "[2001:db8::2]", "c"], "p2pAddress = \"[2001:db8::1]:"),
+        (["::1"; 3], "p2pAddress = \"[::1]:"),
+    ] {
+        let network = tempdir().unwrap();
+        let machines = generate(&plan(&hosts), network.path()).unwrap();
+        let worker = fs::read_to_string(machines[0].worker_directory.join("node.conf")).unwrap();
+        assert_contains(&worker, advertised);
+        let directory = &machines[0].orderer_directory;
+        let orderer = fs::read_to_string(directory.join("orderer.yaml")).unwrap();
+        quorate_orderer::config::parse(&orderer, directory, &Default::default()).unwrap();
+    }
+}
+
+#[test]
 fn added_key_encrypts_only_after_activation() {
     let network = tempdir().unwrap();
     let plan = plan(&["a", "b", "c"]);

@@ -48,7 +48,7 @@ pub(super) enum ClusterCommand {
     AddWorker {
         #[command(flatten)]
         admin: AdminDirectory,
-        /// DNS name or IPv4 address at which members reach the worker
+        /// DNS name or IP address at which members reach the worker
         #[arg(long)]
         host: String,
         /// Port for other nodes
@@ -81,7 +81,7 @@ pub(super) struct GenerateArguments {
     /// The notary's name in transactions
     #[arg(long, default_value = "O=Notary, L=Zurich, C=CH")]
     name: X500Name,
-    /// DNS names or IPv4 addresses of three or five machines, separated by commas. By default, the
+    /// DNS names or IP addresses of three or five machines, separated by commas. By default, the
     /// cluster runs on this machine
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1,127.0.0.1,127.0.0.1")]
     hosts: Vec<String>,
