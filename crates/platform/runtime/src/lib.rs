@@ -38,6 +38,7 @@ pub mod listener;
 pub mod metrics;
 pub mod net;
 pub mod operations;
+pub mod proxy;
 pub mod tasks;
 pub mod telemetry;
 pub mod traces;

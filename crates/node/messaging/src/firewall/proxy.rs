@@ -5,14 +5,11 @@
 //! trusted to connect to the right host: the TLS handshake that follows authenticates the peer.
 
 use std::fmt;
-use std::io;
 use std::str::FromStr;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_runtime::Secret;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use quorate_runtime::proxy::{TunnelError, tunnel};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_socks::Error as SocksError;
@@ -20,8 +17,6 @@ use tokio_socks::tcp::{Socks4Stream, Socks5Stream};
 
 use crate::transport::{ConnectError, HostAndPort, connect};
 
-/// Maximum size in bytes of the status line and headers of an HTTP proxy's response.
-const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// Maximum length in bytes of a SOCKS5 user name or password.
 pub(super) const MAX_CREDENTIAL_BYTES: usize = 255;
 /// Maximum combined length in bytes of the user name and host name in a SOCKS4a request.
@@ -88,7 +83,7 @@ pub(super) enum ProxyError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Http(#[from] TunnelError),
     #[error("the connection was not established within {0:?}")]
     Timeout(Duration),
     #[error("the identd check failed")]
@@ -103,16 +98,6 @@ pub(super) enum ProxyError {
     NamesTooLong,
     #[error("cannot connect to {0}")]
     Socks(HostAndPort, #[source] SocksError),
-    #[error("the response header is too long")]
-    HeadTooLong,
-    #[error("the response is not valid HTTP")]
-    NotHttp,
-    #[error(
-        "the user name or password is missing or was rejected (407 Proxy Authentication Required)"
-    )]
-    HttpAuthentication,
-    #[error("cannot connect to {0}: {1}")]
-    HttpStatus(HostAndPort, String),
 }
 
 impl Proxy {
@@ -124,7 +109,12 @@ impl Proxy {
                 ProxyVersion::Socks4 | ProxyVersion::Socks5 => {
                     socks(&mut tcp, self, target).await?
                 }
-                ProxyVersion::Http => http(&mut tcp, self, target).await?,
+                ProxyVersion::Http => {
+                    let password = self.password.as_ref().map_or("", Secret::expose);
+                    let login =
+                        self.user.as_ref().map(|user| format!("{user}:{password}").into_bytes());
+                    tunnel(&mut tcp, &target.to_string(), login.as_deref()).await?;
+                }
             }
             Ok(tcp)
         };
@@ -159,40 +149,6 @@ async fn socks(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> Resu
         }
         error => ProxyError::Socks(target.clone(), error),
     })
-}
-
-async fn http(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> Result<(), ProxyError> {
-    let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
-    if let Some(user) = &proxy.user {
-        let password = proxy.password.as_ref().map_or("", Secret::expose);
-        let credentials = BASE64.encode(format!("{user}:{password}"));
-        request.push_str(&format!("Proxy-Authorization: Basic {credentials}\r\n"));
-    }
-    request.push_str("\r\n");
-    tcp.write_all(request.as_bytes()).await?;
-    // Read byte by byte, so that none of the peer's data is consumed. The header is short.
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        if head.len() >= MAX_HEAD_BYTES {
-            return Err(ProxyError::HeadTooLong);
-        }
-        head.push(tcp.read_u8().await?);
-    }
-    let head = String::from_utf8_lossy(&head);
-    let line = head.lines().next().unwrap_or_default();
-    let mut fields = line.split(' ');
-    let version = fields.next().unwrap_or_default();
-    if !version.starts_with("HTTP/1.") {
-        return Err(ProxyError::NotHttp);
-    }
-    match fields.next().unwrap_or_default() {
-        code if code.len() == 3 && code.starts_with('2') => Ok(()),
-        "407" => Err(ProxyError::HttpAuthentication),
-        _ => {
-            let line = line.escape_debug().take(200).collect();
-            Err(ProxyError::HttpStatus(target.clone(), line))
-        }
-    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_identity::mutual_tls::{CertificateSummary, ClientTls, failure_text};
-use quorate_runtime::{Tasks, net};
+use quorate_runtime::{Tasks, net, proxy};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -159,8 +159,8 @@ where
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Connects to an orderer over TCP and performs the TLS and HTTP/2 handshakes. Dropping the future
-/// cancels the attempt.
+/// Connects to an orderer, through `HTTPS_PROXY` if it applies, and performs the TLS and HTTP/2
+/// handshakes. Dropping the future cancels the attempt.
 pub async fn dial(
     destination: &Destination,
     tls: Option<&ClientTls>,
@@ -168,7 +168,7 @@ pub async fn dial(
 ) -> Result<(Link, Driver), ConnectError> {
     let to_error = |text: String| ConnectError(text.into());
     let host = net::unbracketed(&destination.host);
-    let tcp = net::connect(&destination.to_string())
+    let tcp = proxy::connect(&destination.to_string())
         .await
         .map_err(|error| to_error(format!("dial tcp {destination}: {error}")))?;
     configure_socket(&tcp).map_err(|error| to_error(error.to_string()))?;
