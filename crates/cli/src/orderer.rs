@@ -95,7 +95,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Backup(backup)) => return backup::back_up(&backup, &environment),
         Some(Command::Restore(restore)) => return backup::restore(&restore, &environment).await,
         Some(Command::Prune(prune)) => return prune::run(&prune, &environment).await,
-        Some(Command::Preflight) => return migrate::preflight(&environment),
+        Some(Command::Preflight) => return migrate::preflight(&environment).await,
         Some(Command::Export(export)) => return migrate::export(&export, &environment),
         Some(Command::Version) => {
             let version = crate::RELEASE;

@@ -70,7 +70,7 @@ pub(super) fn export(
 }
 
 /// Lists what Quorate would not serve. The exit code is 1 if the list is not empty.
-pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCode> {
+pub(super) async fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCode> {
     let loaded = match config::load(environment) {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -84,7 +84,8 @@ pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCo
     let progress = Progress::bytes();
     let mut report = service::preflight(options, &Clock::system(), &mut |channel, done, total| {
         progress.update(&format!("verifying {channel}"), done, total);
-    });
+    })
+    .await;
     drop(progress);
     let registry = Metrics::new();
     if let Err(error) = config::logging_options(options, environment, &registry, false) {

@@ -12,7 +12,7 @@ mod read_ahead;
 mod seek;
 
 pub use client::{AtomicBroadcastClient, RequestStreamGuard, single_request_stream};
-pub use link::{ConnectError, Destination, Driver, Link, MAX_FRAME_BYTES, dial};
+pub use link::{ConnectError, Destination, Driver, Link, MAX_FRAME_BYTES, check_connection, dial};
 pub use messages::{DeliverResponse, WireResponse, decode_error_status};
 pub use read_ahead::ReadAheadStream;
 pub use seek::{SeekRequest, SeekTarget};

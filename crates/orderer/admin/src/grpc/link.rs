@@ -217,6 +217,32 @@ pub async fn dial(
     Ok((link, driver))
 }
 
+/// Checks that an orderer accepts a connection and responds on it. Dropping the future cancels the
+/// check.
+///
+/// # Errors
+/// Returns the reason why the connection failed or was closed.
+pub async fn check_connection(
+    destination: &Destination,
+    tls: Option<&ClientTls>,
+    tasks: &Tasks,
+) -> Result<(), ConnectError> {
+    let (mut link, driver) = dial(destination, tls, tasks).await?;
+    // In TLS 1.3 a server rejects a client certificate after the client has completed the
+    // handshake. Any response proves acceptance, including the one for an unknown method.
+    let request = http::Request::post("/quorate.Preflight/Check")
+        .header("content-type", "application/grpc")
+        .body(Body::empty())
+        .expect("the path and the header are valid");
+    tokio::select! {
+        biased;
+        Err(error) = driver => Err(error),
+        response = tower::Service::call(&mut link, request) => {
+            response.map(drop).map_err(|error| ConnectError(error_text(&*error).into()))
+        }
+    }
+}
+
 fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let socket = socket2::SockRef::from(tcp);

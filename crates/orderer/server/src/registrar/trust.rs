@@ -64,7 +64,7 @@ impl TrustStore {
     }
 
     /// Replaces the CAs of a channel with those in `config`.
-    pub(super) fn update_channel(&self, channel: &str, config: &ChannelConfig) {
+    pub(crate) fn update_channel(&self, channel: &str, config: &ChannelConfig) {
         let pems = |msp_id: &str| -> Vec<Bytes> {
             let Some(msp) = config.membership().msp(msp_id) else {
                 return Vec::new();

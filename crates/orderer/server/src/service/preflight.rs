@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
+use futures::future::join_all;
 use quorate_blockstore::Ledgers;
 use quorate_blockstore::backup::{chain_dir, list_channels};
 use quorate_blockstore::verify::{Severity, verify_chain};
@@ -11,8 +12,11 @@ use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::proto::common::Block;
 use quorate_identity::UnixTime;
-use quorate_runtime::Clock;
+use quorate_identity::mutual_tls::public_key;
+use quorate_orderer_admin::grpc::{Destination, check_connection};
 use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Clock, Tasks};
+use tokio::time::timeout;
 
 use super::storage::read_bootstrap_block;
 use super::takeover::{OUTDATED, is_outdated};
@@ -31,9 +35,10 @@ pub struct PreflightReport {
     pub notes: Vec<String>,
 }
 
-/// Checks the identity, the TLS files and every channel. Calls `progress` with a channel's name and
-/// the verified and total bytes of its ledger.
-pub fn preflight(
+/// Checks the identity, the TLS files, every channel and the connections to the other consenters.
+/// Calls `progress` with a channel's name and the verified and total bytes of its ledger. Blocks
+/// the thread while it reads files.
+pub async fn preflight(
     options: &Options,
     clock: &Clock,
     progress: &mut dyn FnMut(&str, u64, u64),
@@ -41,6 +46,7 @@ pub fn preflight(
     let mut checker = Checker {
         options,
         tls: None,
+        others: BTreeSet::new(),
         subject: "configuration".to_owned(),
         report: PreflightReport::default(),
     };
@@ -68,6 +74,7 @@ pub fn preflight(
             {
                 checker.note(&format!("joining with block {}", join.number()));
                 checker.check_clients(&join.config);
+                checker.add_consenters(channel, &join.config);
             }
         }
         if ledgers.contains(channel) {
@@ -76,12 +83,15 @@ pub fn preflight(
             });
         }
     }
+    checker.check_connections().await;
     checker.report
 }
 
 struct Checker<'a> {
     options: &'a Options,
     tls: Option<TlsConfigs>,
+    /// The other consenters of the channels in which this orderer is a consenter.
+    others: BTreeSet<Destination>,
     /// The part that is being checked.
     subject: String,
     report: PreflightReport,
@@ -124,6 +134,9 @@ impl Checker<'_> {
             self.problem(&format!("block {number}: {message}; see `quorate orderer verify`"));
         }
         let config = config?;
+        if !is_joining {
+            self.add_consenters(channel, &config);
+        }
         let newest = chain.newest?;
         let metadata = self.check(block::consenter_metadata(&newest))?;
         let consenters = self.check(Consenters::new(metadata.as_ref(), config.raft_metadata()))?;
@@ -138,6 +151,47 @@ impl Checker<'_> {
             self.check_wal(channel, &newest, is_consenter == Some(true) && !is_joining);
         }
         Some(())
+    }
+
+    fn add_consenters(&mut self, channel: &str, config: &ChannelConfig) {
+        let Some(tls) = &self.tls else { return };
+        tls.trust.update_channel(channel, config);
+        if !tls.is_consenter(config) {
+            return;
+        }
+        let own = tls.own_certificate.as_ref().map(|own| &own.public_key);
+        for consenter in &config.raft_metadata().consenters {
+            if let Ok(key) = public_key(&consenter.server_tls_cert)
+                && Some(&key) != own
+            {
+                self.others.insert(Destination {
+                    host: consenter.host.clone(),
+                    // Port 0 is reported as unreachable.
+                    port: u16::try_from(consenter.port).unwrap_or(0),
+                    public_keys: vec![key],
+                });
+            }
+        }
+    }
+
+    async fn check_connections(&mut self) {
+        let others = std::mem::take(&mut self.others);
+        let tls = self.tls.as_ref().and_then(|tls| tls.client.as_ref());
+        let limit = self.options.general.cluster.dial_timeout;
+        let tasks = Tasks::new("preflight");
+        let checks =
+            others.iter().map(|other| timeout(limit, check_connection(other, tls, &tasks)));
+        let results = join_all(checks).await;
+        let _ = tasks.stop(limit).await;
+        let advice = "check that it is running, the TLS settings, HTTPS_PROXY and NO_PROXY";
+        for (other, result) in others.iter().zip(results) {
+            self.subject = format!("consenter {other}");
+            match result {
+                Ok(Ok(())) => self.note("connected"),
+                Ok(Err(error)) => self.problem(&format!("cannot connect: {error}; {advice}")),
+                Err(_) => self.problem(&format!("cannot connect within {limit:?}; {advice}")),
+            }
+        }
     }
 
     fn check_clients(&mut self, config: &ChannelConfig) {

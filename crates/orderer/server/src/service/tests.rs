@@ -102,8 +102,9 @@ Consensus: {WALDir: wal, SnapDir: snap}";
         export(&self.options, &Clock::system(), &Entropy::system(), &mut |_, _| {})
     }
 
-    fn problems(&self) -> String {
-        preflight(&self.options, &Clock::system(), &mut |_, _, _| {}).problems.join("\n")
+    #[tokio::main(flavor = "current_thread")]
+    async fn problems(&self) -> String {
+        preflight(&self.options, &Clock::system(), &mut |_, _, _| {}).await.problems.join("\n")
     }
 }
 
