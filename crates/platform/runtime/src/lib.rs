@@ -9,6 +9,7 @@
 //!   time.
 //! * [`metrics`]: the Prometheus registry behind `/metrics`.
 //! * [`listener`] and [`backoff`]: the accept loop of every server, and the delay between retries.
+//! * [`net`] and [`proxy`]: addresses, outgoing connections and HTTP proxies.
 //! * [`http`] and [`operations`]: a small HTTP server with resource limits, and the operations
 //!   endpoint built on it.
 //! * [`http_client`]: requests to other services, with limits on time and size.
@@ -21,8 +22,8 @@
 //!
 //! This crate does not read environment variables or command-line arguments. The binary passes both
 //! in. The exceptions are the OTLP library, which reads extra request headers from the environment,
-//! and the HTTP client library, which reads proxies and the location of the system's roots.
-//! Start reading at [`Tasks`].
+//! the HTTP client library, which reads proxies and the location of the system's roots, and
+//! [`proxy`]. Start reading at [`Tasks`].
 
 pub mod backoff;
 pub mod clock;

@@ -18,8 +18,7 @@ use std::io;
 use std::time::Duration;
 
 use prometheus::proto::{Histogram, MetricType};
-use quorate_runtime::Tasks;
-use quorate_runtime::net;
+use quorate_runtime::{Tasks, net};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
