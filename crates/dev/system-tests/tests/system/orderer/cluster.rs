@@ -14,6 +14,7 @@ use quorate_testkit::poll::until;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
+use crate::command::CommandOutput;
 use crate::orderer::single::none;
 use crate::orderer::support::replay::{self, Differences, cases};
 use crate::orderer::support::{
@@ -38,6 +39,18 @@ async fn start_three_orderers() -> Vec<Node> {
         orderer.wait_for_log(&format!("Raft leader changed: 0 -> 2 channel={CHANNEL} ")).await;
     }
     orderers
+}
+
+#[tokio::test]
+async fn preflight_reports_an_unreachable_consenter() {
+    let _ports = RecordedPorts::reserve();
+    let mut orderers = start_three_orderers().await;
+    orderers[2].kill();
+    let directory = orderers[0].directory();
+    let mut command = std::process::Command::new(crate::binary());
+    command.args(["orderer", "preflight"]).env("FABRIC_CFG_PATH", directory);
+    let output = CommandOutput::from(command.output().unwrap());
+    output.assert_failure(&[": connected", ": cannot connect", "1 problem(s)"]);
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use quorate_identity::mutual_tls::{ClientTls, Credentials};
-use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, dial};
+use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, check_connection, dial};
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::poll::within;
@@ -89,6 +89,18 @@ async fn failed_handshakes_are_logged_in_fabric_format() {
     let lines = log.take();
     let errors = lines.iter().filter(|line| line.starts_with("ERROR"));
     assert_eq!(errors.count(), 3, "{lines:#?}");
+}
+
+#[tokio::test]
+async fn connection_check_detects_a_rejected_client_certificate() {
+    let (address, tasks, _) = start(tls_options()).await;
+    let destination = Destination::parse(&address.to_string()).unwrap();
+    for (credentials, is_accepted) in [(orderer(0), true), (expired_credentials(), false)] {
+        let tls = client_tls(Some(credentials));
+        let check = check_connection(&destination, Some(&tls), &tasks);
+        let result = timeout(TIMEOUT, check).await.unwrap();
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+    }
 }
 
 #[tokio::test]
