@@ -45,7 +45,7 @@ use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::Instant;
 
 pub(crate) use expiry::track_expiry;
-use service::StepService;
+pub(crate) use service::StepService;
 
 use crate::channel::checks::Rejection;
 use crate::channel::{ForwardError, Member, SubmitError, Transaction};

@@ -38,6 +38,7 @@ use quorate_runtime::operations::{Health, Operations, Readiness, Version, descri
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Tasks, in_use, listener};
+use tonic::server::NamedService as _;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
@@ -54,7 +55,7 @@ use crate::api::participation;
 use crate::api::{throttle, trace};
 use crate::channel::Ack;
 use crate::channel::checks::ValidationRules;
-use crate::cluster::{Transport, TransportOptions, track_expiry};
+use crate::cluster::{StepService, Transport, TransportOptions, track_expiry};
 use crate::config::{self, MetricsProvider, Options, OptionsError};
 use crate::console::{self, ConsolePages, OrdererView, OverviewState};
 use crate::metrics::OrdererMetrics;
@@ -64,7 +65,7 @@ use crate::registrar::replication::{PullerContext, PullerOptions};
 use crate::registrar::{
     BootstrapError, Registrar, RegistrarContext, RegistrarError, readiness_report,
 };
-use crate::transport::grpc::AtomicBroadcastServer;
+use crate::transport::grpc::{AtomicBroadcastServer, health_service};
 use crate::transport::https;
 use crate::transport::listener::{ListenError, Listener, ListenerOptions};
 
@@ -295,11 +296,15 @@ impl Orderer {
         let channels = Arc::new(registrar.clone());
         let mut routes = Routes::new(context.client_service(&channels, checker));
         let step_service = transport.service(channels.clone());
-        match ports.cluster {
-            Some(cluster) => cluster.serve(Routes::new(step_service), &metrics.grpc, tasks),
-            None => routes = routes.add_service(step_service),
+        let mut services = vec![AtomicBroadcastServer::NAME];
+        if let Some(cluster) = ports.cluster {
+            let health = health_service(vec![StepService::NAME]);
+            cluster.serve(Routes::new(step_service).add_service(health), &metrics.grpc, tasks);
+        } else {
+            services.push(StepService::NAME);
+            routes = routes.add_service(step_service);
         }
-        ports.general.serve(routes, &metrics.grpc, tasks);
+        ports.general.serve(routes.add_service(health_service(services)), &metrics.grpc, tasks);
         if let Some(port) = ports.admin {
             let api = &options.channel_participation;
             let entropy = context.entropy.clone();

@@ -13,9 +13,11 @@
 
 mod call_metrics;
 mod codec;
+mod health;
 mod server;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use call_metrics::{CallTracker, StreamMetrics};
+pub(crate) use health::health_service;
 pub use server::{AtomicBroadcastServer, Broadcast, Caller, Deliver, Requests, Responses};

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
 
 use crate::orderer::support::{
     HttpClient, HttpResponse, Identity, Node, json_fixture, same_text, text,
@@ -100,4 +102,20 @@ async fn log_format_and_sigusr1_report() {
     orderer.set_variable("FABRIC_LOGGING_FORMAT", "%{level}|%{message}");
     orderer.run().await;
     orderer.wait_for_log("INFO|Beginning to serve requests").await;
+}
+
+#[tokio::test]
+async fn grpc_health_reports_the_services_of_the_port() {
+    let orderer = Node::on_free_ports(0).start().await;
+    let mut client = orderer.connect().await.health();
+    let request = |name: &str| HealthCheckRequest { service: name.to_owned() };
+    for name in ["", "orderer.AtomicBroadcast", "orderer.Cluster", "grpc.health.v1.Health"] {
+        let response = client.check(request(name)).await.unwrap();
+        assert_eq!(response.get_ref().status(), ServingStatus::Serving, "{name}");
+    }
+    assert_eq!(client.check(request("other")).await.unwrap_err().code(), tonic::Code::NotFound);
+    for (name, status) in [("", ServingStatus::Serving), ("other", ServingStatus::ServiceUnknown)] {
+        let mut updates = client.watch(request(name)).await.unwrap().into_inner();
+        assert_eq!(updates.message().await.unwrap().unwrap().status(), status);
+    }
 }

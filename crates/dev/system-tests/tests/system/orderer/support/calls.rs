@@ -17,6 +17,7 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Streaming};
+use tonic_health::pb::health_client::HealthClient;
 
 use crate::orderer_harness::fixture;
 
@@ -113,6 +114,10 @@ impl GrpcConnection {
             .unwrap();
         let channel = endpoint.connect().await?;
         Ok(Self { channel })
+    }
+
+    pub(crate) fn health(&self) -> HealthClient<Channel> {
+        HealthClient::new(self.channel.clone())
     }
 
     pub(crate) async fn broadcast(&self) -> Call {
