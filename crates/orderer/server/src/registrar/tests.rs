@@ -147,3 +147,28 @@ async fn readiness_distinguishes_wal_loss_from_new_channel() {
         );
     }
 }
+
+#[tokio::test]
+async fn consenter_with_a_new_key_and_no_common_name_is_not_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new("test");
+    let resources = registrar_context(dir.path(), &tasks);
+    write_chain(&resources, 1);
+    resources.incarnations.mark_lost("fixture", &resources.entropy).unwrap();
+    initial_readiness(resources, tasks).await;
+
+    // A second directory avoids waiting for the first one's lock.
+    let copy = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new("test");
+    let mut resources = registrar_context(copy.path(), &tasks);
+    write_chain(&resources, 1);
+    resources.incarnations = Incarnations::open(dir.path()).unwrap();
+    let own = resources.own_certificate.as_mut().unwrap();
+    own.public_key.reverse();
+    own.common_name.clear();
+    let registrar = Registrar::start(resources, &tasks).await.unwrap();
+    assert_eq!(readiness_report(&registrar).status, "unavailable");
+    let advice = registrar.overview("fixture").await.unwrap().advice.unwrap();
+    assert!(advice.contains(":21050 than"), "{advice}");
+    tasks.stop(TIMEOUT).await;
+}

@@ -297,3 +297,13 @@ fn wal_without_a_ledger_is_moved_only_in_a_takeover() {
     site.open().unwrap();
     assert!(!site.path(SEGMENT).exists());
 }
+
+#[test]
+fn variable_applies_to_a_key_without_a_value() {
+    let variables = BTreeMap::from(
+        ["WALDIR", "SNAPDIR"].map(|key| (format!("ORDERER_CONSENSUS_{key}"), format!("/{key}"))),
+    );
+    let loaded = config::parse("Consensus:\n  WALDir:\n", Path::new("/etc"), &variables).unwrap();
+    assert_eq!(loaded.fabric_conflicts.len(), 1);
+    assert_contains(&loaded.fabric_conflicts[0], "Consensus.SnapDir");
+}

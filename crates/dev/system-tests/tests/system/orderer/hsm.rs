@@ -90,6 +90,30 @@ fn ordering_resumes_after_an_hsm_outage() {
 }
 
 #[test]
+fn short_hsm_outage_does_not_stop_the_channel() {
+    softhsm::with_token(TOKEN, |tokens| {
+        import(0, SKI);
+        Runtime::new().unwrap().block_on(async {
+            let orderer = orderer().start().await;
+            orderer.join_recorded("fixture1").await;
+            orderer.wait_until_leader("fixture1").await;
+            let connection = orderer.connect().await;
+            let transaction = bytes("statuses/requests/b-size-at-limit.pb");
+            tokens.unplug().unwrap();
+            orderer.wait_for_log("The HSM has failed").await;
+            let restore = async {
+                orderer.wait_for_log("Retrying a signature").await;
+                tokens.plug_in().unwrap();
+            };
+            let (response, ()) = tokio::join!(connection.submit_with_retry(transaction), restore);
+            assert_eq!(response.0, 200);
+            orderer.wait_for_height("fixture1", 2).await;
+            assert!(!orderer.all_logs().contains("is stopped until"));
+        });
+    });
+}
+
+#[test]
 fn key_id_and_pin_are_checked_at_startup() {
     softhsm::with_token(TOKEN, |_| {
         import(0, &hex::encode("own"));

@@ -119,3 +119,10 @@ async fn grpc_health_reports_the_services_of_the_port() {
         assert_eq!(updates.message().await.unwrap().unwrap().status(), status);
     }
 }
+
+#[tokio::test]
+async fn status_includes_the_enrollment_ca() {
+    let orderer = Node::on_free_ports(0).start().await;
+    let (_, body) = orderer.get("/healthz/detailed").await.unwrap();
+    assert!(body.contains("enrollment CA"), "{body}");
+}
