@@ -192,7 +192,7 @@ impl ChannelRole {
     /// different TLS certificate, if that is why this orderer does not order the channel.
     fn rotated_address(&self) -> Option<&str> {
         match self {
-            Self::Follower(follower) => follower.rotated_address.as_deref(),
+            Self::Follower(follower) => follower.listed_rotated_address(),
             Self::Inactive(inactive) => inactive.rotated_address.as_deref(),
             Self::Consenter(_) | Self::Removing(_) | Self::Failed { .. } => None,
         }

@@ -37,9 +37,27 @@ impl MemberState {
 
     /// Returns the members after all membership changes in the log.
     pub fn members(&self) -> Vec<RaftId> {
+        self.members_after(&self.entries)
+    }
+
+    /// Returns the members that this state can belong to. A removed member receives no further
+    /// data, so these are the members at the last data entry and those at the end of the log.
+    pub fn possible_owners(&self) -> Vec<RaftId> {
+        let is_data = |entry: &Entry| {
+            !entry.data.is_empty() && matches!(membership::change_in(entry), Ok(None))
+        };
+        let last_data = self.entries.iter().rposition(is_data).unwrap_or(0);
+        let mut owners = self.members_after(&self.entries[..last_data]);
+        owners.extend(self.members());
+        owners.sort_unstable();
+        owners.dedup();
+        owners
+    }
+
+    fn members_after(&self, entries: &[Entry]) -> Vec<RaftId> {
         let snapshot = self.snapshot.as_ref();
         let mut members = snapshot.map_or_else(Vec::new, |snapshot| snapshot.members.clone());
-        for change in self.entries.iter().flat_map(membership::change_in).flatten() {
+        for change in entries.iter().flat_map(membership::change_in).flatten() {
             membership::apply(&mut members, change);
         }
         members

@@ -88,11 +88,15 @@ impl StoredChain {
     ///
     /// There are two cases. If the channel was updated but the orderer's files were not, a previous
     /// configuration lists the orderer. If the files were updated but the channel was not, the
-    /// orderer has been in the Raft group and exactly one consenter has its common name.
+    /// orderer's recorded Raft ID is still in use. If that ID is uncertain, the common name selects
+    /// the entry, or else the result lists all candidates, separated by ` or `.
     pub(super) fn find_rotated_address(
         &self,
         context: &RegistrarContext,
     ) -> Result<Option<String>, StartError> {
+        let channel = self.config.channel_id();
+        // An unreadable incarnation file must not prevent the orderer from following the channel.
+        let mut incarnation = context.incarnations.read(channel).ok().flatten();
         let mut number = self.last_config;
         for _ in 0..MAX_PREVIOUS_CONFIGS {
             let Some((block, previous)) = self.previous_config(number)? else {
@@ -106,27 +110,31 @@ impl StoredChain {
                 let mut current = self.config.raft_metadata().consenters.iter();
                 let rotated = current
                     .any(|consenter| (&consenter.host, consenter.port) == (&own.host, own.port));
+                if !rotated && let Some(incarnation) = &mut incarnation {
+                    // A consenter that replaces this one in a single update inherits its Raft ID.
+                    context.incarnations.set_raft_id(channel, incarnation, None)?;
+                }
                 return Ok(rotated.then(|| format!("{}:{}", own.host, own.port)));
             }
         }
-        // An unreadable incarnation file must not prevent the orderer from following the channel.
-        let incarnation = context.incarnations.read(self.config.channel_id());
-        if !matches!(incarnation, Ok(Some(incarnation)) if incarnation.has_started()) {
-            return Ok(None);
-        }
-        let Some(own) = &context.own_certificate else {
+        let Some(incarnation) = incarnation.filter(Incarnation::has_started) else {
             return Ok(None);
         };
-        let consenters = self.config.raft_metadata().consenters.iter();
-        let mut same_name = consenters.filter(|consenter| {
-            let theirs = CertificateSummary::parse(&consenter.server_tls_cert);
-            !own.common_name.is_empty()
-                && theirs.is_ok_and(|theirs| theirs.common_name == own.common_name)
+        let ids = incarnation.raft_ids();
+        let consenters = Consenters::new(self.metadata()?.as_ref(), self.config.raft_metadata())?;
+        let mut candidates = consenters.members();
+        candidates.retain(|member| ids.is_empty() || ids.contains(&member.id));
+        let name = context.own_certificate.as_ref().map_or("", |own| own.common_name.as_str());
+        let mut same_name = candidates.iter().filter(|member| {
+            let theirs = CertificateSummary::parse(&member.server_cert);
+            !name.is_empty() && theirs.is_ok_and(|theirs| theirs.common_name == name)
         });
-        Ok(match (same_name.next(), same_name.next()) {
-            (Some(only), None) => Some(format!("{}:{}", only.host, only.port)),
-            _ => None,
-        })
+        let address = |member: &Member| format!("{}:{}", member.host, member.port);
+        if let (Some(only), None) = (same_name.next(), same_name.next()) {
+            return Ok(Some(address(only)));
+        }
+        let none_removed = !ids.is_empty() && candidates.len() == ids.len();
+        Ok(none_removed.then(|| Vec::from_iter(candidates.iter().map(address)).join(" or ")))
     }
 
     /// Returns the configuration that preceded configuration block `number`, with its block.
@@ -295,10 +303,11 @@ impl StoredChain {
         raft_index: LogIndex,
         context: &RegistrarContext,
     ) -> Result<(Incarnation, Group, bool), StartError> {
-        let incarnation = match context.incarnations.read(name)? {
+        let mut incarnation = match context.incarnations.read(name)? {
             Some(existing) => existing,
             None => context.incarnations.generate(name, &context.entropy)?,
         };
+        context.incarnations.set_raft_id(name, &mut incarnation, Some(options.id))?;
         let id = incarnation.group();
         let entries: Arc<dyn EntryReader> = Arc::new(context.log.clone());
         let continues = incarnation.continues_after(self.newest.number());

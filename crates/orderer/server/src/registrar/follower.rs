@@ -113,6 +113,17 @@ impl Follower {
         *self.state.borrow()
     }
 
+    /// Returns `rotated_address`, unless a block has removed that consenter since the start.
+    pub(super) fn listed_rotated_address(&self) -> Option<&str> {
+        let candidates = self.rotated_address.as_deref()?;
+        let config = self.config.borrow();
+        let is_listed = |address: &str| {
+            let mut consenters = config.raft_metadata().consenters.iter();
+            consenters.any(|listed| format!("{}:{}", listed.host, listed.port) == address)
+        };
+        candidates.split(" or ").all(is_listed).then_some(candidates)
+    }
+
     /// Subscribes to changes of [`Follower::state`].
     pub(crate) fn watch(&self) -> watch::Receiver<FollowerState> {
         self.state.clone()

@@ -12,7 +12,7 @@
 use std::path::{Path, PathBuf};
 
 use quorate_blockstore::{MarkerFiles, StoreError};
-use quorate_consensus::GroupId;
+use quorate_consensus::{GroupId, RaftId};
 use quorate_fabric::BlockNumber;
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,10 @@ pub(crate) struct Incarnation {
     /// lost their WAL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     continues_after: Option<u64>,
+    /// This orderer's Raft ID, if known. Fabric's WAL does not record it, so after an import this
+    /// lists all candidates until the orderer has run as a consenter.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    raft_ids: Vec<u64>,
 }
 
 impl Incarnations {
@@ -113,6 +117,7 @@ impl Incarnations {
             group: hex::encode(entropy.bytes::<16>()),
             begun: false,
             continues_after: None,
+            raft_ids: Vec::new(),
         };
         self.save(channel, &incarnation)?;
         Ok(incarnation)
@@ -124,12 +129,19 @@ impl Incarnations {
     }
 
     /// Records `group` as the channel's started Raft group, in one durable write.
-    pub(crate) fn adopt(&self, channel: &str, group: GroupId) -> Result<(), IncarnationError> {
+    /// This orderer has one of `raft_ids`, unless that list is empty.
+    pub(crate) fn adopt(
+        &self,
+        channel: &str,
+        group: GroupId,
+        raft_ids: &[RaftId],
+    ) -> Result<(), IncarnationError> {
         let incarnation = Incarnation {
             version: VERSION,
             group: group.to_string(),
             begun: true,
             continues_after: None,
+            raft_ids: raft_ids.iter().map(|id| id.0).collect(),
         };
         self.save(channel, &incarnation)
     }
@@ -182,6 +194,22 @@ impl Incarnations {
         self.save(channel, &incarnation)
     }
 
+    /// Records or clears this orderer's Raft ID. For a group that has not started, the write is
+    /// left to [`Self::mark_started`].
+    pub(super) fn set_raft_id(
+        &self,
+        channel: &str,
+        incarnation: &mut Incarnation,
+        id: Option<RaftId>,
+    ) -> Result<(), IncarnationError> {
+        let ids = Vec::from_iter(id.map(|id| id.0));
+        let previous = std::mem::replace(&mut incarnation.raft_ids, ids);
+        if incarnation.begun && incarnation.raft_ids != previous {
+            self.save(channel, incarnation)?;
+        }
+        Ok(())
+    }
+
     /// Durably deletes the file that records a channel's Raft group ID.
     pub(crate) fn remove(&self, channel: &str) -> Result<(), IncarnationError> {
         Ok(self.files.remove(channel)?)
@@ -204,6 +232,11 @@ impl Incarnation {
     pub(crate) fn group(&self) -> GroupId {
         let bytes = self.parse();
         GroupId(bytes.expect("the group ID was validated when it was read or generated"))
+    }
+
+    /// Returns the Raft IDs of which one is this orderer's, or none if that is unknown.
+    pub(crate) fn raft_ids(&self) -> Vec<RaftId> {
+        self.raft_ids.iter().copied().map(RaftId).collect()
     }
 
     fn parse(&self) -> Option<[u8; 16]> {

@@ -159,8 +159,9 @@ impl Takeover<'_> {
         let term = state.hard_state.term;
         let last = state.end().1;
         let group = GroupId(self.entropy.bytes());
+        let owners = state.possible_owners();
         self.log.import(group, state)?;
-        self.incarnations.adopt(channel, group)?;
+        self.incarnations.adopt(channel, group, &owners)?;
         info!(target: LOG_TARGET, channel,
             "Imported Fabric's Raft state of channel {channel}: term {term}, last index {last}");
         Ok(())
@@ -177,6 +178,6 @@ impl Takeover<'_> {
     fn mark_lost(&self, channel: &str, reason: &str) -> Result<(), TakeoverError> {
         error!(target: LOG_TARGET, channel,
             "Cannot import Fabric's Raft state of channel {channel}: {reason}");
-        Ok(self.incarnations.adopt(channel, GroupId(self.entropy.bytes()))?)
+        Ok(self.incarnations.adopt(channel, GroupId(self.entropy.bytes()), &[])?)
     }
 }

@@ -307,3 +307,10 @@ fn variable_applies_to_a_key_without_a_value() {
     assert_eq!(loaded.fabric_conflicts.len(), 1);
     assert_contains(&loaded.fabric_conflicts[0], "Consensus.SnapDir");
 }
+
+#[test]
+fn takeover_with_another_tls_key_records_the_raft_id() {
+    let site = Installation::of_orderer(1);
+    let incarnation = site.open().unwrap().incarnations.read(CHANNEL).unwrap().unwrap();
+    assert_eq!(incarnation.raft_ids(), [quorate_consensus::RaftId(1)]);
+}
