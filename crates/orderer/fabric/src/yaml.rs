@@ -27,6 +27,8 @@ pub enum Dialect<'a> {
     Strict,
     /// As in `cryptogen` and the MSP loader. Unknown keys are ignored.
     Lenient,
+    /// For finding out which keys a file has. Keys without a value are kept, and may repeat.
+    KeepingNull,
     /// As in `configtxgen`. Keys ignore case, values are converted to the expected type, and
     /// `CONFIGTX_*` environment variables, which the function looks up, override keys of the file.
     Configtx(&'a dyn Fn(&str) -> Option<String>),

@@ -29,6 +29,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use quorate_fabric::yaml::Dialect;
 use viper::Section;
 
 pub use general::{
@@ -359,12 +360,13 @@ fn parse_file(
     environment: &BTreeMap<String, String>,
 ) -> Result<LoadedConfig, OptionsError> {
     let file = dir.join(name);
-    let (tree, warnings) = viper::parse_yaml(text, &file)?;
+    let (tree, warnings) = viper::parse_yaml(text, &file, Dialect::Lenient)?;
+    let (all_keys, _) = viper::parse_yaml(text, &file, Dialect::KeepingNull)?;
     let (options, mut notices) = viper::decode(&tree, dir, environment, Options::read)?;
     notices.extend(warnings);
     notices.extend(logging::format_warning(environment));
     Ok(LoadedConfig {
-        fabric_conflicts: portability::fabric_conflicts(&tree, environment, &options.consensus),
+        fabric_conflicts: portability::fabric_conflicts(&all_keys, environment, &options.consensus),
         options,
         file,
         notices,

@@ -66,9 +66,10 @@ impl Decoder<'_> {
         matches!(self.context.dialect, Dialect::Configtx(_))
     }
 
-    /// Returns whether the value counts as absent. Only the strict dialect gives null a meaning.
+    /// Returns whether the value counts as absent.
     fn is_absent(&self) -> bool {
-        matches!(self.node.value, Value::Null) && !matches!(self.context.dialect, Dialect::Strict)
+        matches!(self.node.value, Value::Null)
+            && !matches!(self.context.dialect, Dialect::Strict | Dialect::KeepingNull)
     }
 
     fn child(&self, step: std::fmt::Arguments<'_>, node: Node) -> Self {

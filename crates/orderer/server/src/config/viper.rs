@@ -44,14 +44,15 @@ const SECTIONS: [&str; 10] = [
 const WORKING_DIRECTORY_KEYS: [&str; 6] =
     ["General.Cluster.Server", "General.BCCSP.", "Debug.", "Consensus.", "Operations.", "Admin."];
 
-/// Parses `text`, which is the content of the YAML file `file`. Also returns warnings. As in
-/// Fabric, keys without a value are dropped.
+/// Parses `text`, which is the content of the YAML file `file`. Also returns warnings.
 pub(super) fn parse_yaml(
     text: &str,
     file: &Path,
+    dialect: Dialect<'_>,
 ) -> Result<(Value, Vec<ConfigNotice>), OptionsError> {
-    let (document, warnings) = yaml::parse(text, Dialect::Lenient).map_err(|error| {
-        OptionsError::Yaml { path: file.to_owned(), reason: excerpt(&error.to_string()) }
+    let (document, warnings) = yaml::parse(text, dialect).map_err(|error| OptionsError::Yaml {
+        path: file.to_owned(),
+        reason: excerpt(&error.to_string()),
     })?;
     let origin = Origin::file(file.to_string_lossy().into());
     let notice =
