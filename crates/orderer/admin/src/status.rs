@@ -34,8 +34,8 @@ pub struct OrdererOverview {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CertificateExpiry {
-    /// The certificate's purpose: `enrollment`, `server TLS`, `client TLS` or `TLS CA`. `TLS CA` is
-    /// the earliest-expiring CA among the issuers of the orderer's TLS certificates.
+    /// The certificate's purpose: `enrollment`, `enrollment CA`, `server TLS`, `client TLS` or
+    /// `TLS CA`. A CA is the earliest-expiring one among the issuers of those certificates.
     pub role: String,
     /// The last second in which the certificate is valid, in seconds since the Unix epoch.
     pub expires: i64,

@@ -292,7 +292,7 @@ pub struct Replication {
 #[derive(Clone)]
 pub struct MaintenanceMetrics {
     /// The expiry time of each of this orderer's certificates, in seconds since the Unix epoch.
-    /// Labels: role (`enrollment`, `server TLS`, `client TLS`, `TLS CA`).
+    /// Labels: role (`enrollment`, `enrollment CA`, `server TLS`, `client TLS`, `TLS CA`).
     pub certificate_expiration: Gauges<1>,
     /// The size of the WAL on disk, in bytes.
     pub wal_bytes: IntGauge,

@@ -245,6 +245,7 @@ impl Orderer {
         check_expiry(&local, options, clock)?;
         let tls = TlsConfigs::load(options, clock)?;
         let mut certificates = vec![("enrollment", local.expires_at)];
+        certificates.extend(local.ca_expires_at.map(|expiry| ("enrollment CA", expiry)));
         certificates.extend(tls.certificate_expiries());
         for (role, not_after) in &certificates {
             track_expiry(role, *not_after, clock, tasks);

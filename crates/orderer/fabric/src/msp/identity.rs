@@ -95,6 +95,13 @@ impl Identity {
         self.certificate.not_after()
     }
 
+    /// Returns the earliest expiry among the CAs in the identity's chain, if it has a chain.
+    #[must_use]
+    pub fn ca_expires_at(&self) -> Option<UnixTime> {
+        let chain = self.msp.unique_chain(&self.certificate).ok()?;
+        chain.iter().skip(1).map(Certificate::not_after).min()
+    }
+
     /// Encodes the identity as a `SerializedIdentity`, as Fabric does.
     #[must_use]
     pub fn serialized(&self) -> Vec<u8> {

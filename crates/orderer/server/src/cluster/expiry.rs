@@ -18,7 +18,7 @@ const WEEK: i64 = 7 * DAY;
 /// does.
 ///
 /// `role` names the certificate in the log. Fabric's names are `enrollment`, `server TLS` and
-/// `client TLS`. Quorate also tracks the TLS CA certificate.
+/// `client TLS`. Quorate also tracks their CA certificates.
 pub(crate) fn track_expiry(role: &'static str, not_after: UnixTime, clock: &Clock, tasks: &Tasks) {
     let remaining = not_after.0.saturating_sub(clock.now_seconds());
     let (info, warning) = expiry_messages(role, not_after.0, remaining);

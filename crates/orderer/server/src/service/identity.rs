@@ -56,6 +56,7 @@ pub enum HsmKeyError {
 pub(super) struct LocalIdentity {
     pub(super) signer: Arc<dyn Signer>,
     pub(super) expires_at: UnixTime,
+    pub(super) ca_expires_at: Option<UnixTime>,
     hsm: Option<Arc<HsmSigner>>,
 }
 
@@ -72,6 +73,7 @@ impl LocalIdentity {
             let signer = Arc::new(HsmSigner::open(options, &identity)?);
             return Ok(Self {
                 expires_at: identity.expires_at(),
+                ca_expires_at: identity.ca_expires_at(),
                 hsm: Some(signer.clone()),
                 signer,
             });
@@ -79,7 +81,12 @@ impl LocalIdentity {
         let key_store = general.bccsp.key_store.clone();
         let key_store = key_store.unwrap_or_else(|| dir.join("keystore"));
         let local = LocalMsp::load_with_key_store(dir, msp_id, &key_store)?;
-        Ok(Self { expires_at: local.expires_at(), hsm: None, signer: Arc::new(local) })
+        Ok(Self {
+            expires_at: local.expires_at(),
+            ca_expires_at: local.identity().ca_expires_at(),
+            hsm: None,
+            signer: Arc::new(local),
+        })
     }
 
     /// Starts to monitor the HSM, if the key is in one. The health check returns the last probe's
