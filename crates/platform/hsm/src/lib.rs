@@ -242,7 +242,7 @@ impl From<HsmError> for RemoteError {
 
 /// Runs blocking work without stalling other async tasks. TLS handshakes sign on a Tokio worker
 /// thread, so its other tasks are moved to another thread first.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     let is_multi_thread_runtime = Handle::try_current()
         .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);

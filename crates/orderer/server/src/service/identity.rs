@@ -1,14 +1,16 @@
 //! Loads the identity that signs blocks, with its private key in a file or in an HSM.
 //!
-//! A monitor probes the HSM. While the probes fail, the health check fails and signing returns an
-//! error without waiting. The registrar restarts the channels that stop for this reason.
+//! A monitor probes the HSM, and the health check fails while the probes fail. A failed signature
+//! is retried for a few seconds. In a longer outage, signing returns an error without waiting. The
+//! registrar restarts the channels that stop for this reason.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_fabric::msp::{Identity, LocalMsp, SignError, Signer, msp_dir_warnings};
-use quorate_hsm::{DEFAULT_SESSIONS, Hsm, HsmError};
+use quorate_hsm::{DEFAULT_SESSIONS, Hsm, HsmError, run_blocking};
 use quorate_identity::{
     PublicKey, SecureHash, SignatureScheme, SigningError, SigningKey, UnixTime,
 };
@@ -23,6 +25,14 @@ use crate::registrar::{SIGNER_PROBE, SIGNER_PROBE_INTERVAL};
 
 /// The timeout for one HSM request.
 const HSM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The retries of one signature. The channel waits meanwhile, so together they are shorter than
+/// Fabric's default election timeout of 5 s.
+const MAX_RETRIES: u32 = 16;
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The number of consecutive failed probes after which signatures are no longer retried.
+const MAX_FAILED_PROBES: u32 = 5;
 
 /// The length of an uncompressed P-256 point, which ends a `SubjectPublicKeyInfo`.
 const POINT_BYTES: usize = 65;
@@ -114,6 +124,8 @@ struct HsmSigner {
     key: SigningKey,
     /// The error of the last probe, if it failed.
     outage: Mutex<Option<SigningError>>,
+    /// The number of probes that have failed since the last success.
+    failed_probes: AtomicU32,
 }
 
 impl HsmSigner {
@@ -146,6 +158,7 @@ impl HsmSigner {
             creator: identity.serialized().into(),
             key,
             outage: Mutex::default(),
+            failed_probes: AtomicU32::new(0),
         })
     }
 
@@ -155,6 +168,11 @@ impl HsmSigner {
 
     fn probe(&self) {
         let failure = self.key.sign(SIGNER_PROBE).err();
+        if failure.is_some() {
+            self.failed_probes.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.failed_probes.store(0, Ordering::Relaxed);
+        }
         let previous = std::mem::replace(&mut *lock(&self.outage), failure.clone());
         match (previous, failure) {
             (None, Some(error)) => error!(target: LOG_TARGET, "The HSM has failed: {error}"),
@@ -171,7 +189,20 @@ impl Signer for HsmSigner {
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignError> {
         // `SigningKey` converts the HSM's signature to low-S and verifies it.
-        let signed = self.check().and_then(|()| self.key.sign(message));
+        let attempt = || self.check().and_then(|()| self.key.sign(message));
+        let mut signed = attempt();
+        for retry in 0..MAX_RETRIES {
+            match &signed {
+                Ok(_) => break,
+                Err(_) if self.failed_probes.load(Ordering::Relaxed) >= MAX_FAILED_PROBES => break,
+                Err(error) if retry == 0 => {
+                    warn!(target: LOG_TARGET, "Retrying a signature: {error}")
+                }
+                Err(_) => {}
+            }
+            run_blocking(|| std::thread::sleep(RETRY_INTERVAL));
+            signed = attempt();
+        }
         let signature = signed.map_err(|error| SignError {
             msp_id: self.msp_id.clone(),
             reason: error.to_string(),
