@@ -1,9 +1,11 @@
 //! `quorate orderer preflight` and `quorate orderer export`: migration from and to Fabric.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use quorate_orderer::config::{self, ConfigNotice};
 use quorate_orderer::service;
@@ -33,12 +35,30 @@ fn log_warnings(options: &config::Options) -> Result<impl Sized + use<>> {
     Ok(telemetry::init(&logging)?)
 }
 
+/// Fails if the ledgers belong to another user, who could not write the files that root creates.
+fn require_root_owner(location: &Path) -> Result<()> {
+    // The orderer creates `chains`, whereas `location` may be a mount point with any owner.
+    let chains = location.join("chains");
+    // The export reports a missing directory.
+    let owner = chains.metadata().map_or(0, |metadata| metadata.uid());
+    ensure!(
+        owner == 0,
+        "{} belongs to user {owner}, who could not write the files that root exports. Nothing was \
+         exported. Run the command as that user. If the orderer runs as root, make root the owner",
+        chains.display()
+    );
+    Ok(())
+}
+
 pub(super) fn export(
     arguments: &ExportArguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
     let Target::Fabric = arguments.to;
     let loaded = config::load(environment)?;
+    if rustix::process::geteuid().is_root() {
+        require_root_owner(&loaded.options.file_ledger.location)?;
+    }
     let _logs = log_warnings(&loaded.options)?;
     // Every ledger is open at once, as in a running orderer.
     crate::service::raise_file_limit();
@@ -118,4 +138,22 @@ pub(super) async fn preflight(environment: &BTreeMap<String, String>) -> Result<
     }
     show!("{} problem(s) found; nothing was changed", report.problems.len());
     Ok(ExitCode::FAILURE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_does_not_export_the_ledgers_of_another_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let chains = dir.path().join("chains");
+        std::fs::create_dir(&chains).unwrap();
+        if rustix::process::geteuid().is_root() {
+            require_root_owner(dir.path()).unwrap();
+            std::os::unix::fs::chown(&chains, Some(1000), None).unwrap();
+        }
+        let error = require_root_owner(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("Run the command as that user"), "{error}");
+    }
 }
