@@ -666,6 +666,21 @@ impl Group {
             && !log.is_up_to_date(request.index, request.log_term)
     }
 
+    /// Returns whether `message` proves that a current leader has other entries than those that
+    /// this member has committed. That is possible only if members were rolled back.
+    pub fn contradicts_committed(&self, message: &Message) -> bool {
+        let raft = &self.node.raft;
+        let log = &raft.raft_log;
+        // The `raft` crate reports term 0 for a compacted entry.
+        let differs = |index: u64, term: u64| {
+            index <= log.committed && log.term(index).is_ok_and(|own| own != 0 && own != term)
+        };
+        message.msg_type == MessageType::MsgAppend
+            && message.term >= raft.term
+            && (differs(message.index, message.log_term)
+                || message.entries.iter().any(|entry| differs(entry.index, entry.term)))
+    }
+
     fn role(&self) -> Role {
         let raft = &self.node.raft;
         Role {

@@ -21,6 +21,7 @@
 //! | `activity` | The set of active consenters |
 //! | `failover` | The detection of a crashed leader, and the early campaigns that follow |
 //! | `eviction` | The leaderless period, and the checks whether this orderer was removed |
+//! | `rollback` | The check whether the leader lacks blocks of this ledger |
 //! | `departure` | The leadership transfer when this orderer shuts down or is removed |
 //!
 //! `driver` holds the task and all I/O. [`checks`] validates messages and [`assembly`] finalises
@@ -43,6 +44,7 @@ mod messages;
 mod ordering;
 mod outbox;
 mod peer;
+pub(crate) mod rollback;
 mod setup;
 mod snapshots;
 mod state_machine;

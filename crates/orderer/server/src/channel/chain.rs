@@ -222,6 +222,11 @@ impl Chain {
         checks::check_not_duplicate(envelope, &self.channels)
     }
 
+    /// Returns the Raft index in the newest block's metadata.
+    pub(super) fn raft_index(&self) -> LogIndex {
+        self.raft_index
+    }
+
     /// Signs and appends the block in the committed Raft entry at `index`. Returns `None` if the
     /// ledger already has a block with that number.
     pub(super) fn append_committed(

@@ -42,6 +42,7 @@ use super::label::{Label, format_ids, log};
 use super::messages::RaftMessages;
 use super::ordering::{Context, Pipeline, ProposalLimit};
 use super::outbox::Outbox;
+use super::rollback::RollbackCheck;
 use super::setup::{ChannelSetup, SetupError};
 use super::snapshots::Snapshotter;
 use super::status::{Gauges, RaftStatus};
@@ -65,6 +66,7 @@ pub struct Channel {
     activity: ActivityTracker,
     failover: FastFailover,
     eviction: EvictionSuspicion,
+    rollback: RollbackCheck,
     departure: Departure,
     pipeline: Pipeline,
     committed: CommittedEntries,
@@ -108,6 +110,7 @@ impl Channel {
                 timing.tick(),
                 now.monotonic,
             ),
+            rollback: RollbackCheck::new(chain.raft_index()),
             departure: Departure::new(label.clone(), timing),
             pipeline: Pipeline::new(chain.config().batch_size()),
             committed: CommittedEntries::new(status.applied),
@@ -144,6 +147,11 @@ impl Channel {
     /// yet.
     pub(super) fn is_recovering(&self) -> bool {
         self.group.is_recovering()
+    }
+
+    /// Returns whether the ledger has blocks that the leader has not committed.
+    pub fn is_ahead_of_leader(&self) -> bool {
+        self.rollback.is_ahead()
     }
 
     pub(super) fn is_halted(&self) -> bool {
@@ -325,6 +333,7 @@ impl Channel {
 
     fn on_tick(&mut self, status: &Status) {
         let now = self.now.monotonic;
+        self.rollback.tick(now, status, &self.label);
         let awaited = self.group.probe_term(self.chain.consenters().ids());
         if !awaited.is_empty() || status.members.is_empty() {
             self.eviction.on_not_admitted(now, awaited);
@@ -359,6 +368,7 @@ impl Channel {
         }
         let now = self.now.monotonic;
         self.failover.observe(now, &message, &self.group, &mut self.outbox);
+        self.rollback.on_message(&message, &self.group);
         self.messages.step(now, message, &mut self.group);
         if !metadata.is_empty() && from == self.role.leader {
             let previous = self.activity.active().to_vec();
@@ -553,6 +563,7 @@ impl Channel {
     }
 
     fn apply(&mut self, CommittedEntry { index, term, kind }: CommittedEntry) {
+        self.rollback.on_committed(index, &kind);
         match kind {
             CommittedKind::Empty => {}
             CommittedKind::Data(data) => self.apply_block(index, data),

@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::{ChannelRole, Registrar, channel_info};
 use crate::api::participation::ChannelStatus;
+use crate::channel::rollback::AHEAD_OF_LEADER;
 use crate::channel::{Member, RaftStatus};
 
 /// Whether this orderer presents a pair of client and server certificates. Channels usually list
@@ -72,7 +73,7 @@ impl Registrar {
             raft: None,
         };
         match role {
-            ChannelRole::Consenter(_) => {
+            ChannelRole::Consenter(consenter) => {
                 if let Some(raft_status) = raft_status {
                     overview.replication = raft_status.progress;
                     let own = |member: &&Member| member.id == raft_status.status.id;
@@ -92,6 +93,9 @@ impl Registrar {
                         self.context.transport.peer_certificate_expiry(channel, id)
                     };
                     overview.raft = Some(raft_overview(&raft_status, &rotated, certificate_expiry));
+                }
+                if consenter.handle.is_ahead_of_leader() {
+                    overview.advice = Some(AHEAD_OF_LEADER.to_owned());
                 }
             }
             ChannelRole::Follower(follower) => overview.replication = follower.state().progress,
@@ -181,22 +185,30 @@ pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
         let Some(info) = registrar.info(&name) else {
             continue;
         };
+        let mut reason = registrar.role(&name).and_then(|role| role.rotated_address().map(rotated));
         let leader = registrar.consenter(&name).map(|channel| {
             let leader = *channel.leader().borrow();
             all_have_leader &= leader != RaftId::NONE;
             if channel.is_recovering() {
                 recovering.push(name.clone());
             }
+            if channel.is_ahead_of_leader() {
+                unavailable = true;
+                reason = Some(AHEAD_OF_LEADER.to_owned());
+            }
             leader.0
         });
         unavailable |= registrar.is_degraded(&name);
         failed |= info.status == ChannelStatus::Failed;
-        let entry = json!({
+        let mut entry = json!({
             "consensusRelation": info.consensus_relation.as_str(),
             "status": info.status.as_str(),
             "height": info.height.0,
             "leader": leader,
         });
+        if let Some(reason) = reason {
+            entry["reason"] = reason.into();
+        }
         channels.insert(name, entry);
     }
     let status = match (failed, unavailable, recovering.is_empty(), all_have_leader) {

@@ -724,6 +724,39 @@ fn forked_ledger_is_detected() {
     }
 }
 
+/// One consenter is restored from a later copy than the others, and starts last.
+#[test]
+fn follower_ahead_of_its_leader_is_reported_before_the_fork() {
+    for (blocks, has_new_term) in [(1, false), (2, false), (1, true), (2, true)] {
+        let mut later = Simulation::new(1_401);
+        let leader = elect_with_active_consenters(&mut later);
+        let victim = leader % 3 + 1;
+        for _ in 0..blocks {
+            order_a_block(&mut later, leader);
+        }
+        later.advance(1_000);
+        later.crash(victim);
+        later.restart(victim);
+        later.advance(5_000);
+        assert!(!later.nodes[&victim].core.is_ahead_of_leader());
+        let chain = later.nodes[&victim].chain.clone();
+        later.crash(victim);
+        let (_, disk) = later.down.remove(&victim).unwrap();
+
+        let mut world = Simulation::new(1_401);
+        assert_eq!(elect_with_active_consenters(&mut world), leader);
+        world.crash(victim);
+        if has_new_term {
+            world.crash(leader);
+            world.restart(leader);
+            world.run_until("a new leader", 20, elected);
+        }
+        world.down.insert(victim, (chain, disk));
+        world.restart(victim);
+        world.run_until("the report", 10, |world| world.nodes[&victim].core.is_ahead_of_leader());
+    }
+}
+
 /// Forces elections until `id` is the leader, and waits until it knows the active consenters.
 fn force_leader(world: &mut Simulation, id: u64) {
     while world.leader() != Some(id) {

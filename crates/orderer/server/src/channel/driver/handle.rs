@@ -36,6 +36,7 @@ struct Shared {
     history: watch::Receiver<LeaderHistory>,
     halted: watch::Receiver<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
+    is_ahead: Arc<AtomicBool>,
     submissions: SubmissionSender,
     inbox: InboxSender,
     control: mpsc::Sender<ControlRequest>,
@@ -62,6 +63,7 @@ impl ChannelHandle {
             history: watch::Sender::new(LeaderHistory::default()),
             halted: watch::Sender::new(None),
             is_recovering: Arc::default(),
+            is_ahead: Arc::default(),
         };
         let (control, requests) = mpsc::channel(MAX_QUEUED_CONTROL_REQUESTS);
         let shared = Arc::new(Shared {
@@ -73,6 +75,7 @@ impl ChannelHandle {
             history: publisher.history.subscribe(),
             halted: publisher.halted.subscribe(),
             is_recovering: publisher.is_recovering.clone(),
+            is_ahead: publisher.is_ahead.clone(),
             submissions,
             inbox,
             control,
@@ -115,6 +118,11 @@ impl ChannelHandle {
     /// yet. Until then, the channel cannot rely on this orderer for a quorum.
     pub fn is_recovering(&self) -> bool {
         self.shared.is_recovering.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the ledger has blocks that the leader has not committed.
+    pub fn is_ahead_of_leader(&self) -> bool {
+        self.shared.is_ahead.load(Ordering::Acquire)
     }
 
     /// Returns whether another orderer leads and validates forwarded messages before responding.
@@ -207,6 +215,7 @@ pub(super) struct Publisher {
     history: watch::Sender<LeaderHistory>,
     halted: watch::Sender<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
+    is_ahead: Arc<AtomicBool>,
 }
 
 impl Publisher {
@@ -224,6 +233,10 @@ impl Publisher {
 
     pub(super) fn set_halted(&self, halt: Halt) {
         self.halted.send_replace(Some(halt));
+    }
+
+    pub(super) fn set_ahead_of_leader(&self, is_ahead: bool) {
+        self.is_ahead.store(is_ahead, Ordering::Release);
     }
 
     pub(super) fn set_recovering(&self, is_recovering: bool) {
