@@ -746,6 +746,20 @@ fn database_ca_file_is_relative_to_base_directory() {
 }
 
 #[test]
+fn ineffective_settings_name_the_alternative() {
+    for (setting, expected) in [
+        (
+            "rpcUsers = [{ user = a, password = b, permissions = [InvokeRpc.vaultQuerry] }]",
+            "did you mean InvokeRpc.vaultQuery?",
+        ),
+        ("enterpriseConfiguration.ledgerRecoveryConfiguration.a = 1", "quorate node recover"),
+    ] {
+        let config = parse_valid(&minimal_with(setting));
+        assert_any_contains(&to_strings(&config.findings.warnings), expected);
+    }
+}
+
+#[test]
 fn base_directory_variable_is_substituted() {
     for (extra, expected) in [
         (

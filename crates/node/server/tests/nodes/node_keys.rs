@@ -132,6 +132,16 @@ fn only_incomplete_development_keys_are_regenerated() {
 }
 
 #[test]
+fn corda_key_stores_are_named_in_the_error() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("nodekeystore.jks"), "").unwrap();
+    let party = name("PartyA");
+    let passwords = Passwords::new("one", "two");
+    let error = load_error(&passwords.production_options(directory.path(), &party), NOW);
+    assert_contains(&error, "nodekeystore.jks");
+}
+
+#[test]
 fn production_mode_requires_existing_keys() {
     let directory = tempfile::tempdir().unwrap();
     let party = name("PartyA");

@@ -33,6 +33,7 @@ mod staging;
 mod support;
 mod timeline;
 mod turns;
+mod urls;
 mod vault;
 mod vault_queries;
 mod write_behind;

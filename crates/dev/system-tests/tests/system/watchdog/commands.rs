@@ -65,6 +65,40 @@ fn rpc_audit_is_readable_while_node_runs() {
 }
 
 #[test]
+fn shell_options_override_environment() {
+    let base =
+        BaseDirectory::new("rpcUsers = [{ user = ops, password = pw, permissions = [ALL] }]");
+    let _node = base.start_node();
+    let address = base.rpc_address();
+    let (host, port) = address.split_once(':').unwrap();
+    for (options, variable) in [
+        (vec!["--host", host, "--port", port], "127.0.0.1:1"),
+        (vec!["--port", port], "127.0.0.1:1"),
+        (vec!["--address", address.as_str()], "127.0.0.1:1"),
+        (vec![], address.as_str()),
+    ] {
+        let mut arguments = vec!["shell", "--user=ops", "--password=pw"];
+        arguments.extend(options);
+        arguments.push("run currentNodeTime");
+        Process::start(&arguments, &[("QUORATE_RPC_ADDRESS", variable.to_owned())]).expect_exit(0);
+    }
+}
+
+#[test]
+fn shell_identifies_wrong_port() {
+    let web = format!("127.0.0.1:{}", quorate_testkit::ports::free_port());
+    let base = BaseDirectory::new(&format!("webAddress = \"{web}\""));
+    let _node = base.start_node();
+    let config = fs::read_to_string(base.path().join("node.conf")).unwrap();
+    let p2p = config.split_once("p2pAddress").unwrap().1.split('"').nth(1).unwrap();
+    for (address, expected) in [(web.as_str(), "webAddress"), (p2p, "p2pAddress")] {
+        let arguments = ["shell", "-a", address, "--user=ops", "--password=pw", "help"];
+        let output = Process::start(&arguments, &[]).expect_exit(3);
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
 fn corrupt_database_file_is_not_a_connection_error() {
     let base = BaseDirectory::new("");
     let text = "What somebody has copied here by mistake.\n".repeat(1_000);
@@ -187,6 +221,11 @@ fn node_runs_unprivileged_after_admin_migration() {
         let (_, output) = as_administrator("status", "wrong");
         output.contains("password authentication failed")
     });
+    let wrong = BaseDirectory::new(&format!(
+        "dataSourceProperties.dataSource.url = \"postgres://party_b:wrong@127.0.0.1:{}/party_b\"",
+        server.port()
+    ));
+    wrong.check(&["node"], 78, &["password authentication failed"]);
     let (code, output) = run(&base, &["database", "execute-migration"]);
     assert_ne!(code, 0, "{output}");
     assert!(output.contains("permission denied"), "{output}");
