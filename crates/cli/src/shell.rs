@@ -30,6 +30,8 @@ use self::error::CommandError;
 use self::interactive::{Prompt, PromptInput};
 use self::output::{OutputFormat, Sink, escape_controls};
 
+const DEFAULT_PORT: u16 = 10003;
+
 /// Maximum length of a script line, in bytes.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
 
@@ -39,18 +41,18 @@ const CONNECT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 // How a command connects to a node. A doc comment would replace the help text of the command.
 #[derive(Args, Clone)]
 pub(crate) struct ConnectionArgs {
-    /// RPC address of the node, as host:port. Overrides --host and --port. Give several addresses
-    /// for a node with several instances
-    #[arg(long, short = 'a', value_delimiter = ',', env = "QUORATE_RPC_ADDRESS")]
+    /// RPC address of the node, as host:port. Give several addresses for a node with several
+    /// instances [default: QUORATE_RPC_ADDRESS, unless --host or --port is given]
+    #[arg(long, short = 'a', value_delimiter = ',', conflicts_with_all = ["host", "port"])]
     address: Vec<String>,
 
-    /// RPC host of the node
-    #[arg(long, default_value = "localhost")]
-    host: String,
+    /// RPC host of the node [default: localhost]
+    #[arg(long)]
+    host: Option<String>,
 
-    /// RPC port of the node
-    #[arg(long, short = 'p', default_value_t = 10003)]
-    port: u16,
+    /// RPC port of the node [default: 10003]
+    #[arg(long, short = 'p')]
+    port: Option<u16>,
 
     /// RPC user name
     #[arg(long, short = 'u', env = "QUORATE_RPC_USER")]
@@ -167,10 +169,16 @@ pub(crate) async fn connect(options: Options) -> Result<Client, ClientError> {
 }
 
 pub(crate) fn client_options(args: &ConnectionArgs) -> anyhow::Result<Options> {
-    let addresses = if args.address.is_empty() {
-        vec![format!("{}:{}", quorate_runtime::net::bracketed(&args.host), args.port)]
-    } else {
+    // clap would treat the variable as --address, which conflicts with --host and --port.
+    let variable = std::env::var("QUORATE_RPC_ADDRESS").ok();
+    let addresses = if !args.address.is_empty() {
         args.address.clone()
+    } else if let (Some(list), None, None) = (variable, &args.host, args.port) {
+        list.split(',').map(str::to_owned).collect()
+    } else {
+        let host = args.host.as_deref().unwrap_or("localhost");
+        let port = args.port.unwrap_or(DEFAULT_PORT);
+        vec![format!("{}:{port}", quorate_runtime::net::bracketed(host))]
     };
     let password = match (&args.password_file, &args.password) {
         (None, Some(password)) => Password::new(password.clone()),
