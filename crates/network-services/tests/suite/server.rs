@@ -16,8 +16,11 @@ use crate::support::{
 on_both_engines!(database_is_never_shared_with_a_node);
 
 async fn database_is_never_shared_with_a_node(database: Database) {
-    let other = match database.postgres {
-        Some(_) => "database.schema = node",
+    let other = match &database.postgres {
+        Some(server) => {
+            server.psql("network", "CREATE SCHEMA node").unwrap();
+            "database.schema = node"
+        }
         None => "dataSourceProperties.dataSource.url = \"jdbc:sqlite:node.db\"",
     };
     let start = async |settings| {

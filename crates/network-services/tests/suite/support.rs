@@ -81,11 +81,9 @@ impl Database {
     pub(crate) fn postgres() -> Self {
         let options = PostgresOptions { durable: false, settings: Vec::new() };
         let server = Postgres::start(&options).unwrap();
-        Self {
-            url: server.create_database("network").unwrap(),
-            postgres: Some(server),
-            ..Self::sqlite()
-        }
+        let url = server.create_database("network").unwrap();
+        server.psql("network", "CREATE SCHEMA services").unwrap();
+        Self { url, postgres: Some(server), ..Self::sqlite() }
     }
 
     pub(crate) fn configure(&self, settings: &str) -> Result<Configuration, ConfigurationError> {

@@ -289,11 +289,10 @@ fn decode_sections(
     let run_migration = section.boolean_or("runMigration", migrates_by_default);
     let schema = section.text("schema");
     if let Some(schema) = &schema {
-        let is_forbidden = |c: char| c.is_control() || matches!(c, '"' | '\'' | '\\' | ';');
-        if schema.is_empty() || schema.len() > MAX_SCHEMA_BYTES || schema.contains(is_forbidden) {
+        if schema.is_empty() || schema.len() > MAX_SCHEMA_BYTES || schema.contains('\0') {
             section.report_problem(
                 "schema",
-                format!("must be a plain name of at most {MAX_SCHEMA_BYTES} bytes"),
+                format!("must have 1 to {MAX_SCHEMA_BYTES} bytes other than NUL"),
             );
         } else if is_sqlite {
             section.report_warning("schema", "has no effect: a SQLite file has no schemas");

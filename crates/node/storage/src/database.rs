@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::error::{Error, ErrorClass, ErrorContext, classify};
+use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
 use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
 use crate::pool::{ConnectionHandle, OpenConnection, Pool};
 use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
@@ -183,6 +183,7 @@ impl Database {
         }
         let mut connection = database.connect(ConnectionPurpose::Control).await?;
         database.check_durability(&mut connection).await?;
+        database.check_schema(&mut connection).await?;
         connection.close().await;
         Ok(database)
     }
@@ -380,6 +381,24 @@ impl Database {
         }
     }
 
+    /// Fails if the session has no schema. Creating it would give a node with a misspelt name an
+    /// empty ledger.
+    async fn check_schema(&self, connection: &mut Connection) -> Result<(), Error> {
+        if self.engine() == Engine::Sqlite {
+            return Ok(());
+        }
+        let sql = "SELECT current_setting('search_path'), CAST(to_json(ARRAY(
+                       SELECT nspname FROM pg_namespace
+                       WHERE nspname !~ '^(pg_|information_schema)' ORDER BY 1 LIMIT 20)) AS TEXT)
+                   WHERE current_schema() IS NULL";
+        match connection.fetch_one("selecting the schema", sql, values![]).await? {
+            Some(row) => {
+                Err(SchemaError::Missing { name: row.text(0)?, existing: row.text(1)? }.into())
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Logs a warning if PostgreSQL is configured so that committed data may not reach the disk.
     async fn check_durability(&self, connection: &mut Connection) -> Result<(), Error> {
         if self.engine() == Engine::Sqlite {
@@ -483,18 +502,19 @@ fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
     Ok(Vec::from_iter(servers.map(|server| postgres.clone().host(&server.host).port(server.port))))
 }
 
-/// Validates a schema name, which is inserted into session settings where bind parameters are not
-/// available.
+/// Rejects a schema name that PostgreSQL would truncate or cannot store.
 fn check_schema_name(schema: &str) -> Result<(), Error> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    if schema.is_empty() || schema.len() > 63 || !schema.chars().all(is_allowed) {
-        let reason = format!(
-            "'{}' is not a valid schema name: use 1 to 63 letters, digits or '_'",
-            schema.escape_debug()
-        );
+    if schema.is_empty() || schema.len() > 63 || schema.contains('\0') {
+        let reason =
+            format!("{schema:?} is not a valid schema name: use 1 to 63 bytes other than NUL");
         return Err(UrlError::Malformed { reason }.into());
     }
     Ok(())
+}
+
+/// Quotes a PostgreSQL identifier, which preserves its case and special characters.
+pub(crate) fn quote_identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Returns the SQL that configures a new PostgreSQL session.
@@ -530,7 +550,7 @@ fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
         }
     }
     if let Some(schema) = options.postgres_schema() {
-        settings.push(("search_path", schema.to_owned()));
+        settings.push(("search_path", quote_identifier(schema)));
     }
     // A commit must be on the disks of the server and of its synchronous standby, whatever the
     // server's default. Only `remote_apply` is stricter than `on`.
@@ -539,7 +559,9 @@ fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
                        WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, false)"
             .to_owned();
     for (name, value) in settings {
-        sql.push_str(&format!(", set_config('{name}', '{value}', false)"));
+        // An escape string does not depend on `standard_conforming_strings`.
+        let value = value.replace('\\', "\\\\").replace('\'', "''");
+        sql.push_str(&format!(", set_config('{name}', E'{value}', false)"));
     }
     sql + ";"
 }

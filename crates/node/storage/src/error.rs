@@ -224,6 +224,18 @@ pub enum SchemaError {
         /// See [`Options::command_args`](crate::Options::command_args).
         command_args: String,
     },
+    /// The selected PostgreSQL schema does not exist or is not accessible.
+    #[error(
+        "the schema {name} does not exist, or the database user lacks USAGE on it; the schemas \
+         include {existing}. Correct database.schema or currentSchema, which are case-sensitive, \
+         or run CREATE SCHEMA and GRANT USAGE"
+    )]
+    Missing {
+        /// The session's `search_path`.
+        name: String,
+        /// The names of some of the database's schemas.
+        existing: String,
+    },
     /// A node was given the network services' database, or the reverse.
     #[error(
         "the database holds the tables of {owner}; give each node and the network services a \

@@ -23,7 +23,7 @@ use tracing::info;
 
 use crate::Store;
 use crate::backfill::{self, TableScan};
-use crate::database::ConnectionPurpose;
+use crate::database::{ConnectionPurpose, quote_identifier};
 use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
 use crate::options::Engine;
 use crate::schemas::{Schemas, component_name};
@@ -279,7 +279,7 @@ fn wrap_in_transaction(engine: Engine, schema: Option<&str>, changes: &str) -> S
         return String::new();
     }
     let select_schema = schema.map_or(String::new(), |schema| {
-        format!("CREATE SCHEMA IF NOT EXISTS \"{schema}\";\nSET search_path = \"{schema}\";\n")
+        format!("SET search_path = {};\n", quote_identifier(schema))
     });
     let create_table = engine.expand(MIGRATIONS_TABLE);
     format!("BEGIN;\n{select_schema}{create_table}\n\n{changes}COMMIT;\n")
@@ -640,20 +640,9 @@ fn map_privilege_error(store: &Store, error: Error) -> Error {
     error
 }
 
-/// Starts the migration transaction, and creates the schema and `quorate_migrations` if necessary.
+/// Starts the migration transaction, and creates `quorate_migrations` if necessary.
 async fn lock_and_prepare(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     lock(store, connection).await?;
-    if let Some(schema) = store.database().options().postgres_schema() {
-        let operation = "creating the schema";
-        let sql = "SELECT nspname::TEXT FROM pg_namespace WHERE nspname = $1";
-        let existing = connection.fetch_one(operation, sql, values![schema]);
-        // `CREATE SCHEMA IF NOT EXISTS` requires the privilege to create schemas even if the schema
-        // exists.
-        if existing.await?.is_none() {
-            let sql = format!("CREATE SCHEMA \"{schema}\"");
-            connection.script(&sql).await.context(operation)?;
-        }
-    }
     let created = connection.script(MIGRATIONS_TABLE).await;
     created.context("migrating the schema")
 }

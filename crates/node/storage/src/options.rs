@@ -233,7 +233,11 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let value = percent_decode(value)?;
         match name {
-            "currentSchema" | "schema" => schema = Some(value),
+            "currentSchema" | "schema" => {
+                // JDBC needs quotes around a name that is not in lower case.
+                let quoted = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+                schema = quoted.map(|name| name.replace("\"\"", "\"")).or(Some(value));
+            }
             "targetServerType" | "target_session_attrs" => target = ServerType::parse(&value)?,
             "user" => user = Some(value),
             "password" => password = Some(Secret::new(value)),
@@ -360,7 +364,7 @@ pub struct Options {
     /// The database password. Overrides the password in the URL.
     pub password: Option<Secret>,
     /// The PostgreSQL schema that holds the node's tables. Overrides the schema in the URL. The
-    /// first migration creates the schema if it does not exist.
+    /// name is case-sensitive, and the schema must exist.
     pub schema: Option<String>,
     /// The TLS mode of connections to PostgreSQL. Overrides the mode in the URL.
     pub tls: Option<Tls>,

@@ -216,6 +216,7 @@ async fn pgbouncer_works_only_in_session_mode() {
     let server = start_server();
     let pooler = server.start_pgbouncer("session").unwrap();
     let mut pooled = options(&[pooler.port()]);
+    server.psql("node", "CREATE SCHEMA own").unwrap();
     pooled.schema = Some("own".into());
     let node = start_node(pooled).await;
     node.set("a", "1").await;

@@ -99,6 +99,9 @@ async fn application_script_runs_before_or_after_core_migrations(
     #[values(true, false)] before: bool,
 ) {
     let mut db = database(engine).await;
+    if engine == Postgres {
+        db.run_sql("CREATE SCHEMA party_b").await;
+    }
     db.options.schema = Some("party_b".into());
     let store = db.empty_store().await;
     let schema = db.options.postgres_schema();
@@ -336,7 +339,7 @@ async fn custom_schema_works_with_restricted_user() {
     let mut db = database(Postgres).await;
     let name = db.name.clone();
     let role = format!("restricted_{}", db.name);
-    let sql = format!("CREATE ROLE {role} LOGIN; GRANT CREATE ON DATABASE {name} TO {role}");
+    let sql = format!("CREATE ROLE {role} LOGIN; CREATE SCHEMA party_b AUTHORIZATION {role}");
     db.run_sql(&sql).await;
     db.options.user = Some(role);
     db.options.schema = Some("party_b".into());
