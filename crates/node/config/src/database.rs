@@ -143,8 +143,12 @@ const URL_ONLY: &[&str] = &[
     "portNumber",
     "serverName",
     "ssl",
+    "sslCert",
+    "sslKey",
     "sslMode",
     "sslRootCert",
+    "sslcert",
+    "sslkey",
     "sslmode",
     "sslrootcert",
     "targetServerType",
@@ -333,6 +337,10 @@ fn decode_sections(
     | DatabaseUrl::Postgres { tls: Some(Tls::Verify { root: Some(path) }), .. } = &mut url
     {
         *path = base.join(&*path);
+    }
+    if let DatabaseUrl::Postgres { client: Some(client), .. } = &mut url {
+        client.certificate = base.join(&client.certificate);
+        client.key = base.join(&client.key);
     }
     Some(DatabaseConfiguration {
         url,

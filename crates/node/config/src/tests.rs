@@ -730,16 +730,19 @@ fn instances_with_private_databases_produce_a_warning() {
 }
 
 #[test]
-fn database_ca_file_is_relative_to_base_directory() {
+fn database_tls_files_are_relative_to_base_directory() {
     for (given, expected) in
         [("tls/ca.pem", "/opt/quorate/PartyB/tls/ca.pem"), ("/etc/ca.pem", "/etc/ca.pem")]
     {
-        let url = format!("jdbc:postgresql://db/node?sslrootcert={given}");
+        let url =
+            format!("jdbc:postgresql://db/node?sslrootcert={given}&sslcert={given}&sslkey={given}");
         let setting = format!("dataSourceProperties.dataSource.url = \"{url}\"");
         let config = parse_valid(&minimal_with(&setting));
-        let DatabaseUrl::Postgres { tls, .. } = config.database.url else {
+        let DatabaseUrl::Postgres { tls, client: Some(client), .. } = config.database.url else {
             panic!("{url} is not a PostgreSQL URL");
         };
+        assert_eq!(client.certificate, Path::new(expected));
+        assert_eq!(client.key, Path::new(expected));
         let root = Some(expected.into());
         assert_eq!(tls, Some(Tls::Verify { root }));
     }

@@ -469,7 +469,8 @@ async fn open_sqlite(
 }
 
 fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
-    let DatabaseUrl::Postgres { servers, database, user, password, tls, .. } = &options.url else {
+    let DatabaseUrl::Postgres { servers, database, user, password, tls, client, .. } = &options.url
+    else {
         let engine = options.url.to_string();
         return Err(UrlError::Engine { engine }.into());
     };
@@ -488,6 +489,11 @@ fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
     if let Some(schema) = options.postgres_schema() {
         check_schema_name(schema)?;
     }
+    if let Some(client) = client {
+        check_pem_file("sslcert", &client.certificate, "CERTIFICATE")?;
+        check_pem_file("sslkey", &client.key, "PRIVATE KEY")?;
+        postgres = postgres.ssl_client_cert(&client.certificate).ssl_client_key(&client.key);
+    }
     let tls = options.tls.as_ref().or(tls.as_ref());
     let postgres = match tls.unwrap_or(&Tls::Prefer) {
         Tls::Off => postgres.ssl_mode(PgSslMode::Disable),
@@ -500,6 +506,17 @@ fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
     };
     let servers = servers.iter();
     Ok(Vec::from_iter(servers.map(|server| postgres.clone().host(&server.host).port(server.port))))
+}
+
+/// Detects the common mistakes with a PEM file, because the driver's errors do not name the file.
+fn check_pem_file(parameter: &str, path: &std::path::Path, label: &str) -> Result<(), UrlError> {
+    let is_usable = |text: &str| text.contains(label) && !text.contains("ENCRYPTED");
+    let problem = match fs::read(path) {
+        Ok(bytes) if is_usable(&String::from_utf8_lossy(&bytes)) => return Ok(()),
+        Ok(_) => format!("has no unencrypted {label} in PEM format; convert it with openssl"),
+        Err(error) => format!("cannot be read: {error}"),
+    };
+    Err(UrlError::Malformed { reason: format!("{parameter} {} {problem}", path.display()) })
 }
 
 /// Rejects a schema name that PostgreSQL would truncate or cannot store.

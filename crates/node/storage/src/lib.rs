@@ -108,7 +108,8 @@ pub use error::{DbMessage, Error, SchemaError};
 pub use instances::{FlowChangePage, PendingRequest, StoredFlow};
 pub use lease::Fence;
 pub use options::{
-    DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls, UrlError,
+    ClientCertificate, DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls,
+    UrlError,
 };
 pub use position::Position;
 pub use queue_reads::{InboxHead, InboxPage, OutboxHead};

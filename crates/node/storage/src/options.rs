@@ -44,6 +44,15 @@ pub enum Tls {
     },
 }
 
+/// The PEM files with which a client authenticates to PostgreSQL. Each new connection reads them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientCertificate {
+    /// The certificate, followed by any intermediate CAs (`sslcert`).
+    pub certificate: PathBuf,
+    /// The unencrypted private key (`sslkey`).
+    pub key: PathBuf,
+}
+
 /// The address of a PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerAddress {
@@ -114,6 +123,8 @@ pub enum DatabaseUrl {
         schema: Option<String>,
         /// The TLS mode, if the URL specifies one.
         tls: Option<Tls>,
+        /// The client certificate, if the URL specifies one.
+        client: Option<Box<ClientCertificate>>,
         /// The names of unsupported URL parameters. They are ignored with a warning.
         ignored: Vec<String>,
     },
@@ -227,6 +238,8 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     let mut schema = None;
     let mut tls = None;
     let mut root = None;
+    let mut certificate = None;
+    let mut key = None;
     let mut ignored = Vec::new();
     let mut target = ServerType::default();
     for parameter in parameters.split('&').filter(|text| !text.is_empty()) {
@@ -242,6 +255,8 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
             "user" => user = Some(value),
             "password" => password = Some(Secret::new(value)),
             "sslrootcert" => root = Some(PathBuf::from(value)),
+            "sslcert" => certificate = Some(PathBuf::from(value)),
+            "sslkey" => key = Some(PathBuf::from(value)),
             "ssl" if value == "false" => tls = Some(Tls::Off),
             "ssl" => tls = Some(Tls::Verify { root: None }),
             "sslmode" => {
@@ -259,6 +274,14 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     if root.is_some() {
         tls = Some(Tls::Verify { root });
     }
+    let client = match (certificate, key) {
+        (None, None) => None,
+        _ if tls == Some(Tls::Off) => {
+            return Err(malformed("sslcert and sslkey need TLS; use sslmode=verify-full"));
+        }
+        (Some(certificate), Some(key)) => Some(Box::new(ClientCertificate { certificate, key })),
+        _ => return Err(malformed("a client certificate needs both sslcert and sslkey")),
+    };
     Ok(DatabaseUrl::Postgres {
         servers,
         target,
@@ -267,6 +290,7 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         password,
         schema,
         tls,
+        client,
         ignored,
     })
 }
@@ -460,6 +484,7 @@ mod tests {
             password: None,
             schema: Some("party_b".into()),
             tls: Some(Tls::Require),
+            client: None,
             ignored: vec!["x".into()],
         };
         assert_eq!(jdbc.parse(), Ok(expected));
@@ -472,6 +497,7 @@ mod tests {
             password: Some(Secret::new(String::from("p@ss"))),
             schema: None,
             tls: None,
+            client: None,
             ignored: Vec::new(),
         };
         assert_eq!(plain, expected);
@@ -500,6 +526,8 @@ mod tests {
             ("postgres://h1,/x", "lacks a host"),
             ("postgres://h/x?targetServerType=x", "not a server type"),
             ("postgres://h/x?sslmode=never", "not an sslmode"),
+            ("postgres://h/x?sslcert=a", "both sslcert and sslkey"),
+            ("postgres://h/x?sslcert=a&sslkey=b&ssl=false", "need TLS"),
             ("postgres://h/x%zz", "two hexadecimal digits"),
             ("sqlite::memory:", "lost when the process exits"),
             ("sqlite:", "lost when the process exits"),
