@@ -53,6 +53,9 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let started = shutdown.run(start(&configuration, &tasks, logs)).await;
     let registry = match started.transpose() {
         Ok(registry) => registry,
+        Err(Error::Database(error)) if error.is_login_rejected() => {
+            return Ok(report_misconfiguration(&error));
+        }
         Err(error) if error.is_transient() => return Err(error.into()),
         Err(error) => return Ok(report_misconfiguration(&error)),
     };

@@ -346,6 +346,7 @@ impl FailureReason {
             StoreError::Mark { .. } => Self::transient("high-water-mark"),
             StoreError::NotarySealed => Self::permanent("notary-sealed"),
             StoreError::MarkCorrupt { .. } => Self::permanent("high-water-mark"),
+            _ if error.is_login_rejected() => Self::permanent("database"),
             _ => Self::transient("database"),
         }
     }

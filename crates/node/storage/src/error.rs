@@ -449,6 +449,19 @@ impl Error {
         matches!(self, Self::Connect { source, .. } if is_unavailable(&source.0))
     }
 
+    /// Returns whether PostgreSQL rejected the user, the credentials or the database name, or the
+    /// TLS settings do not suit the server. A restart does not help, and may lock the account.
+    pub fn is_login_rejected(&self) -> bool {
+        let Self::Connect { source, .. } = self else {
+            return false;
+        };
+        match (&source.0, source.code().as_deref()) {
+            (sqlx::Error::Tls(_), _) | (_, Some("28000" | "28P01" | "3D000" | "42501")) => true,
+            (sqlx::Error::Io(_), _) | (_, Some("08P01")) => !self.is_unavailable(),
+            _ => false,
+        }
+    }
+
     /// Returns whether the PostgreSQL server [is unavailable](Self::is_unavailable), or an open
     /// connection broke.
     pub fn is_disconnected(&self) -> bool {
