@@ -157,7 +157,11 @@ impl Permissions {
 
     pub fn unknown_operations(&self) -> impl Iterator<Item = String> {
         let named = self.invoke.exact.iter();
-        named.filter(|name| name.parse::<Method>().is_err()).cloned()
+        let unmatched = self.invoke.prefixes.iter().filter(|prefix| {
+            !Method::all().any(|it| it.names().any(|name| name.starts_with(prefix.as_str())))
+        });
+        let unknown = named.filter(|name| name.parse::<Method>().is_err()).cloned();
+        unknown.chain(unmatched.map(|prefix| format!("{prefix}*")))
     }
 
     fn add(&mut self, permission: &str) -> bool {

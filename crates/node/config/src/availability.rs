@@ -223,10 +223,12 @@ pub(crate) fn decode(
         .note_unneeded("systemFlowsStuckSkipThreshold", "startup does not wait for system flows");
     enterprise.warn_ignored_if_true(
         "runSystemFlowsAtStartup",
-        "system flows do not run before other flows, and the ledger is not recovered from \
-         other nodes",
+        "system flows do not run before other flows; recover the ledger with `quorate node recover`",
     );
-    enterprise.warn_ignored("ledgerRecoveryConfiguration", "ledger recovery is not supported");
+    enterprise.warn_ignored(
+        "ledgerRecoveryConfiguration",
+        "ledger recovery needs no configuration; start it with `quorate node recover`",
+    );
     exclusion
 }
 

@@ -55,6 +55,7 @@ fn roles(section: &Section<'_>) -> BTreeMap<String, Vec<String>> {
     let mut roles = BTreeMap::new();
     for role in section.sections("roles") {
         let permissions = role.texts("permissions");
+        crate::rpc::warn_unknown_operations(&role, &permissions);
         if let Err(invalid) = Permissions::parse(&permissions) {
             let reason = format!(
                 "'{invalid}' is not a valid permission; use ALL, InvokeRpc.<operation> or \

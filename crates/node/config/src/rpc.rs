@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use quorate_ledger::network::NetworkHostAndPort;
-use quorate_node_api::{RpcUser, Users};
-use quorate_rpc::Password;
+use quorate_node_api::{Permissions, RpcUser, Users};
+use quorate_rpc::{Method, Password};
 use quorate_runtime::Secret;
-use quorate_runtime::config::Section;
+use quorate_runtime::config::{Section, nearest};
 
 /// The maximum number of RPC users.
 const MAX_USERS: usize = 10_000;
@@ -149,11 +149,25 @@ pub(crate) fn users(root: &Section<'_>) -> Vec<RpcUser> {
     users
 }
 
+/// Warns about permissions that grant nothing. They are valid, because Corda has more operations.
+pub(crate) fn warn_unknown_operations(section: &Section<'_>, permissions: &[String]) {
+    let permissions = Permissions::parse(permissions).unwrap_or_default();
+    for operation in permissions.unknown_operations() {
+        let remedy = match nearest(&operation, Method::all().map(|method| method.name())) {
+            Some(name) => format!("did you mean InvokeRpc.{name}?"),
+            None => "correct or remove it".to_owned(),
+        };
+        let reason = format!("'{operation}' matches no operation and grants nothing; {remedy}");
+        section.report_warning("permissions", reason);
+    }
+}
+
 fn user(section: Section<'_>) -> Option<RpcUser> {
     let user = section.text("user");
     let username = section.text("username");
     let password = section.secret("password");
     let permissions = section.texts("permissions");
+    warn_unknown_operations(&section, &permissions);
     if user.is_some() && username.is_some() {
         section.report_problem("username", "is an alias of `user`; keep one of the two");
     }

@@ -108,10 +108,13 @@ pub enum NodeKeysError {
         "there are no keys for {name} in {}: expected {NODE_KEY_STORE}, {SSL_KEY_STORE} and \
          {TRUST_STORE}. For a new node, run `quorate node initial-registration`. For an existing \
          node, copy the directory from its other instance or a backup. For development only, use \
-         `quorate network bootstrap --dir DIR` or set devMode = true",
-        .directory.display()
+         `quorate network bootstrap --dir DIR` or set devMode = true{}",
+        .directory.display(),
+        java_store_hint(.java_stores)
     )]
     Missing {
+        /// The names of Corda's key stores that the directory contains.
+        java_stores: Vec<&'static str>,
         /// The node's legal name.
         name: X500Name,
         /// The node's certificates directory.
@@ -259,6 +262,17 @@ pub enum NodeKeysError {
     },
 }
 
+fn java_store_hint(files: &[&str]) -> String {
+    if files.is_empty() {
+        return String::new();
+    }
+    format!(
+        ". The directory contains Corda's {}, but Quorate does not read JKS files; register a node \
+         that comes from Corda as a new node",
+        files.join(", ")
+    )
+}
+
 impl NodeKeysError {
     /// Returns whether a later start of the node may succeed with the same configuration, because
     /// the HSM is only temporarily unavailable.
@@ -294,7 +308,10 @@ pub fn load_or_create(options: &KeyOptions<'_>, now: UnixTime) -> Result<NodeKey
         DirectoryContents::Keys(keys) => keys,
         DirectoryContents::Partial(_) => return Err(dir.incomplete_error()),
         DirectoryContents::Empty => {
+            let mut java_stores = vec!["nodekeystore.jks", "sslkeystore.jks", "truststore.jks"];
+            java_stores.retain(|file| options.directory.join(file).exists());
             return Err(NodeKeysError::Missing {
+                java_stores,
                 name: options.legal_name.clone(),
                 directory: options.directory.to_owned(),
             });
