@@ -17,7 +17,7 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -37,6 +37,9 @@ const MAX_LINE_BYTES: usize = 1024 * 1024;
 
 /// How long connecting to the node may take before the shell prints why it is still waiting.
 const CONNECT_NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// Timeout for finding out whether the addresses are RPC ports.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(3);
 
 // How a command connects to a node. A doc comment would replace the help text of the command.
 #[derive(Args, Clone)]
@@ -142,27 +145,32 @@ pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-/// Connects to the node. If that takes long, prints the last connection error, since the cause may
-/// be either a failover or a wrong address.
+/// Connects to the node. If that takes long, fails on a wrong port. Otherwise prints the last
+/// connection error and keeps waiting, since the cause may be a failover.
 pub(crate) async fn connect(options: Options) -> Result<Client, ClientError> {
-    let call_timeout = options.call_timeout;
-    let client = Client::new(options)?;
-    {
-        let mut connected = std::pin::pin!(client.connected());
-        match tokio::time::timeout(CONNECT_NOTICE_DELAY, &mut connected).await {
-            Ok(done) => done?,
-            Err(_) => {
-                if let Some(reason) = client.connect_error() {
-                    let reason = escape_controls(&reason);
-                    let seconds = call_timeout.as_secs();
-                    let _ = writeln!(
-                        std::io::stderr().lock(),
-                        "not connected yet: {reason}; retrying for up to {seconds} s \
-                         (--timeout)"
-                    );
-                }
-                connected.await?;
-            }
+    let started = Instant::now();
+    let client = Client::new(options.clone())?;
+    let diagnosis = async {
+        tokio::time::sleep(CONNECT_NOTICE_DELAY).await;
+        let diagnosis = tokio::time::timeout(DIAGNOSIS_TIMEOUT, options.diagnose_addresses());
+        if let Ok(Some(reason)) = diagnosis.await {
+            return Some(reason);
+        }
+        let reason = client.connect_error()?;
+        let reason = escape_controls(&reason);
+        let seconds = options.call_timeout.as_secs();
+        let _ = writeln!(
+            std::io::stderr().lock(),
+            "not connected yet: {reason}; retrying for up to {seconds} s (--timeout)"
+        );
+        None
+    };
+    tokio::select! {
+        connected = client.connected() => connected?,
+        Some(reason) = diagnosis => {
+            let addresses = options.addresses.join(", ");
+            let waited = started.elapsed();
+            return Err(ClientError::Unreachable { method: "connect", addresses, waited, reason });
         }
     }
     Ok(client)

@@ -13,6 +13,7 @@ mod connection;
 mod error;
 mod liveness;
 mod options;
+mod probe;
 
 use std::fmt;
 use std::sync::Arc;
