@@ -541,6 +541,7 @@ class InstalledApp(TypedDict):
     signers: list[Hash]
     contractCode: NotRequired[Hash | None]
     package: NotRequired[Hash | None]
+    upgradeDeadline: NotRequired[Time | None]
 
 class RejectedPackage(TypedDict):
     """A package that an instance has not installed or cannot load."""
@@ -852,11 +853,11 @@ class Operations:
         route = Route("installedApps", "GET", "/api/v1/apps", "url", True)
         return cast("InstalledApps", self._transport.call(route, {}))
 
-    def retire_app(self, name: str, version: int) -> None:
+    def retire_app(self, name: str, version: int, *, upgrade_deadline: Time | None = None) -> None:
         """Permanently stop using a package for new flows and transactions. Permission:
         InvokeRpc.retireApp."""
         route = Route("retireApp", "POST", "/api/v1/apps/retire", "json", True)
-        return cast("None", self._transport.call(route, {"name": name, "version": version}))
+        return cast("None", self._transport.call(route, {"name": name, "version": version, "upgradeDeadline": upgrade_deadline}))
 
     def query_attachments(self, *, from_: Time | None = None, until: Time | None = None, uploader: str | None = None) -> list[AttachmentInfo]:
         """List attachments with their uploader and upload time. Permission:

@@ -495,6 +495,7 @@ export interface InstalledApp {
   signers: Array<Hash>;
   contractCode?: Hash | null;
   package?: Hash | null;
+  upgradeDeadline?: Time | null;
 }
 
 /** The applications of the responding instance. */
@@ -965,7 +966,7 @@ export class Operations {
 
   /** Permanently stop using a package for new flows and transactions. Permission:
   InvokeRpc.retireApp. */
-  retireApp(request: { name: string; version: number }): Promise<null> {
+  retireApp(request: { name: string; version: number; upgradeDeadline?: Time | null }): Promise<null> {
     return this.transport.call(["retireApp", "POST", "/api/v1/apps/retire", "json", true], request);
   }
 

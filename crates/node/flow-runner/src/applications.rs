@@ -74,8 +74,6 @@ pub struct Applications {
     pub owners: BTreeMap<String, String>,
     /// Maps each contract name to the providing application's version and the contract's code hash.
     codes: BTreeMap<String, (u32, SecureHash)>,
-    /// The contract codes all of whose packages the operator has retired.
-    pub retired_codes: BTreeSet<SecureHash>,
     /// The installed packages, including any that could not be loaded.
     pub catalog: Catalog,
     /// The applications that are built in, including replaced ones.
@@ -128,16 +126,7 @@ impl Applications {
             }
             this.loaded.push((entry.clone(), package.clone()));
         }
-        let codes = |retired: bool| -> BTreeSet<SecureHash> {
-            let entries = catalog.entries().iter().filter(|it| it.retired == retired);
-            entries.filter_map(|it| it.contract_code).collect()
-        };
-        Ok(Self {
-            registry: Arc::new(registry),
-            retired_codes: &codes(true) - &codes(false),
-            catalog: catalog.clone(),
-            ..this
-        })
+        Ok(Self { registry: Arc::new(registry), catalog: catalog.clone(), ..this })
     }
 
     /// Registers the flows and side effects of `app`. Unless it `is_current`, only flows that are
@@ -228,6 +217,7 @@ impl Applications {
             package: None,
             contract_code: None,
             signers: Vec::new(),
+            upgrade_deadline: None,
         });
         let loaded = self.loaded.iter().rev().map(|(entry, _)| InstalledApp {
             name: entry.name.clone(),
@@ -236,6 +226,7 @@ impl Applications {
             package: Some(entry.package),
             contract_code: entry.contract_code,
             signers: entry.signers.clone(),
+            upgrade_deadline: entry.upgrade_deadline.map(|it| it.time),
         });
         built_in.chain(loaded).collect()
     }

@@ -3,7 +3,11 @@
 //! It is one setting, changed by compare-and-set under the lease. Entries are never removed, because
 //! flows and states may refer to them.
 
+use std::collections::BTreeSet;
+
 use quorate_identity::SecureHash;
+use quorate_ledger::Timestamp;
+use quorate_ledger::contract_policy::Retirement;
 use quorate_rpc::api::AppStatus;
 use quorate_storage::{Error as StoreError, Store, UnitOfWork};
 use serde::{Deserialize, Serialize};
@@ -21,6 +25,16 @@ pub struct Entry {
     /// The hashes of the signers' keys.
     pub signers: Vec<SecureHash>,
     pub retired: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade_deadline: Option<UpgradeDeadline>,
+}
+
+/// The end of upgrades from the contracts of a retired package.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeDeadline {
+    pub time: Timestamp,
+    /// How often the time has been set, for [`Catalog::revision`].
+    changes: usize,
 }
 
 /// The installed packages, including changes that are not committed yet.
@@ -58,7 +72,9 @@ impl Catalog {
 
     /// Returns a number that increases with every change.
     pub fn revision(&self) -> usize {
-        self.entries.len() + self.entries.iter().filter(|it| it.retired).count()
+        let deadlines = self.entries.iter().filter_map(|it| it.upgrade_deadline);
+        let changes: usize = deadlines.map(|it| it.changes).sum();
+        self.entries.len() + self.entries.iter().filter(|it| it.retired).count() + changes
     }
 
     pub fn find(&self, name: &str, version: u32) -> Option<&Entry> {
@@ -87,17 +103,70 @@ impl Catalog {
         self.entries.insert(position, entry);
     }
 
-    /// Retires a package. Returns `false` if it is not installed.
-    pub fn retire(&mut self, name: &str, version: u32) -> bool {
+    /// Retires a package. A `deadline` replaces its previous one. Returns `false` if the package is
+    /// not installed.
+    pub fn retire(&mut self, name: &str, version: u32, deadline: Option<Timestamp>) -> bool {
         let mut entries = self.entries.iter_mut();
         let found = entries.find(|it| it.name == name && it.version == version);
-        found.map(|entry| entry.retired = true).is_some()
+        let Some(entry) = found else {
+            return false;
+        };
+        entry.retired = true;
+        if let Some(time) = deadline
+            && entry.upgrade_deadline.is_none_or(|it| it.time != time)
+        {
+            let changes = entry.upgrade_deadline.map_or(1, |it| it.changes + 1);
+            entry.upgrade_deadline = Some(UpgradeDeadline { time, changes });
+        }
+        true
+    }
+
+    /// Returns the contract codes all of whose packages are retired, each with its earliest deadline.
+    pub(crate) fn retirements(&self) -> Vec<Retirement> {
+        let codes = BTreeSet::from_iter(self.entries.iter().filter_map(|it| it.contract_code));
+        let retirement = |code: SecureHash| {
+            let mut packages = self.entries.iter().filter(|it| it.contract_code == Some(code));
+            let deadlines = packages.clone().filter_map(|it| it.upgrade_deadline);
+            let upgrade_deadline = deadlines.map(|it| it.time).min();
+            let is_retired = packages.all(|it| it.retired);
+            is_retired.then_some(Retirement { upgrade_deadline, ..Retirement::new(code) })
+        };
+        codes.into_iter().filter_map(retirement).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn earliest_deadline_applies_once_all_packages_are_retired() {
+        let code = SecureHash::sha256(b"code");
+        let mut catalog = Catalog::default();
+        for version in [1, 2] {
+            catalog.insert(Entry {
+                name: "iou".into(),
+                version,
+                package: code,
+                contract_code: Some(code),
+                signers: Vec::new(),
+                retired: false,
+                upgrade_deadline: None,
+            });
+        }
+        for (version, deadline, expected, revision) in [
+            (1, Some(5), None, 4),
+            (2, Some(7), Some(5), 6),
+            (1, None, Some(5), 6),
+            (1, Some(5), Some(5), 6),
+            (1, Some(9), Some(7), 7),
+        ] {
+            assert!(catalog.retire("iou", version, deadline.map(Timestamp::from_micros)));
+            let applied = catalog.retirements().pop().map(|it| it.upgrade_deadline.unwrap());
+            assert_eq!(applied, expected.map(Timestamp::from_micros));
+            assert_eq!(catalog.revision(), revision);
+        }
+    }
 
     #[test]
     fn stored_format_is_stable() {

@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use quorate_flow::standard::UpgradeRequest;
 use quorate_flow::{FlowError, HostError, SideEffect};
 use quorate_identity::{PublicKey, SecureHash, X500Name};
-use quorate_ledger::contract_policy::{ContractPolicy, Retirement};
+use quorate_ledger::contract_policy::ContractPolicy;
 use quorate_ledger::verifier::{ContractRun, InstalledContracts, Rules, Verdict};
 use quorate_ledger::{Contract, ContractRef, ContractRegistry, SignedTransaction};
 use quorate_node_network::map::NetworkSnapshot;
@@ -52,8 +52,7 @@ impl Contracts {
         writer: Writer,
         peers: PeerClient,
     ) -> Self {
-        let retired = applications.retired_codes.iter().copied();
-        policy.retired.extend(retired.map(Retirement::new));
+        policy.retired.extend(applications.catalog.retirements());
         Self {
             installed: applications.installed_contracts(),
             policy,

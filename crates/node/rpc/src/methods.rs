@@ -748,14 +748,20 @@ methods! {
     /// Durably and permanently retires a package on all instances. They then restart their services,
     /// and `installedApps` shows the result. Returns `NOT_FOUND` if no such package is installed.
     RetireApp {
-        call: fn retire_app(name: String, version: u32) -> (),
+        call: fn retire_app(
+            name: String,
+            version: u32,
+            /// Refuse later upgrades from the package's contracts, even in a backchain. If absent,
+            /// any previous deadline remains.
+            upgrade_deadline: Option<Timestamp>,
+        ) -> (),
         name: "retireApp",
         help: "Permanently stop using a package for new flows and transactions",
         read_only: false,
         http: Post "/apps/retire",
-        grpc: { RetireApp(RetireAppRequest { name, version }) -> Empty },
+        grpc: { RetireApp(RetireAppRequest { name, version, upgrade_deadline }) -> Empty },
         policy: default,
-        usage: "name: <application>, version: <number>",
+        usage: "name: <application>, version: <number>, upgradeDeadline?: <time>",
         http_status: 204,
     }
 

@@ -263,7 +263,7 @@ wrapper!(Vec<api::NodeInfo> => NetworkMap.nodes);
 enumeration!(AppStatus { Current, Superseded, Retired });
 message!(api::InstalledApps => InstalledAppsReply { apps, rejected });
 message!(api::InstalledApp => InstalledApp {
-    name, version, status, package, contract_code, signers,
+    name, version, status, package, contract_code, signers, upgrade_deadline,
 });
 message!(api::RejectedPackage => RejectedPackage { file, package, reason });
 

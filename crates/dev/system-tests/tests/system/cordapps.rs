@@ -349,8 +349,10 @@ async fn retirement_is_audited_and_survives_a_restore() -> Result<()> {
     }
     ensure_contains(
         &app_command(node, RPC_USER, &["retire", "notes", "2"])?,
-        &["New flows use version 1", "version 2 cannot be spent"],
+        &["New flows use version 1", "version 2 cannot be spent", "has no deadline"],
     )?;
+    let with_deadline = ["retire", "notes", "2", "--upgrade-deadline=2100-01-01T00:00:00Z"];
+    ensure_contains(&app_command(node, RPC_USER, &with_deadline)?, &["until 2100-01-01"])?;
     assert_eq!(write(&client, "go").await?, 1);
     assert_eq!(running.result(TIMEOUT).await?, 2);
     let audit = node.run_database(&["rpc-audit", "--user", RPC_USER])?;

@@ -1,6 +1,7 @@
 //! The applications that an instance runs.
 
 use quorate_identity::SecureHash;
+use quorate_ledger::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +31,8 @@ pub struct InstalledApp {
     pub contract_code: Option<SecureHash>,
     /// The hashes of the keys that have signed the package.
     pub signers: Vec<SecureHash>,
+    /// The deadline for contract upgrades with which the package was retired.
+    pub upgrade_deadline: Option<Timestamp>,
 }
 
 /// What a version of an application is used for. Running flows finish in every status.

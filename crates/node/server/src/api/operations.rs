@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowView};
 use quorate_identity::SecureHash;
-use quorate_ledger::{Attachment, AttachmentId};
+use quorate_ledger::{Attachment, AttachmentId, Timestamp};
 use quorate_node_api::{AuditedCall, Caller, NodeOperations, stopping_error, store_error};
 use quorate_node_flow_runner::catalog::Catalog;
 use quorate_node_flow_runner::driver::{DriverHandle, StartError, is_owner, rpc_origin};
@@ -561,9 +561,15 @@ impl Operations<Caller> for ActiveOperations {
         Ok(diagnostics)
     }
 
-    async fn retire_app(&self, _: &Caller, name: String, version: u32) -> RpcResult<()> {
+    async fn retire_app(
+        &self,
+        _: &Caller,
+        name: String,
+        version: u32,
+        upgrade_deadline: Option<Timestamp>,
+    ) -> RpcResult<()> {
         let mut catalog = Catalog::read(&self.queries.store).await.map_err(store_error)?;
-        if !catalog.retire(&name, version) {
+        if !catalog.retire(&name, version, upgrade_deadline) {
             let message =
                 format!("no package has version {version} of the application '{name:.64}'");
             let remedy = "`quorate app list` shows the installed packages";

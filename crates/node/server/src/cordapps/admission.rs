@@ -113,6 +113,7 @@ impl Plan {
             contract_code: package.contract_code(),
             signers: package.signers().map(|key| key.hash()).collect(),
             retired: false,
+            upgrade_deadline: None,
         };
         if self.catalog.entries().len() >= MAX_PACKAGES {
             return Err(Refusal::TooMany);

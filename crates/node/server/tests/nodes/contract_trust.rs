@@ -546,7 +546,7 @@ async fn retired_package_blocks_shared_states_until_all_participants_upgrade() {
     wait_for_balance(&borrower, 500).await;
     let settlement = json!({ "iou": iou["iou"], "amount": "1" });
     run_ok(&borrower, "cash.SettleIOU", settlement.clone()).await;
-    borrower.retire_app("cash".to_owned(), 1).await.unwrap();
+    borrower.retire_app("cash".to_owned(), 1, None).await.unwrap();
     a.stop().await;
     let a = world.start("PartyA").await;
     let borrower = a.client().await;
