@@ -875,6 +875,15 @@ mod tests {
         let named = allowed("InvokeRpc.removeClientIdAsAdmin");
         assert_eq!(named, [false, true, false, false]);
         assert_eq!(allowed("ALL"), [true; 4]);
+
+        let of_interface = |operation: &str| format!("InvokeRpc:{CORDA_RPC_OPS}#{operation}");
+        assert_eq!(allowed(&of_interface("ALL")), [true, false, true, false]);
+        assert_eq!(allowed(&of_interface("READ_ONLY")), [false, false, true, false]);
+        for method in [M::RetireApp, M::ForceKillFlow, M::AcceptNewNetworkParameters] {
+            assert!(!parse_permission("InvokeRpc.*").may_invoke(method), "{method}");
+            assert!(!parse_permission(&of_interface("ALL")).may_invoke(method), "{method}");
+            assert!(parse_permission(&of_interface(method.name())).may_invoke(method), "{method}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_storage::{RpcAuditFilter, RpcAuditRecord, Store};
 use quorate_testkit::assert_contains;
+use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
@@ -187,5 +188,52 @@ async fn finished_flows_expire_without_maintenance_mode() {
     .await;
     assert_eq!(notify(&a, "recent").await, recent);
     assert_ne!(notify(&a, "old").await, old);
+    a.stop().await;
+}
+
+/// The runtime has one thread, because the capture sees only the events of its own thread.
+#[tokio::test]
+async fn transaction_is_attributed_after_a_restart() {
+    let log = LogCapture::start(|event| event.target() == "quorate::audit");
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    let issued = issue(&client, "2").await;
+    let signed = log.wait_for(&format!("signing a transaction tx={issued}")).await;
+    assert_contains(&signed, "user admin");
+    let paying = client.start_flow("cash.Payment", payment("2", "PartyB")).await.unwrap();
+    a.stop().await;
+    drop(log.take());
+
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let attribution = format!("flow={} started_by=\"user admin\"", paying.id());
+    until("the payment is attributed", async || {
+        log.take().iter().any(|line| line.contains("recording") && line.contains(&attribution))
+    })
+    .await;
+    for node in [a, b, notary] {
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn clients_cannot_flood_or_disable_the_audit_log() {
+    let log = LogCapture::start(|event| event.target() == "quorate::audit");
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    let a = world.start("PartyA").await;
+    let web = a.addresses.web.unwrap();
+    for credentials in ["admin:secret", "payer:pay", "nobody:guess"] {
+        for _ in 0..60 {
+            http(web, "GET", "/api/v1/flows", Some(credentials), "").await;
+        }
+        assert!(log.take().len() < 45, "{credentials}");
+    }
+    let admin = a.client().await;
+    for _ in 0..20 {
+        admin.set_flows_draining_mode(false).await.unwrap();
+    }
+    assert_eq!(log.take().iter().filter(|line| line.contains("setFlowsDraining")).count(), 20);
+    let (status, _) = http(a.operations, "PUT", "/logspec", None, r#"{"spec":"fatal"}"#).await;
+    assert_eq!(status, 401);
     a.stop().await;
 }

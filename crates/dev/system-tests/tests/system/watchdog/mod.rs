@@ -81,6 +81,21 @@ fn killed_node_is_restarted_and_sigterm_is_forwarded() {
 }
 
 #[test]
+fn sighup_reopens_the_log_and_the_audit_log_at_any_level() {
+    let base = BaseDirectory::new("logging.level = fatal");
+    let mut watchdog = watchdog(&base, &[]);
+    let child = wait_until_healthy(&watchdog, &base, 1);
+    std::fs::rename(base.path().join("logs"), base.path().join("rotated")).unwrap();
+    watchdog.signal(Signal::HUP);
+    until("both files are reopened", || {
+        let logs = quorate_devtools::local_network::read_logs(base.path());
+        logs.matches("received SIGHUP").count() == 2
+    });
+    assert_eq!(child_pids(&watchdog), [child]);
+    watchdog.stop();
+}
+
+#[test]
 fn hung_node_is_killed_and_restarted() {
     let base = BaseDirectory::new("");
     let mut watchdog = watchdog(&base, &["--check-timeout=3", "--stop-timeout=1"]);
