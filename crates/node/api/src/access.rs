@@ -199,10 +199,10 @@ impl Permissions {
             let is_alias =
                 |&(original, other): &(&str, &str)| original == home_interface && name_is(other);
             let in_interface = name_is(home_interface) || INTERFACE_ALIASES.iter().any(is_alias);
+            let in_group =
+                operation_is("ALL") || method.spec().read_only && operation_is("READ_ONLY");
             in_interface
-                && (operation_is("ALL")
-                    || method.spec().read_only && operation_is("READ_ONLY")
-                    || method.names().any(operation_is))
+                && (in_group && !method.spec().admin_only || method.names().any(operation_is))
         });
         let mut granted: Vec<_> = granted.map(|method| method.name().to_owned()).collect();
         if granted.is_empty() {

@@ -261,6 +261,7 @@ methods! {
         grpc: { ForceKillFlow(FlowIdRequest { flow_id }) -> BoolReply },
         policy: custom,
         usage: "flowId: <id>",
+        admin_only: true,
     }
 
     /// Pauses a flow until it is retried. Returns `false` if the flow cannot be paused now.
@@ -669,6 +670,7 @@ methods! {
         policy: default,
         usage: "parametersHash: <hash>",
         http_status: 204,
+        admin_only: true,
     }
 
     /// Looks up the party with this legal name in the network map.
@@ -763,6 +765,7 @@ methods! {
         policy: default,
         usage: "name: <application>, version: <number>, upgradeDeadline?: <time>",
         http_status: 204,
+        admin_only: true,
     }
 
     /// Durably turns draining mode on or off. No new flow starts while it is on.
