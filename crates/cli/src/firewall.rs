@@ -131,6 +131,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         spec: arguments.logging_level.unwrap_or_default(),
         console: arguments.log_to_console.then_some(telemetry::Level::Info),
         file: Some(FileOptions::new(&log_file)),
+        audit_file: None,
         layout: telemetry::Layout::Corda,
         metrics: None,
     })?;
@@ -140,6 +141,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     service::report_warnings(&configuration.findings);
 
     let tasks = Tasks::new("");
+    service::reopen_logs_on_sighup(&tasks)?;
     let metrics = Metrics::new();
     let readiness = Readiness::new();
     if let Some(address) = &configuration.operations_address {
@@ -159,7 +161,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         };
         http::serve(server, &tasks, operations.router());
     }
-    let audit_log = RollingFile::open(&FileOptions::new(&audit_file))
+    let audit_log = RollingFile::open_audit(&audit_file)
         .with_context(|| format!("cannot open the audit log {}", audit_file.display()))?;
     let context = FirewallContext {
         clock: Clock::system(),

@@ -285,6 +285,7 @@ async fn serve(
             max_bytes: logging.max_file_bytes,
             max_rotated_files: logging.kept_files,
         }),
+        audit_file: Some(log_directory.join(format!("audit-{host}.jsonl"))),
         layout: if logging.json { telemetry::Layout::Json } else { telemetry::Layout::Corda },
         metrics: None,
     })?;
@@ -306,6 +307,7 @@ async fn serve(
 
     service::raise_file_limit();
     let tasks = Tasks::new("");
+    service::reopen_logs_on_sighup(&tasks)?;
     let metrics = Metrics::new();
     let health = Health::new();
     let readiness = Readiness::new();

@@ -138,6 +138,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     service::raise_file_limit();
     let mut signals = install_signal_handlers()?;
     let tasks = Tasks::new("");
+    service::reopen_logs_on_sighup(&tasks)?;
     let starting = Orderer::start(OrdererContext {
         options: loaded.options,
         version: Version { version: crate::RELEASE.to_owned(), commit: crate::REVISION.to_owned() },

@@ -3,6 +3,7 @@
 
 use anyhow::Result;
 use quorate_runtime::config::DecodeSummary;
+use quorate_runtime::telemetry::{self, AUDIT_TARGET};
 use quorate_runtime::{ShutdownReason, Tasks};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
@@ -54,6 +55,19 @@ pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
             _ = terminate.recv() => shutdown.request(ShutdownReason::Signal),
             _ = interrupt.recv() => shutdown.request(ShutdownReason::Signal),
             () = shutdown.requested() => {}
+        }
+    });
+    Ok(())
+}
+
+/// Reopens the log files whenever the process receives SIGHUP.
+pub(crate) fn reopen_logs_on_sighup(tasks: &Tasks) -> Result<()> {
+    let mut hangup = signal(SignalKind::hangup())?;
+    let shutdown = tasks.shutdown().clone();
+    tasks.spawn("reopen logs", async move {
+        while shutdown.run(hangup.recv()).await.flatten().is_some() {
+            telemetry::reopen_files();
+            tracing::info!(target: AUDIT_TARGET, "received SIGHUP; reopening any log files");
         }
     });
     Ok(())

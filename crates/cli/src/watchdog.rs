@@ -156,6 +156,7 @@ async fn supervise(
 ) -> Result<Outcome> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let mut supervisor = Supervisor::new(limits);
     let started_at = Instant::now();
     let mut child: Option<Child> = None;
@@ -176,6 +177,10 @@ async fn supervise(
             () = or_pending(wakes_at.map(|at| sleep_until(at.into()))) => Event::Timer,
             _ = terminate.recv() => Event::Stop,
             _ = interrupt.recv() => Event::Stop,
+            _ = hangup.recv() => {
+                send_signal(child.as_ref(), Signal::HUP);
+                continue;
+            }
         };
         let mut events = vec![event];
         while let Some(event) = events.pop() {

@@ -40,6 +40,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         spec: arguments.logging_level.unwrap_or_default(),
         console: Some(telemetry::Level::Debug),
         file: None,
+        audit_file: None,
         layout: telemetry::Layout::Corda,
         metrics: None,
     })?;
@@ -48,6 +49,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     }
     service::raise_file_limit();
     let tasks = Tasks::new("");
+    service::reopen_logs_on_sighup(&tasks)?;
     service::stop_on_signals(&tasks)?;
     let shutdown = tasks.shutdown();
     let started = shutdown.run(start(&configuration, &tasks, logs)).await;

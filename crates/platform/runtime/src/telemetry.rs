@@ -35,8 +35,11 @@ use crate::tasks::lock;
 use filter::LevelFilterLayer;
 
 pub use fabric::{FabricFormat, FormatError};
-pub use rolling_file::RollingFile;
+pub use rolling_file::{RollingFile, reopen_files};
 pub use spec::{Level, LogSpec, SpecError};
+
+/// The `tracing` target of audit records. No log level disables them.
+pub const AUDIT_TARGET: &str = "quorate::audit";
 
 /// The default size, in bytes, at which a log file is rotated.
 pub const DEFAULT_MAX_FILE_BYTES: u64 = 100 * 1024 * 1024;
@@ -54,6 +57,8 @@ pub struct Options {
     pub console: Option<Level>,
     /// The log file's path and rotation settings. `None` disables file output.
     pub file: Option<FileOptions>,
+    /// The file that receives a copy of each [audit record](AUDIT_TARGET), as a line of JSON.
+    pub audit_file: Option<PathBuf>,
     /// The format of each log line.
     pub layout: Layout,
     /// If set, log lines are counted by level in the metrics `logging_entries_checked` and
@@ -79,6 +84,7 @@ impl Default for Options {
             spec: LogSpec::default(),
             console: Some(Level::Info),
             file: None,
+            audit_file: None,
             layout: Layout::Corda,
             metrics: None,
         }
@@ -207,8 +213,20 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
             Some(layer(Arc::new(writer), &options.layout))
         }
     };
+    let audit = match &options.audit_file {
+        None => None,
+        Some(path) => {
+            let writer = RollingFile::open_audit(path)
+                .map_err(|source| Error::File { path: path.clone(), source })?;
+            let lines = tracing_subscriber::fmt::layer().with_writer(Arc::new(writer)).json();
+            Some(AuditLayer(
+                lines.flatten_event(true).with_current_span(false).with_span_list(false),
+            ))
+        }
+    };
     let counter_layer = options.metrics.as_ref().map(EntryCounterLayer::new);
-    let subscriber = Registry::default().with(filter).with(counter_layer).with(console).with(file);
+    let subscriber =
+        Registry::default().with(filter).with(counter_layer).with(console).with(audit).with(file);
     let control =
         LogControl { spec: Arc::new(Mutex::new(options.spec.clone())), filter: Some(handle) };
     Ok((Dispatch::new(subscriber), control))
@@ -231,6 +249,17 @@ where
                 .event_format(fabric::FabricFormatter(format.clone()))
                 .fmt_fields(fabric::LogfmtFields),
         ),
+    }
+}
+
+/// Passes only audit records to a layer. A per-layer filter would slow down disabled callsites.
+struct AuditLayer<L>(L);
+
+impl<S: Subscriber, L: Layer<S>> Layer<S> for AuditLayer<L> {
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        if event.metadata().target() == AUDIT_TARGET {
+            self.0.on_event(event, context);
+        }
     }
 }
 
@@ -310,6 +339,27 @@ mod tests {
         );
         assert!(lines[1].starts_with("[WARN ] "), "{}", lines[1]);
         assert!(lines[1].ends_with("other - within {flow.id=7}"), "{}", lines[1]);
+    }
+
+    #[test]
+    fn audit_file_has_only_audit_records_at_any_level() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.jsonl");
+        let options = Options {
+            audit_file: Some(path.clone()),
+            ..file_options(&dir.path().join("node.log"))
+        };
+        let (dispatch, control) = build(&options).unwrap();
+        tracing::dispatcher::with_default(&dispatch, || {
+            for spec in ["debug", "off", "quorate.audit=off:info"] {
+                control.set(spec.parse().unwrap());
+                tracing::info!(target: AUDIT_TARGET, user = "ops", "RPC");
+                tracing::error!("not an audit record");
+            }
+        });
+        let lines = lines(&path);
+        assert_eq!(lines.len(), 3, "{lines:?}");
+        assert!(lines.iter().all(|line| line.contains(r#""user":"ops""#)), "{lines:?}");
     }
 
     /// Libraries emit a trace event for every network frame that they send, so disabled events must
@@ -406,6 +456,7 @@ mod tests {
             spec: LogSpec::fabric("orderer.consensus.etcdraft=debug:exact.=debug:info").unwrap(),
             console: None,
             file: Some(FileOptions::new(&path)),
+            audit_file: None,
             layout: Layout::Fabric(FabricFormat::default()),
             metrics: Some(metrics.clone()),
         };

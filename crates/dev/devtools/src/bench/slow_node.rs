@@ -46,6 +46,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         spec: configuration.logging.spec.clone(),
         console: Some(telemetry::Level::Info),
         file: None,
+        audit_file: None,
         layout: telemetry::Layout::Corda,
         metrics: None,
     })?;

@@ -70,6 +70,7 @@ pub fn logging_options(
         // Only the log specification filters by level.
         console: Some(Level::Trace),
         file: None,
+        audit_file: None,
         layout,
         metrics: Some(metrics.clone()),
     })

@@ -45,6 +45,9 @@ fn top_level_name(logger: &str) -> &str {
 
 impl LevelFilterLayer {
     fn level_for(&self, target: &str) -> LevelFilter {
+        if target == super::AUDIT_TARGET {
+            return LevelFilter::INFO;
+        }
         let name = logger(target);
         if let Some(level) = self.exact.get(name.as_ref()) {
             return *level;
@@ -92,6 +95,6 @@ impl<S: Subscriber> Layer<S> for LevelFilterLayer {
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         let levels = self.loggers.values().chain(self.exact.values());
-        levels.copied().chain([self.default]).max()
+        levels.copied().chain([self.default, self.level_for(super::AUDIT_TARGET)]).max()
     }
 }

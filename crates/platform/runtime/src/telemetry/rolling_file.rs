@@ -1,22 +1,62 @@
-//! Size-based log file rotation, with the `rolling-file` crate.
+//! Log file rotation, with the `rolling-file` crate.
 //!
 //! The `file-rotate` crate is unsuitable. It panics if an operator has deleted a rotated file or if
 //! the directory cannot be listed, and it silently discards lines after a failed rotation.
 
 use std::fs;
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rolling_file::{BasicRollingFileAppender, RollingConditionBasic};
 
 use super::FileOptions;
 use crate::tasks::lock;
 
-/// A log file that is rotated when it reaches a size limit.
+/// The number of rotated audit files to keep. Each covers at least one day.
+const KEPT_AUDIT_FILES: u32 = 400;
+
+/// The number of calls of [`reopen_files`]. Like the signal that causes them, it is process-wide.
+static GENERATION: AtomicU64 = AtomicU64::new(0);
+
+/// Makes every [`RollingFile`] open its path again before it writes its next line.
+pub fn reopen_files() {
+    GENERATION.fetch_add(1, Ordering::Relaxed);
+}
+
+/// A log file that is rotated by size or by date.
 ///
 /// Writes are unbuffered, so the last line before a crash is not lost.
 #[derive(Debug)]
-pub struct RollingFile(Mutex<BasicRollingFileAppender>);
+pub struct RollingFile {
+    path: PathBuf,
+    kept_files: u32,
+    file: Mutex<OpenFile>,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    appender: BasicRollingFileAppender,
+    generation: u64,
+}
+
+impl OpenFile {
+    fn new(path: &Path, condition: RollingConditionBasic, kept_files: u32) -> io::Result<Self> {
+        const UNBUFFERED: usize = 0;
+        let generation = GENERATION.load(Ordering::Relaxed);
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)?;
+        }
+        let appender = BasicRollingFileAppender::new_with_buffer_capacity(
+            path,
+            condition,
+            kept_files as usize,
+            UNBUFFERED,
+        )?;
+        Ok(Self { appender, generation })
+    }
+}
 
 impl RollingFile {
     /// Opens the log file for appending, creating its directory if necessary.
@@ -24,17 +64,22 @@ impl RollingFile {
     /// # Errors
     /// Returns an error if the directory or the file cannot be created or opened.
     pub fn open(options: &FileOptions) -> io::Result<Self> {
-        const UNBUFFERED: usize = 0;
-        if let Some(dir) = options.path.parent() {
-            fs::create_dir_all(dir)?;
-        }
-        let appender = BasicRollingFileAppender::new_with_buffer_capacity(
-            &options.path,
-            RollingConditionBasic::new().max_size(options.max_bytes),
-            options.max_rotated_files as usize,
-            UNBUFFERED,
-        )?;
-        Ok(Self(Mutex::new(appender)))
+        let condition = RollingConditionBasic::new().max_size(options.max_bytes);
+        Self::new(&options.path, condition, options.max_rotated_files)
+    }
+
+    /// Opens an audit log. It is rotated daily, because with a size limit a client could delete
+    /// old records by causing new ones.
+    ///
+    /// # Errors
+    /// Fails like [`Self::open`].
+    pub fn open_audit(path: &Path) -> io::Result<Self> {
+        Self::new(path, RollingConditionBasic::new().daily(), KEPT_AUDIT_FILES)
+    }
+
+    fn new(path: &Path, condition: RollingConditionBasic, kept_files: u32) -> io::Result<Self> {
+        let file = Mutex::new(OpenFile::new(path, condition, kept_files)?);
+        Ok(Self { path: path.to_owned(), kept_files, file })
     }
 
     /// Writes one line, which must include its trailing newline.
@@ -42,7 +87,15 @@ impl RollingFile {
     /// # Errors
     /// Returns an error if writing to the file fails.
     pub fn write_line(&self, line: &[u8]) -> io::Result<()> {
-        lock(&self.0).write_all(line)
+        let mut file = lock(&self.file);
+        if file.generation != GENERATION.load(Ordering::Relaxed) {
+            let condition = *file.appender.condition_ref();
+            // After a failure, this line goes to the old file and the next line retries.
+            if let Ok(reopened) = OpenFile::new(&self.path, condition, self.kept_files) {
+                *file = reopened;
+            }
+        }
+        file.appender.write_all(line)
     }
 }
 
