@@ -18,11 +18,13 @@ use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_rpc::methods::{Access, Call};
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api};
+use quorate_runtime::telemetry::AUDIT_TARGET;
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::{Authenticator, Caller, Connection, LocalConnection};
+use super::audit_limit;
 use super::oidc::{Oidc, bearer_token};
 use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
 
@@ -525,9 +527,6 @@ fn outcome_of(error: Option<&RpcError>) -> &'static str {
     error.map_or(SUCCEEDED, |error| error.code.as_str())
 }
 
-/// The log target of audit lines, which lets operators filter or redirect them.
-const AUDIT_TARGET: &str = "quorate::audit";
-
 /// `user` is `None` for an unknown name, which may be a password typed into the wrong field.
 pub(crate) fn log_failed_login(
     user: Option<&str>,
@@ -535,14 +534,20 @@ pub(crate) fn log_failed_login(
     path: &str,
     error: &RpcError,
 ) {
+    let user = user.unwrap_or("(unknown)");
+    let Some(count) = audit_limit::admit(user, "login", error.code.as_str()) else {
+        tracing::debug!(user, origin = %connection.peer, reason = error.message, "RPC login failed");
+        return;
+    };
     let method_path: String = path.chars().take(MAX_LOGGED_METHOD_CHARS).collect();
     tracing::warn!(
         target: AUDIT_TARGET,
-        user = user.unwrap_or("(unknown)"),
+        user,
         origin = %connection.peer,
         method = ?method_path,
         outcome = %error.code,
         reason = error.message,
+        count,
         "RPC login failed"
     );
 }
@@ -560,7 +565,25 @@ fn log_outcome(caller: &Caller, method: &'static str, subject: Option<&str>, out
     let user = sanitise_for_log(&caller.user);
     let subject = subject.unwrap_or_default();
     let origin = &caller.origin;
-    tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, "RPC");
+    let may_have_run =
+        [SUCCEEDED, INTERRUPTED, ErrorCode::TimedOut.as_str(), ErrorCode::Internal.as_str()]
+            .contains(&outcome);
+    let action = if may_have_run { method } else { "refused" };
+    if caller.interface == SOCKET_INTERFACE || may_have_run && is_always_audited(method) {
+        tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, "RPC");
+    } else if let Some(count) = audit_limit::admit(&user, action, outcome) {
+        tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, count, "RPC");
+    } else {
+        tracing::info!(%user, %origin, method, subject, outcome, "RPC");
+    }
+}
+
+/// Returns whether a method changes the node. This omits the two that any user who starts flows can
+/// repeat without an effect. The flow driver records each flow that does start.
+fn is_always_audited(method: &str) -> bool {
+    method.parse::<Method>().is_ok_and(|method| {
+        !method.spec().read_only && !matches!(method, Method::StartFlow | Method::RemoveClientId)
+    })
 }
 
 /// Removes control characters from client-supplied text and truncates it for logging.

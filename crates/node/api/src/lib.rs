@@ -14,6 +14,7 @@
 //! Start reading at [`RpcDispatcher`].
 
 mod access;
+mod audit_limit;
 mod console;
 mod dispatcher;
 mod feed;

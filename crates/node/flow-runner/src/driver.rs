@@ -9,6 +9,7 @@
 //!
 //! Other components reach the driver through [`DriverHandle`].
 
+mod audit;
 mod handle;
 mod releases;
 mod starts;
@@ -579,6 +580,11 @@ impl FlowDriver {
     fn spawn_request(&mut self, flow: FlowId, sequence: u32, request: HostRequest) {
         let host = Arc::clone(&self.context.host);
         let category = self.flow_category(flow);
+        if let HostRequest::Sign { id, .. } = &request
+            && !matches!(category, FlowCategory::System)
+        {
+            audit::log(&self.context.machine, flow, Some(*id), "signing a transaction");
+        }
         let (cancel, cancelled) = oneshot::channel();
         self.request_cancellers.insert(flow, cancel);
         self.releases.work_started(Partition::of_flow(flow));
@@ -695,6 +701,7 @@ impl FlowDriver {
 
     fn commit(&mut self, step: StepCommit) {
         let flow = step.flow;
+        audit::log_step(&self.context.machine, &step);
         if step.status == FlowStatus::Hospitalised {
             let view = self.context.machine.view(flow);
             let reason = view.and_then(|view| view.hospital_reason);
@@ -892,12 +899,7 @@ impl FlowDriver {
         let Some(view) = self.context.machine.view(flow) else {
             return;
         };
-        let started_by = match &view.origin {
-            Origin::Rpc { user } => format!("user {user}"),
-            Origin::Peer { name } => name.to_string(),
-            Origin::Service => "the node".to_owned(),
-            Origin::Scheduled { state, .. } => format!("state {state}"),
-        };
+        let started_by = audit::started_by(&view.origin);
         let client_id = view.client_id.as_ref().map(ClientId::as_str);
         tracing::info!(
             %flow,
