@@ -152,7 +152,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
             health: Health::new(),
             readiness: readiness.clone(),
             metrics: metrics.clone(),
-            logs: control,
+            logs: control.with_token_in(&configuration.base_directory),
             version: Version {
                 version: crate::RELEASE.to_owned(),
                 commit: crate::REVISION.to_owned(),

@@ -320,7 +320,7 @@ async fn serve(
             health: health.clone(),
             readiness: readiness.clone(),
             metrics: metrics.clone(),
-            logs,
+            logs: logs.with_token_in(&configuration.base_directory),
             version: Version {
                 version: crate::RELEASE.to_owned(),
                 commit: crate::REVISION.to_owned(),

@@ -44,6 +44,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         layout: telemetry::Layout::Corda,
         metrics: None,
     })?;
+    let logs = logs.with_token_in(&arguments.location.base_directory);
     for warning in &configuration.findings.warnings {
         tracing::warn!("{warning}");
     }

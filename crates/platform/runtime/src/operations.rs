@@ -7,7 +7,7 @@
 //! | `/healthz/detailed` | GET | the result of every check, and the readiness report |
 //! | `/readyz` | GET | 200 if the process should receive traffic, otherwise 503, with details in JSON. With `?standby=ok`, also 200 on a standby without a failure |
 //! | `/metrics` | GET | the Prometheus text format |
-//! | `/logspec` | GET, PUT | `{"spec":"messaging=debug:info"}`, or 204 after a change |
+//! | `/logspec` | GET, PUT | `{"spec":"messaging=debug:info"}`, or 204 after a change, which needs [a token](LogControl::with_token_in) |
 //! | `/version` | GET | `{"CommitSHA":…,"Version":…}` |
 //!
 //! *Healthy* means that no operator action is needed. *Ready* means that the process should receive
@@ -39,7 +39,7 @@ use serde_json::{Map, Value, json};
 
 use crate::listener::{BindError, Listener};
 use crate::tasks::{error_chain, lock};
-use crate::telemetry::LogControl;
+use crate::telemetry::{AUDIT_TARGET, LogControl, MIN_TOKEN_BYTES};
 use crate::{Clock, Metrics, Tasks, go_json};
 
 /// The timeout for a health check. A check that takes longer counts as failed.
@@ -388,6 +388,7 @@ struct LogSpecRequest {
 }
 
 async fn write_logspec(State(operations): Shared, request: Request) -> Response {
+    let authorization = request.headers().get(header::AUTHORIZATION).cloned();
     let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
         Ok(Ok(body)) => body,
         Ok(Err(rejection)) => return rejection.into_response(),
@@ -396,6 +397,16 @@ async fn write_logspec(State(operations): Shared, request: Request) -> Response 
             return go_json::error_response(StatusCode::REQUEST_TIMEOUT, reason);
         }
     };
+    let token = authorization.as_ref().and_then(|it| it.as_bytes().strip_prefix(b"Bearer "));
+    if !operations.logs.accepts_token(token.unwrap_or_default()).await {
+        let reason = format!(
+            "changing log levels needs authorisation; put at least {MIN_TOKEN_BYTES} random \
+             characters into logspec.token in the server's base directory, make the file \
+             readable by the server, and send the header 'Authorization: Bearer TOKEN'"
+        );
+        let response = go_json::error_response(StatusCode::UNAUTHORIZED, reason);
+        return ([(header::WWW_AUTHENTICATE, "Bearer")], response).into_response();
+    }
     let bad_request = |reason: String| go_json::error_response(StatusCode::BAD_REQUEST, reason);
     let request: LogSpecRequest = match serde_json::from_slice(&body) {
         Ok(request) => request,
@@ -407,7 +418,7 @@ async fn write_logspec(State(operations): Shared, request: Request) -> Response 
     };
     match request.spec.parse() {
         Ok(spec) => {
-            tracing::info!(%spec, "log levels changed through the operations endpoint");
+            tracing::info!(target: AUDIT_TARGET, %spec, "log levels changed with logspec.token");
             operations.logs.set(spec);
             let loggers = operations.logs.unmatched_loggers();
             if !loggers.is_empty() {

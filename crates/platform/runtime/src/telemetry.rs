@@ -21,9 +21,10 @@ mod spec;
 
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -40,6 +41,9 @@ pub use spec::{Level, LogSpec, SpecError};
 
 /// The `tracing` target of audit records. No log level disables them.
 pub const AUDIT_TARGET: &str = "quorate::audit";
+
+/// The minimum length of the token for `PUT /logspec`. Guesses are not rate-limited.
+pub(crate) const MIN_TOKEN_BYTES: usize = 32;
 
 /// The default size, in bytes, at which a log file is rotated.
 pub const DEFAULT_MAX_FILE_BYTES: u64 = 100 * 1024 * 1024;
@@ -138,12 +142,30 @@ pub enum Error {
 pub struct LogControl {
     spec: Arc<Mutex<LogSpec>>,
     filter: Option<reload::Handle<LevelFilterLayer, Registry>>,
+    token_file: Option<PathBuf>,
 }
 
 impl LogControl {
     /// Creates a handle that is not attached to any logger, for tests.
     pub fn detached() -> Self {
-        Self { spec: Arc::default(), filter: None }
+        Self { spec: Arc::default(), filter: None, token_file: None }
+    }
+
+    /// Authorises `PUT /logspec` for clients that present the content of `logspec.token` in
+    /// `directory`. The file is read for each request, so creating it needs no restart.
+    pub fn with_token_in(self, directory: &Path) -> Self {
+        Self { token_file: Some(directory.join("logspec.token")), ..self }
+    }
+
+    /// Returns whether the bearer of `token` may change the log levels.
+    pub(crate) async fn accepts_token(&self, token: &[u8]) -> bool {
+        let Some(path) = &self.token_file else {
+            return false;
+        };
+        token.len() >= MIN_TOKEN_BYTES
+            && tokio::fs::read(path)
+                .await
+                .is_ok_and(|expected| verify_slices_are_equal(expected.trim_ascii(), token).is_ok())
     }
 
     /// Returns the log levels currently in effect, as a logging specification.
@@ -227,8 +249,11 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
     let counter_layer = options.metrics.as_ref().map(EntryCounterLayer::new);
     let subscriber =
         Registry::default().with(filter).with(counter_layer).with(console).with(audit).with(file);
-    let control =
-        LogControl { spec: Arc::new(Mutex::new(options.spec.clone())), filter: Some(handle) };
+    let control = LogControl {
+        spec: Arc::new(Mutex::new(options.spec.clone())),
+        filter: Some(handle),
+        token_file: None,
+    };
     Ok((Dispatch::new(subscriber), control))
 }
 

@@ -6,8 +6,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 struct TestEndpoint {
+    directory: tempfile::TempDir,
     tasks: Tasks,
     address: SocketAddr,
     operations: Operations,
@@ -15,17 +17,18 @@ struct TestEndpoint {
 
 async fn endpoint() -> TestEndpoint {
     let tasks = Tasks::new("");
+    let directory = tempfile::tempdir().unwrap();
     let operations = Operations {
         health: Health::new(),
         readiness: Readiness::new(),
         metrics: Metrics::new(),
-        logs: LogControl::detached(),
+        logs: LogControl::detached().with_token_in(directory.path()),
         version: Version { version: "1.2.3".to_owned(), commit: "abc".to_owned() },
         clock: Clock::manual(1_257_894_000_000_000).0,
     };
     let address = format!("127.0.0.1:{}", free_port());
     let address = operations.clone().start(&tasks, &address).await.unwrap();
-    TestEndpoint { tasks, address, operations }
+    TestEndpoint { directory, tasks, address, operations }
 }
 
 /// Sends one request and returns the status and body. It uses no HTTP library, so the response is
@@ -34,7 +37,7 @@ async fn send_request(address: SocketAddr, method: &str, path: &str, body: &str)
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
-         content-length: {}\r\n\r\n{body}",
+         authorization: Bearer {TOKEN}\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -147,6 +150,14 @@ async fn log_levels_are_read_and_changed() {
     let endpoint = endpoint().await;
     assert_eq!(endpoint.get("/logspec").await, (200, json!({"spec": "info"})));
     let put = |body: &'static str| send_request(endpoint.address, "PUT", "/logspec", body);
+    let token_file = endpoint.directory.path().join("logspec.token");
+    assert_eq!(put(r#"{"spec": "off"}"#).await.0, 401);
+    for other in [TOKEN.to_uppercase(), String::new()] {
+        std::fs::write(&token_file, other).unwrap();
+        assert_eq!(put(r#"{"spec": "off"}"#).await.0, 401);
+    }
+    assert!(!endpoint.operations.logs.accepts_token(b"").await);
+    std::fs::write(&token_file, format!("{TOKEN}\n")).unwrap();
     assert_eq!(put(r#"{"spec": "messaging=debug:warn"}"#).await, (204, String::new()));
     assert_eq!(endpoint.get("/logspec").await.1["spec"], "messaging=debug:warn");
     for bad in [r#"{"spec": "a=loud"}"#, r#"{"level": "debug"}"#, "spec=debug", ""] {
