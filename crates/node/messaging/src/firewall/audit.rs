@@ -1,7 +1,7 @@
 //! The firewall's audit log, which records the identity, address, direction, duration and traffic
 //! volume of every peer connection.
 //!
-//! The log is a separate file of limited size with one JSON object per line. It never contains
+//! The log is a separate file, rotated daily, with one JSON object per line. It never contains
 //! message content. Unauthenticated clients could flood the log, so rejections above a rate limit
 //! are only counted.
 
@@ -23,8 +23,8 @@ use crate::status::Direction;
 use crate::tunnel::frame::PEER_REVOKED;
 use crate::tunnel::relay::RelaySummary;
 
-/// Maximum number of rejected connections that are logged individually per second.
-const MAX_LOGGED_REJECTIONS_PER_SECOND: u64 = 50;
+/// Maximum number of rejected connections that are logged individually per minute.
+const MAX_LOGGED_REJECTIONS_PER_MINUTE: u64 = 50;
 
 /// Returns the name of a connection's direction in the audit log and in metric labels.
 fn label(direction: Direction) -> &'static str {
@@ -48,7 +48,7 @@ pub(super) struct AuditLog {
 
 #[derive(Default)]
 struct RejectionRateLimit {
-    second: i64,
+    minute: i64,
     logged: u64,
     suppressed: u64,
 }
@@ -121,14 +121,14 @@ impl AuditLog {
         reason: &str,
     ) {
         self.metrics.rejected.inc();
-        let second = self.clock.now_seconds();
+        let minute = self.clock.now_seconds() / 60;
         let suppressed = {
             let mut rejections = lock(&self.rejections);
-            if rejections.second != second {
-                rejections.second = second;
+            if rejections.minute != minute {
+                rejections.minute = minute;
                 rejections.logged = 0;
             }
-            if rejections.logged >= MAX_LOGGED_REJECTIONS_PER_SECOND {
+            if rejections.logged >= MAX_LOGGED_REJECTIONS_PER_MINUTE {
                 rejections.suppressed += 1;
                 return;
             }
