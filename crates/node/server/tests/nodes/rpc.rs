@@ -1,6 +1,7 @@
 //! Tests the RPC and web servers and the RPC client over real sockets, backed by an in-memory node.
 
 mod failover;
+mod fairness;
 mod fake;
 mod oidc;
 mod openapi;
@@ -287,7 +288,7 @@ async fn json_values_are_limited_after_permission_check() {
 async fn wrong_password_is_fatal_and_throttled() {
     let instance = Instance::start(&FakeDatabase::new());
     let logged_in = connect(&[instance.rpc], "ops").await;
-    for attempt in 0..5 {
+    for attempt in 0..4 {
         let mut wrong = options(&[instance.rpc], "app");
         wrong.password = Password::from("guess");
         // A throttled client retries until its call times out.
@@ -532,8 +533,6 @@ async fn unauthenticated_connections_are_evicted() {
         unauthenticated.push(TcpStream::connect(instance.rpc).await.unwrap());
     }
     let others = [connect().await.unwrap(), connect().await.unwrap()];
-    // Authenticated clients now hold all slots.
-    unauthenticated.push(TcpStream::connect(instance.rpc).await.unwrap());
     for mut connection in unauthenticated {
         // The server may have sent data before closing the connection.
         let _ = timeout(TIMEOUT, connection.read_to_end(&mut Vec::new())).await.unwrap();

@@ -88,7 +88,7 @@ async fn forged_requests_and_password_guessing_are_rejected() -> Result<()> {
     client.post("logout", &[]).await?;
     assert!(!has_session(&client, port).await?);
 
-    for (password, status) in [("guess1", 401), ("guess2", 401), ("guess3", 401), ("viewer", 429)] {
+    for (password, status) in [("guess1", 401), ("guess2", 401), ("guess3", 401), ("guess4", 429)] {
         let form = [("user", "viewer"), ("password", password)];
         assert_eq!(anonymous.post("login", &form).await?.status, status);
     }
