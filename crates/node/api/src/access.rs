@@ -9,8 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
-use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -23,18 +21,19 @@ use quorate_ledger::Timestamp;
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 use quorate_runtime::tasks::{blocking, lock};
-use tokio::sync::Semaphore;
+
+use super::shares::Client;
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
 ///
 /// Failures are counted per user and address. A global limit per user would let anyone who knows a
-/// user name lock that user out. The cost is that an attacker with many addresses can use the limit
+/// user name delay all its logins. The cost is that an attacker with many addresses can use the limit
 /// of each.
 const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
 /// The limit on a user's failed logins from an address that the user has logged in from before.
 ///
-/// The address may be a load balancer that attackers also use, so a few failures must not lock the
-/// user out.
+/// The address may be a load balancer that attackers also use, so a few failures must not delay
+/// the user.
 const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The limit on failed logins from one address, across all user names. Users who have logged in
 /// from that address before are exempt.
@@ -47,8 +46,9 @@ const MAX_FAILURE_ENTRIES: usize = 4096;
 const MAX_KNOWN_LOGINS: usize = 1024;
 /// The maximum length of a user name or password, in bytes.
 pub const MAX_CREDENTIAL_BYTES: usize = 1024;
-/// The maximum number of logins that wait for the verification of a password hash.
-const MAX_QUEUED_LOGINS: usize = 256;
+/// How long a login above a rate limit waits before its password is verified. It is well below the
+/// connect timeout of clients.
+const THROTTLE_DELAY: Duration = Duration::from_secs(2);
 /// The minimum duration of a failed login if any password is hashed. It hides whether the user
 /// exists only if the hash, including its time in the queue, takes less than this.
 const FAILED_LOGIN_DURATION: Duration = Duration::from_millis(250);
@@ -435,24 +435,40 @@ pub(crate) struct Connection {
     pub(crate) peer: std::net::SocketAddr,
     pub(crate) is_tls: bool,
     verified: Arc<Mutex<Option<(SecureHash, Caller)>>>,
-    has_sent_valid_token: Arc<AtomicBool>,
+    /// The client for which failed logins are counted. It is never a user.
+    pub(crate) source: Client,
+    /// The user who has logged in last, or else `source`.
+    holder: Arc<Mutex<Client>>,
+    /// Held during a login. HTTP/2 would otherwise allow thousands of concurrent guesses.
+    login_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Connection {
     pub(crate) fn new(peer: std::net::SocketAddr) -> Self {
-        Self { peer, is_tls: false, verified: Arc::default(), has_sent_valid_token: Arc::default() }
+        let source = Client::at(peer);
+        let holder = Arc::new(Mutex::new(source.clone()));
+        Self {
+            peer,
+            is_tls: false,
+            verified: Arc::default(),
+            source,
+            holder,
+            login_turn: Arc::default(),
+        }
     }
 
     pub(crate) fn with_tls(self, is_tls: bool) -> Self {
         Self { is_tls, ..self }
     }
 
-    fn caller(
+    /// Returns the caller for verified credentials, and attributes the connection to that user.
+    pub(crate) fn caller(
         &self,
         user: Arc<str>,
         permissions: Arc<Permissions>,
         interface: &'static str,
     ) -> Caller {
+        *lock(&self.holder) = Client::User(user.clone());
         Caller {
             user,
             origin: self.peer.to_string(),
@@ -463,21 +479,33 @@ impl Connection {
         }
     }
 
-    /// Returns the caller for a verified session or bearer token. Unlike a password, a token is not
-    /// cached on the connection, because it can expire.
-    pub(crate) fn token_caller(
-        &self,
-        user: Arc<str>,
-        permissions: Arc<Permissions>,
-        interface: &'static str,
-    ) -> Caller {
-        self.has_sent_valid_token.store(true, Ordering::Relaxed);
-        self.caller(user, permissions, interface)
+    /// Returns the caller that this `authorization` header has already authenticated. Tokens are
+    /// not cached, because they expire.
+    fn cached_caller(&self, header_hash: &SecureHash) -> Option<Caller> {
+        let verified = lock(&self.verified);
+        let (known, caller) = verified.as_ref()?;
+        constant_time_eq(known, header_hash).then(|| caller.clone())
+    }
+
+    /// Returns the client whose share of the connection limit this connection uses.
+    pub(crate) fn holder(&self) -> Client {
+        lock(&self.holder).clone()
     }
 
     pub(crate) fn has_logged_in(&self) -> bool {
-        lock(&self.verified).is_some() || self.has_sent_valid_token.load(Ordering::Relaxed)
+        self.holder().is_user()
     }
+}
+
+/// A login whose password is not yet verified.
+#[derive(Clone)]
+struct Attempt {
+    user: String,
+    password: Password,
+    source: Client,
+    now: Instant,
+    /// Whether the login has waited for [`THROTTLE_DELAY`], which exempts it from the rate limits.
+    was_delayed: bool,
 }
 
 /// Authenticates every RPC call. Clones share their state.
@@ -485,7 +513,8 @@ impl Connection {
 pub(crate) struct Authenticator {
     users: Arc<Users>,
     logins: Arc<Mutex<LoginLimiter>>,
-    hash_queue: Arc<Semaphore>,
+    /// Lets only one throttled login wait for `hashing`, so that guesses do not delay other clients.
+    throttled_hashing: Arc<tokio::sync::Mutex<()>>,
     /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
     hashing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -495,7 +524,7 @@ impl Authenticator {
         Self {
             users: Arc::new(users),
             logins: Arc::default(),
-            hash_queue: Arc::new(Semaphore::new(MAX_QUEUED_LOGINS)),
+            throttled_hashing: Arc::default(),
             hashing: Arc::default(),
         }
     }
@@ -503,8 +532,7 @@ impl Authenticator {
     /// Authenticates a call from the value of its `authorization` header.
     ///
     /// Credentials that have been verified on a connection stay valid on it, and rate limiting
-    /// applies only to new logins. A rate-limited login is rejected whether or not its password is
-    /// correct, so guessing during that time reveals nothing.
+    /// applies only to new logins.
     ///
     /// Cancellation-safe.
     pub(crate) async fn authenticate(
@@ -521,10 +549,12 @@ impl Authenticator {
             )
         })?;
         let header_hash = SecureHash::sha256(header);
-        if let Some((known, caller)) = &*lock(&connection.verified)
-            && constant_time_eq(known, &header_hash)
-        {
-            return Ok(caller.clone());
+        if let Some(caller) = connection.cached_caller(&header_hash) {
+            return Ok(caller);
+        }
+        let _turn = connection.login_turn.lock().await;
+        if let Some(caller) = connection.cached_caller(&header_hash) {
+            return Ok(caller);
         }
         let (user, password) = parse_basic_auth(header).ok_or_else(|| {
             let message = "the authorization header is not valid Basic authentication";
@@ -535,7 +565,11 @@ impl Authenticator {
         Ok(caller)
     }
 
-    /// Verifies a password, within the rate limits for failed logins. Cancellation-safe.
+    /// Verifies a password. Cancellation-safe.
+    ///
+    /// A login above a rate limit is delayed. Rejecting it would let any client at the user's
+    /// address lock the user out. The delay precedes the verification, so a client that does not
+    /// wait learns nothing.
     pub(crate) async fn log_in(
         &self,
         connection: &Connection,
@@ -544,73 +578,80 @@ impl Authenticator {
         interface: &'static str,
         now: Instant,
     ) -> Result<Caller, RpcError> {
-        let address = connection.peer.ip();
-        lock(&self.logins).check(user, address, now)?;
-        let verified = if self.users.needs_hash(user) {
-            self.verify_hash(user, password, address, now).await
-        } else {
-            self.verify_digest(user, password, address, now)
+        let mut attempt = Attempt {
+            user: user.to_owned(),
+            password: Password::from(password),
+            source: connection.source.clone(),
+            now,
+            was_delayed: false,
         };
-        if verified.is_err() && self.users.has_hashes() {
-            tokio::time::sleep_until((now + FAILED_LOGIN_DURATION).into()).await;
+        let mut verified = self.verify(&attempt).await;
+        if verified.as_ref().is_err_and(|error| error.code == ErrorCode::TooManyAttempts) {
+            tokio::time::sleep(THROTTLE_DELAY).await;
+            attempt.was_delayed = true;
+            verified = self.verify(&attempt).await.or(verified);
         }
         let (user, permissions) = verified?;
         Ok(connection.caller(user, permissions, interface))
     }
 
+    async fn verify(&self, attempt: &Attempt) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+        let started = tokio::time::Instant::now();
+        lock(&self.logins).check(attempt)?;
+        let verified = if self.users.needs_hash(&attempt.user) {
+            self.verify_hash(attempt.clone()).await
+        } else {
+            self.verify_digest(attempt)
+        };
+        if verified.is_err() && self.users.has_hashes() {
+            tokio::time::sleep_until(started + FAILED_LOGIN_DURATION).await;
+        }
+        verified
+    }
+
+    /// The connection limits bound the queue, because each connection has one login at a time.
     async fn verify_hash(
         &self,
-        user: &str,
-        password: &str,
-        address: IpAddr,
-        now: Instant,
+        attempt: Attempt,
     ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
-        let _queued = self.hash_queue.try_acquire().map_err(|_| {
-            let message = format!("the limit of {MAX_QUEUED_LOGINS} waiting logins is reached");
-            RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a few seconds")
-        })?;
+        let _turn = match attempt.was_delayed {
+            true => Some(self.throttled_hashing.lock().await),
+            false => None,
+        };
         let hashing = Arc::clone(&self.hashing).lock_owned().await;
         // Earlier logins in the queue may have exhausted the rate limit.
-        lock(&self.logins).check(user, address, now)?;
+        lock(&self.logins).check(&attempt)?;
         let this = self.clone();
-        let user = user.to_owned();
-        let password = zeroize::Zeroizing::new(password.to_owned());
         // The task holds the lock and counts the failure, so that a client cannot avoid either
         // limit by disconnecting.
         let task = blocking("password verification", move || {
             let _hashing = hashing;
-            this.users.cache_if_correct(&user, &password);
-            this.verify_digest(&user, &password, address, now)
+            this.users.cache_if_correct(&attempt.user, attempt.password.expose());
+            this.verify_digest(&attempt)
         });
         task.await.map_err(|_| RpcError::internal("the password verification was interrupted"))?
     }
 
-    fn verify_digest(
-        &self,
-        user: &str,
-        password: &str,
-        address: IpAddr,
-        now: Instant,
-    ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+    fn verify_digest(&self, attempt: &Attempt) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+        let Attempt { user, password, source, .. } = attempt;
         let mut logins = lock(&self.logins);
-        logins.check(user, address, now)?;
-        let Some((user, permissions)) = self.users.verify_password(user, password) else {
-            logins.record_failure(user, address, now);
+        logins.check(attempt)?;
+        let Some((user, permissions)) = self.users.verify_password(user, password.expose()) else {
+            // Counting delayed failures would prolong the throttling far beyond an attack.
+            if !attempt.was_delayed {
+                logins.record_failure(user, source, attempt.now);
+            }
             let message = "the user name or the password is wrong";
             return Err(RpcError::new(ErrorCode::Unauthenticated, message));
         };
-        logins.record_success(&user, address);
+        logins.record_success(&user, source);
         Ok((user, permissions))
     }
 
     /// Returns the caller for a verified login session, or `None` if the user does not exist.
     pub(crate) fn resume(&self, connection: &Connection, user: &str) -> Option<Caller> {
         let (name, entry) = self.users.users.get_key_value(user)?;
-        Some(connection.token_caller(
-            name.clone(),
-            entry.permissions.clone(),
-            super::CONSOLE_INTERFACE,
-        ))
+        Some(connection.caller(name.clone(), entry.permissions.clone(), super::CONSOLE_INTERFACE))
     }
 
     pub(crate) fn has_user(&self, user: &str) -> bool {
@@ -650,16 +691,16 @@ struct RateLimit {
 }
 
 /// The key under which failed logins are counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RateLimitKey {
     /// A user name at an address. The name is hashed because the client can send any text.
-    User(SecureHash, IpAddr),
-    Address(IpAddr),
+    User(SecureHash, Client),
+    Source(Client),
 }
 
 impl RateLimitKey {
-    fn user(name: &str, address: IpAddr) -> Self {
-        Self::User(SecureHash::sha256(name.as_bytes()), subnet(address))
+    fn user(name: &str, source: &Client) -> Self {
+        Self::User(SecureHash::sha256(name.as_bytes()), source.clone())
     }
 }
 
@@ -677,19 +718,19 @@ struct LoginLimiter {
 }
 
 impl LoginLimiter {
-    /// Returns the keys and rate limits that apply to a login of `user` from `address`.
-    fn limits_for(&self, user: &str, address: IpAddr) -> Vec<(RateLimitKey, RateLimit)> {
-        let user = RateLimitKey::user(user, address);
+    /// Returns the keys and rate limits that apply to a login of `user` from `source`.
+    fn limits_for(&self, user: &str, source: &Client) -> Vec<(RateLimitKey, RateLimit)> {
+        let user = RateLimitKey::user(user, source);
         if self.known.contains(&user) {
             return vec![(user, KNOWN_ADDRESS_LIMIT)];
         }
-        let address = RateLimitKey::Address(subnet(address));
-        vec![(user, NEW_ADDRESS_LIMIT), (address, PER_ADDRESS_LIMIT)]
+        let any_user = RateLimitKey::Source(source.clone());
+        vec![(user, NEW_ADDRESS_LIMIT), (any_user, PER_ADDRESS_LIMIT)]
     }
 
-    /// Returns how long the client must wait before this login may be attempted.
-    fn required_delay(&self, user: &str, address: IpAddr, now: Instant) -> Duration {
-        let limits = self.limits_for(user, address).into_iter();
+    /// Returns how long this login stays above a rate limit.
+    fn time_until_refill(&self, user: &str, source: &Client, now: Instant) -> Duration {
+        let limits = self.limits_for(user, source).into_iter();
         let delays = limits.filter_map(|(key, limit)| {
             let remaining = self.failures.get(&key)?.saturating_duration_since(now);
             Some(remaining.saturating_sub(limit.refill * (limit.burst - 1)))
@@ -697,52 +738,40 @@ impl LoginLimiter {
         delays.max().unwrap_or_default()
     }
 
-    /// Returns an error if this login may not be attempted yet.
-    fn check(&self, user: &str, address: IpAddr, now: Instant) -> Result<(), RpcError> {
-        let delay = self.required_delay(user, address, now);
-        if delay.is_zero() {
+    /// Returns an error if this login must be delayed. The client receives the error only if the
+    /// password is wrong.
+    fn check(&self, attempt: &Attempt) -> Result<(), RpcError> {
+        let wait = self.time_until_refill(&attempt.user, &attempt.source, attempt.now);
+        if attempt.was_delayed || wait.is_zero() {
             return Ok(());
         }
-        let seconds = delay.as_secs() + 1;
-        let message = "too many failed logins from this address";
-        let remedy = format!("try again in {seconds} s, or from another address");
+        let message = "the user name or the password is wrong, after too many failed logins";
+        let remedy = "correct the credentials";
         Err(RpcError::new(ErrorCode::TooManyAttempts, message).with_remedy(remedy))
     }
 
-    fn record_failure(&mut self, user: &str, address: IpAddr, now: Instant) {
-        for (key, limit) in self.limits_for(user, address) {
+    fn record_failure(&mut self, user: &str, source: &Client, now: Instant) {
+        for (key, limit) in self.limits_for(user, source) {
             if !self.failures.contains_key(&key) {
                 if self.failures.len() >= MAX_FAILURE_ENTRIES
                     && let Some(oldest) = self.order.pop_front()
                 {
                     self.failures.remove(&oldest);
                 }
-                self.order.push_back(key);
+                self.order.push_back(key.clone());
             }
             let cleared_at = self.failures.entry(key).or_insert(now);
             *cleared_at = now.max(*cleared_at) + limit.refill;
         }
     }
 
-    fn record_success(&mut self, user: &str, address: IpAddr) {
-        let user = RateLimitKey::user(user, address);
+    fn record_success(&mut self, user: &str, source: &Client) {
+        let user = RateLimitKey::user(user, source);
         self.known.retain(|known| *known != user);
         if self.known.len() >= MAX_KNOWN_LOGINS {
             self.known.pop_front();
         }
         self.known.push_back(user);
-    }
-}
-
-/// Returns the address to use for rate limiting. An IPv6 address is reduced to its /64 prefix,
-/// because one client usually controls the whole prefix.
-fn subnet(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V4(address) => IpAddr::V4(address),
-        IpAddr::V6(address) => {
-            let prefix = u128::from(address) & (u128::MAX << 64);
-            IpAddr::V6(prefix.into())
-        }
     }
 }
 
@@ -900,7 +929,7 @@ mod tests {
         assert!(!format!("{users:?}").contains("pa:ss"));
     }
 
-    /// Attempts a login on a new connection.
+    /// Attempts a login on a new connection. Returns `TooManyAttempts` if it is delayed.
     fn login(
         authenticator: &Authenticator,
         address: &str,
@@ -911,11 +940,12 @@ mod tests {
         let connection = connection_from(&format!("{address}:1"));
         let header = header(user, password);
         let caller = authenticator.authenticate(&connection, Some(&header), GRPC_INTERFACE, now);
-        caller.now_or_never().unwrap().map(drop).map_err(|error| error.code)
+        let caller = tokio::task::unconstrained(caller).now_or_never();
+        caller.ok_or(ErrorCode::TooManyAttempts)?.map(drop).map_err(|error| error.code)
     }
 
-    #[test]
-    fn failed_logins_throttle_only_their_address() {
+    #[tokio::test]
+    async fn failed_logins_throttle_only_their_address() {
         let authenticator = authenticator_for(&["ops"]);
         let now = Instant::now();
         let guess = |now| login(&authenticator, "10.0.0.2", "ops", "guess", now);
@@ -934,8 +964,8 @@ mod tests {
         correct("10.0.0.2", later + NEW_ADDRESS_LIMIT.refill).unwrap();
     }
 
-    #[test]
-    fn known_address_tolerates_more_failures() {
+    #[tokio::test]
+    async fn known_address_tolerates_more_failures() {
         let authenticator = authenticator_for(&["ops", "app"]);
         let now = Instant::now();
         // All logins come from one address, such as that of a load balancer.
@@ -963,8 +993,8 @@ mod tests {
         call().unwrap();
     }
 
-    #[test]
-    fn address_is_throttled_across_user_names() {
+    #[tokio::test]
+    async fn address_is_throttled_across_user_names() {
         let authenticator = authenticator_for(&["ops", "app"]);
         let now = Instant::now();
         login(&authenticator, "[2001:db8::1]", "ops", "pa:ss", now).unwrap();
@@ -1023,7 +1053,7 @@ mod tests {
         let rejected = [ErrorCode::Unauthenticated];
         assert_eq!(login_errors(&authenticator, &hash, 1).await, rejected);
         assert!(login_errors(&authenticator, "secret", 20).await.is_empty());
-        authenticator.hash_queue.close();
+        let _hashing = authenticator.hashing.lock().await;
         assert!(login_errors(&authenticator, "secret", 1).await.is_empty());
         assert_eq!(login_errors(&authenticator, &hash, 1).await, rejected);
     }
@@ -1032,12 +1062,22 @@ mod tests {
     async fn concurrent_guesses_of_a_hashed_password_are_limited() {
         let hash = PasswordHash::generate("secret").unwrap().to_string();
         let authenticator = hashed_user(&hash).unwrap();
-        let full = authenticator.hash_queue.try_acquire_many(MAX_QUEUED_LOGINS as u32).unwrap();
-        assert_eq!(login_errors(&authenticator, "secret", 1).await, [ErrorCode::Overloaded]);
-        drop(full);
-        let mut errors = login_errors(&authenticator, "guess", MAX_QUEUED_LOGINS).await;
+        let mut errors = login_errors(&authenticator, "guess", 5).await;
         errors.retain(|code| *code != ErrorCode::TooManyAttempts);
         assert_eq!(errors, [ErrorCode::Unauthenticated; NEW_ADDRESS_LIMIT.burst as usize]);
+        assert!(login_errors(&authenticator, "secret", 1).await.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_guesses_on_one_connection_are_sequential() {
+        let authenticator = authenticator_for(&["ops"]);
+        let connection = connection_from("10.0.0.1:1");
+        let wrong = header("ops", "guess");
+        let start = tokio::time::Instant::now();
+        let now = start.into_std();
+        let guess = |_| authenticator.authenticate(&connection, Some(&wrong), GRPC_INTERFACE, now);
+        futures::future::join_all((0..NEW_ADDRESS_LIMIT.burst + 10).map(guess)).await;
+        assert!(start.elapsed() >= THROTTLE_DELAY * 10);
     }
 
     #[test]

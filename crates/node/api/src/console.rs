@@ -192,7 +192,8 @@ impl ConsoleApi {
                 .with_remedy("log in again, at an address in oidc.console.redirectUrls")
         });
         let pending = pending.inspect_err(log)?;
-        let user = oidc.finish_login(&pending.login, callback).await.inspect_err(log)?;
+        let user =
+            oidc.finish_login(&pending.login, callback, &self.connection).await.inspect_err(log)?;
         let caller = oidc.caller(&self.connection, &user, CONSOLE_INTERFACE);
         let token = self.logins.issue_oidc(user);
         log_call(&caller, "login", None, token.as_ref().err());

@@ -21,17 +21,17 @@ use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api};
 use quorate_runtime::telemetry::AUDIT_TARGET;
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::{Authenticator, Caller, Connection, LocalConnection};
 use super::audit_limit;
 use super::oidc::{Oidc, bearer_token};
+use super::shares::{Client, Permit, Shares};
 use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
 
 /// The maximum number of RPC calls that the node executes concurrently.
-const MAX_CONCURRENT_CALLS: usize = 4096;
+const MAX_CONCURRENT_CALLS: usize = 8192;
 /// The maximum number of concurrent long polls and streams on a node's RPC API.
-const MAX_CONCURRENT_WAITS: usize = 8192;
+const MAX_CONCURRENT_WAITS: usize = 16_384;
 /// The time limit for executing one RPC call, in addition to any long-poll wait it requests.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of characters of the request path that are logged for a failed login.
@@ -96,8 +96,8 @@ pub struct RpcDispatcher {
     node: Arc<dyn NodeOperations>,
     authenticator: Authenticator,
     pub(crate) oidc: Option<Arc<Oidc>>,
-    call_permits: Arc<Semaphore>,
-    wait_permits: Arc<Semaphore>,
+    call_permits: Shares,
+    wait_permits: Shares,
     pub(crate) legal_name: X500Name,
     pub(crate) release: String,
     traces: Traces,
@@ -111,8 +111,8 @@ impl RpcDispatcher {
             node,
             authenticator: Authenticator::new(options.users),
             oidc: options.oidc,
-            call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
-            wait_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WAITS)),
+            call_permits: Shares::new(MAX_CONCURRENT_CALLS),
+            wait_permits: Shares::new(MAX_CONCURRENT_WAITS),
             legal_name: options.legal_name,
             release: options.release,
             traces: options.traces,
@@ -131,7 +131,7 @@ impl RpcDispatcher {
 
     /// Returns whether a call is being executed. Long polls and streams do not count.
     pub fn is_busy(&self) -> bool {
-        self.call_permits.available_permits() < MAX_CONCURRENT_CALLS
+        self.call_permits.is_in_use()
     }
 
     /// Authenticates a call. A failure is written to the audit log. A success appears in the call's
@@ -254,7 +254,7 @@ impl RpcDispatcher {
                 }
                 lookup?;
             }
-            let _permit = self.admit_call(C::METHOD, request.wait())?;
+            let _permit = self.admit_call(caller, C::METHOD, request.wait())?;
             request.validate()?;
             self.execute(caller, request).await
         }
@@ -266,13 +266,14 @@ impl RpcDispatcher {
     /// Takes the concurrency permit that a call needs. `wait` is set for a long poll.
     fn admit_call(
         &self,
+        caller: &Caller,
         method: Method,
         wait: Option<Duration>,
-    ) -> RpcResult<Option<OwnedSemaphorePermit>> {
+    ) -> RpcResult<Option<Permit>> {
         match wait {
             _ if method.spec().always_available => Ok(None),
-            Some(_) => self.admit(&self.wait_permits).map(Some),
-            None => self.admit(&self.call_permits).map(Some),
+            Some(_) => self.admit(caller, &self.wait_permits).map(Some),
+            None => self.admit(caller, &self.call_permits).map(Some),
         }
     }
 
@@ -294,11 +295,11 @@ impl RpcDispatcher {
         method: Method,
         parameters: String,
         start: impl Future<Output = RpcResult<T>>,
-    ) -> RpcResult<(T, OwnedSemaphorePermit)> {
+    ) -> RpcResult<(T, Permit)> {
         let audit = AuditLine::new(self, caller, method, None);
         let outcome = async {
             self.require(caller, method, self.node.records_calls().then_some(parameters)).await?;
-            let permit = self.admit(&self.wait_permits)?;
+            let permit = self.admit(caller, &self.wait_permits)?;
             Ok((start.await?, permit))
         }
         .await;
@@ -394,7 +395,7 @@ impl RpcDispatcher {
         key: api::FlowKey,
         mut denied: RpcError,
     ) -> RpcResult<api::FlowStatus> {
-        let _permit = self.admit(&self.call_permits)?;
+        let _permit = self.admit(caller, &self.call_permits)?;
         let no_wait = api::WaitMillis(0);
         let is_flow_id = matches!(key, api::FlowKey::Flow(_));
         let lookup = match key {
@@ -450,10 +451,10 @@ impl RpcDispatcher {
     }
 
     /// Checks that this node instance is serving, and takes a concurrency permit for an RPC call.
-    fn admit(&self, permits: &Arc<Semaphore>) -> RpcResult<OwnedSemaphorePermit> {
+    fn admit(&self, caller: &Caller, permits: &Shares) -> RpcResult<Permit> {
         self.ready()?;
-        permits.clone().try_acquire_owned().map_err(|_| {
-            let message = "the node has reached its limit of concurrent calls";
+        permits.try_acquire(Client::User(caller.user.clone())).ok_or_else(|| {
+            let message = "this user has reached its limit of concurrent calls";
             RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a moment")
         })
     }

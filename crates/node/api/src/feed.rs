@@ -9,10 +9,10 @@ use quorate_identity::SecureHash;
 use quorate_rpc::api::{self, VaultCursor, WaitMillis};
 use quorate_rpc::methods::{Call, NetworkMapFeed, StateMachinesFeed, VaultTrack};
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::access::Caller;
 use super::dispatcher::ServerState;
+use super::shares::Permit;
 
 /// A stream of updates or response parts for an RPC client. An error is always the last item.
 pub(crate) type Feed<T> = BoxStream<'static, RpcResult<T>>;
@@ -22,7 +22,7 @@ pub(crate) type Feed<T> = BoxStream<'static, RpcResult<T>>;
 fn repeat_poll<C: Call>(
     server: ServerState,
     caller: Caller,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
     first: C,
     advance: fn(&mut C, &C::Response) -> bool,
 ) -> Feed<C::Response> {
@@ -107,11 +107,7 @@ pub(crate) async fn network_map(
     Ok(feed)
 }
 
-async fn open(
-    server: &ServerState,
-    caller: &Caller,
-    method: Method,
-) -> RpcResult<OwnedSemaphorePermit> {
+async fn open(server: &ServerState, caller: &Caller, method: Method) -> RpcResult<Permit> {
     let opened = server.dispatcher.open_stream(caller, method, String::new(), async { Ok(()) });
     Ok(opened.await?.1)
 }

@@ -25,6 +25,7 @@ mod listen;
 pub mod logins;
 mod oidc;
 mod openapi;
+mod shares;
 mod socket;
 mod web;
 

@@ -1,7 +1,7 @@
 //! Accepts connections for the gRPC and HTTP servers, with TLS if configured.
 //!
-//! The number of connections is limited, and unauthenticated connections are evicted to admit new
-//! ones. Slow handshakes, clients that do not log in and clients that stop reading time out. A load
+//! The number of connections is limited, and the client with the most loses one to admit a new
+//! one. Slow handshakes, clients that do not log in and clients that stop reading time out. A load
 //! balancer's plain TCP probe is cheap and causes no warning in the log.
 
 use std::error::Error;
@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::access;
+use super::shares::connection_to_evict;
 
 /// The default for [`ListenOptions::max_connections`].
 const MAX_CONNECTIONS: usize = 1024;
@@ -40,7 +41,7 @@ pub struct ListenOptions {
     /// `None` disables TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// The maximum number of open connections, including those in the TLS handshake. At the limit,
-    /// a new connection evicts the oldest unauthenticated one.
+    /// a new connection evicts one of the client that has the most.
     pub max_connections: usize,
     /// How long a client may leave sent data unread before its connection is closed.
     pub unread_timeout: Duration,
@@ -113,18 +114,13 @@ impl Listener {
         C: GracefulConnection<Error = hyper::Error> + Send + 'static,
     {
         let owner = tasks.clone();
-        let limit = self.max_connections;
-        let slots = Slots::new(limit);
+        let slots = Slots::<access::Connection>::new(self.max_connections);
         let admit = move |stream, peer| {
             let connection = access::Connection::new(peer).with_tls(self.tls.is_some());
-            let Some(slot) = slots.try_acquire(connection.clone(), |old| !old.has_logged_in())
-            else {
-                tracing::warn!(
-                    %peer, limit,
-                    "connection rejected: limit reached, and all open connections are authenticated"
-                );
-                return None;
-            };
+            let slot = slots.acquire_evicting(connection.clone(), |open| {
+                let holders = Vec::from_iter(open.into_iter().map(access::Connection::holder));
+                connection_to_evict(&holders)
+            });
             let tls = self.tls.clone();
             let serve_http = serve_http.clone();
             let owner = owner.clone();

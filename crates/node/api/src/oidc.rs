@@ -130,8 +130,9 @@ impl Oidc {
         &self,
         pending: &PendingLogin,
         callback: OidcCallback,
+        connection: &Connection,
     ) -> RpcResult<OidcUser> {
-        let text = self.code_flow()?.redeem(pending, callback).await?;
+        let text = self.code_flow()?.redeem(pending, callback, connection.source.clone()).await?;
         self.verify_id_token(text.expose(), &pending.nonce).await
     }
 
@@ -151,7 +152,7 @@ impl Oidc {
         interface: &'static str,
     ) -> Caller {
         let permissions = Arc::new(self.permissions(&user.roles));
-        let mut caller = connection.token_caller(user.name.as_str().into(), permissions, interface);
+        let mut caller = connection.caller(user.name.as_str().into(), permissions, interface);
         caller.expires_at = Some(user.expires_at);
         caller
     }

@@ -238,13 +238,28 @@ impl<T> Slots<T> {
         occupied.by_id.insert(slot.id, (state, slot.evicted.clone()));
         Some(slot)
     }
+
+    /// Admits a connection under the connection limit. At the limit, `choose` receives the states
+    /// of all connections, oldest first, and returns the index of the one to evict.
+    pub fn acquire_evicting(&self, state: T, choose: impl FnOnce(Vec<&T>) -> usize) -> Slot<T> {
+        let mut occupied = lock(&self.occupied);
+        if occupied.by_id.len() >= self.limit {
+            let index = choose(occupied.by_id.values().map(|(old, _)| old).collect());
+            let id = occupied.by_id.keys().nth(index).copied();
+            if let Some((_, evicted)) = id.and_then(|id| occupied.by_id.remove(&id)) {
+                evicted.cancel();
+            }
+        }
+        drop(occupied);
+        let slot = self.try_acquire(state, |_| true);
+        slot.expect("there is at least one slot, and every connection may be evicted")
+    }
 }
 
 impl Slots {
     /// Admits a connection under the connection limit. At the limit, evicts the oldest connection.
     pub fn acquire(&self) -> Slot {
-        let slot = self.try_acquire((), |()| true);
-        slot.expect("there is at least one slot, and every connection may be evicted")
+        self.acquire_evicting((), |_| 0)
     }
 }
 

@@ -21,11 +21,11 @@ use quorate_runtime::Secret;
 use quorate_runtime::http_client::{HttpClient, HttpUrl};
 use quorate_runtime::tasks::error_chain;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
 use super::provider::{MAX_RESPONSE_BYTES, Provider, unavailable};
+use crate::shares::{Client, Shares};
 
-/// The maximum number of concurrent requests to the token endpoint, which any client can cause.
+/// The limit on concurrent requests to the token endpoint, which any client can cause.
 const MAX_TOKEN_REQUESTS: usize = 32;
 /// The maximum length of an OAuth error code that is quoted.
 const MAX_ERROR_CODE_BYTES: usize = 40;
@@ -88,12 +88,12 @@ pub(crate) struct CodeFlow {
     pub(super) client: OidcClient,
     provider: Arc<Provider>,
     http: HttpClient,
-    token_requests: Semaphore,
+    token_requests: Shares,
 }
 
 impl CodeFlow {
     pub(super) fn new(client: OidcClient, provider: Arc<Provider>, http: HttpClient) -> Self {
-        Self { client, provider, http, token_requests: Semaphore::new(MAX_TOKEN_REQUESTS) }
+        Self { client, provider, http, token_requests: Shares::new(MAX_TOKEN_REQUESTS) }
     }
 
     /// Returns the URL of the provider's login page. The untrusted `Host` header only selects one
@@ -130,6 +130,7 @@ impl CodeFlow {
         &self,
         pending: &PendingLogin,
         callback: OidcCallback,
+        source: Client,
     ) -> RpcResult<Secret> {
         // RFC 9207 defines `iss`.
         if callback.state.as_ref() != Some(&pending.state)
@@ -143,8 +144,8 @@ impl CodeFlow {
         let Some(code) = callback.code else {
             return Err(refused(callback.error.as_deref().unwrap_or_default()));
         };
-        let _permit = self.token_requests.try_acquire().map_err(|_| {
-            let message = format!("the limit of {MAX_TOKEN_REQUESTS} concurrent logins is reached");
+        let _permit = self.token_requests.try_acquire(source).ok_or_else(|| {
+            let message = "there are too many concurrent logins from this address";
             RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a few seconds")
         })?;
         let metadata = self.provider.metadata(None).await?;
