@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use quorate_identity::rpc_tls::rpc_client_config;
+use quorate_identity::rpc_tls::{RpcIdentity, rpc_client_config};
 use quorate_rpc::{Client, ClientError, Event, Events, Options, Password, Tls};
 use serde_json::Value;
 
@@ -78,6 +78,14 @@ pub(crate) struct ConnectionArgs {
     /// Name to expect in the node's certificate, if it differs from the host name
     #[arg(long, requires = "tls_trust")]
     tls_server_name: Option<String>,
+
+    /// Client certificate to present to the node, followed by its issuers
+    #[arg(long, value_name = "PEM", requires = "tls_trust", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+
+    /// Unencrypted private key of the client certificate
+    #[arg(long, value_name = "PEM", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
 
     /// Timeout in seconds for connecting and for each response
     #[arg(long, default_value_t = 30)]
@@ -206,10 +214,13 @@ pub(crate) fn client_options(args: &ConnectionArgs) -> anyhow::Result<Options> {
         let context = || format!("cannot load the trusted certificates from {file}");
         let trusted = std::fs::read(path).with_context(context)?;
         let clock = Arc::new(crate::now);
-        options.tls = Some(Tls {
-            config: rpc_client_config(&trusted, &[], clock).with_context(context)?,
-            server_name: args.tls_server_name.clone(),
-        });
+        let mut config = rpc_client_config(&trusted, &[], clock).with_context(context)?;
+        if let (Some(certificate), Some(key)) = (&args.tls_cert, &args.tls_key) {
+            config = RpcIdentity::load_files(&[certificate.clone(), key.clone()], "")
+                .and_then(|identity| identity.client_config(&config))
+                .context("cannot use --tls-cert and --tls-key")?;
+        }
+        options.tls = Some(Tls { config, server_name: args.tls_server_name.clone() });
     }
     Ok(options)
 }

@@ -457,8 +457,10 @@ impl Connection {
         }
     }
 
-    pub(crate) fn with_tls(self, is_tls: bool) -> Self {
-        Self { is_tls, ..self }
+    /// Records the client that a PROXY header or a certificate has identified.
+    pub(crate) fn set_source(&mut self, source: Client) {
+        self.source = source.clone();
+        *lock(&self.holder) = source;
     }
 
     /// Returns the caller for verified credentials, and attributes the connection to that user.

@@ -12,15 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::server::graceful::GracefulConnection;
+use ipnet::IpNet;
+use proxy_header::{ParseConfig, ProxyHeader};
+use quorate_identity::SecureHash;
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::{self, BindError, Slots};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::access;
-use super::shares::connection_to_evict;
+use super::shares::{Client, connection_to_evict};
 
 /// The default for [`ListenOptions::max_connections`].
 const MAX_CONNECTIONS: usize = 1024;
@@ -29,6 +32,8 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default for [`ListenOptions::login_timeout`].
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of a PROXY protocol header, including its extensions.
+const MAX_PROXY_HEADER_BYTES: u64 = 4096;
 /// How long an unauthenticated connection may take to close gracefully.
 const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,6 +45,8 @@ pub struct ListenOptions {
     /// The TLS configuration, with the server's certificate and client authentication policy.
     /// `None` disables TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// The networks whose connections may name the client's address with the PROXY protocol.
+    pub trusted_proxies: Vec<IpNet>,
     /// The maximum number of open connections, including those in the TLS handshake. At the limit,
     /// a new connection evicts one of the client that has the most.
     pub max_connections: usize,
@@ -55,6 +62,7 @@ impl ListenOptions {
         Self {
             address: address.into(),
             tls,
+            trusted_proxies: Vec::new(),
             max_connections: MAX_CONNECTIONS,
             unread_timeout: UNREAD_TIMEOUT,
             login_timeout: LOGIN_TIMEOUT,
@@ -66,6 +74,7 @@ impl ListenOptions {
 pub(crate) struct Listener {
     listener: listener::Listener,
     tls: Option<TlsAcceptor>,
+    trusted_proxies: Vec<IpNet>,
     max_connections: usize,
     login_timeout: Duration,
 }
@@ -93,6 +102,7 @@ impl Listener {
         Ok(Self {
             listener,
             tls,
+            trusted_proxies: options.trusted_proxies.clone(),
             max_connections: options.max_connections,
             login_timeout: options.login_timeout,
         })
@@ -115,8 +125,10 @@ impl Listener {
     {
         let owner = tasks.clone();
         let slots = Slots::<access::Connection>::new(self.max_connections);
-        let admit = move |stream, peer| {
-            let connection = access::Connection::new(peer).with_tls(self.tls.is_some());
+        let admit = move |stream, peer: SocketAddr| {
+            let address = peer.ip().to_canonical();
+            let is_proxy = self.trusted_proxies.iter().any(|network| network.contains(&address));
+            let connection = access::Connection::new(peer);
             let slot = slots.acquire_evicting(connection.clone(), |open| {
                 let holders = Vec::from_iter(open.into_iter().map(access::Connection::holder));
                 connection_to_evict(&holders)
@@ -125,8 +137,15 @@ impl Listener {
             let serve_http = serve_http.clone();
             let owner = owner.clone();
             let login_timeout = self.login_timeout;
-            let handling =
-                handle_connection(stream, connection, tls, login_timeout, serve_http, owner);
+            let handling = handle_connection(
+                stream,
+                is_proxy,
+                connection,
+                tls,
+                login_timeout,
+                serve_http,
+                owner,
+            );
             let handling = Box::pin(handling);
             Some(async move {
                 let result = slot.run(handling).await;
@@ -144,7 +163,8 @@ impl Listener {
 /// alive while it has connections.
 async fn handle_connection<C>(
     stream: TcpStream,
-    connection: access::Connection,
+    is_proxy: bool,
+    mut connection: access::Connection,
     tls: Option<TlsAcceptor>,
     login_timeout: Duration,
     serve_http: impl FnOnce(Box<dyn IoStream>, access::Connection) -> C,
@@ -156,7 +176,7 @@ where
     let shutdown = owner.shutdown();
     let stream = tokio::select! {
         () = shutdown.requested() => return Ok(()),
-        established = handshake(stream, tls.as_ref()) => established?,
+        established = handshake(stream, is_proxy, tls.as_ref(), &mut connection) => established?,
     };
     let mut serving = pin!(serve_http(stream, connection.clone()));
     tokio::select! {
@@ -187,14 +207,56 @@ pub(crate) fn tls_acceptor(config: &rustls::ServerConfig, protocols: &[&[u8]]) -
     TlsAcceptor::from(Arc::new(config))
 }
 
+/// Reads a trusted proxy's header, performs the TLS handshake, and records both in `connection`.
 pub(crate) async fn handshake(
     stream: TcpStream,
+    is_proxy: bool,
     tls: Option<&TlsAcceptor>,
+    connection: &mut access::Connection,
 ) -> io::Result<Box<dyn IoStream>> {
     stream.set_nodelay(true)?;
+    let stream: Box<dyn IoStream> = match is_proxy {
+        true => timeout(HANDSHAKE_TIMEOUT, read_proxy_header(stream, connection)).await??,
+        false => Box::new(stream),
+    };
     let Some(tls) = tls else {
-        return Ok(Box::new(stream));
+        return Ok(stream);
     };
     let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
+    connection.is_tls = true;
+    if let Some([leaf, ..]) = stream.get_ref().1.peer_certificates() {
+        connection.set_source(Client::Certificate(SecureHash::sha256(&leaf[..])));
+    }
     Ok(Box::new(stream))
+}
+
+/// Reads a PROXY protocol header of version 1 or 2, and returns the rest of the stream.
+///
+/// The header is optional, so that probes and other clients on a proxy's host can connect. TLS or
+/// HTTP rejects a malformed header.
+async fn read_proxy_header(
+    stream: TcpStream,
+    connection: &mut access::Connection,
+) -> io::Result<Box<dyn IoStream>> {
+    let (reader, writer) = stream.into_split();
+    let mut reader = reader.take(MAX_PROXY_HEADER_BYTES);
+    let mut received = Vec::new();
+    let header_bytes = loop {
+        if reader.read_buf(&mut received).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        match ProxyHeader::parse(&received, ParseConfig::default()) {
+            Ok((header, bytes)) => {
+                if let Some(address) = header.proxied_address() {
+                    connection.peer = address.source;
+                    connection.set_source(Client::at(address.source));
+                }
+                break bytes;
+            }
+            Err(proxy_header::Error::BufferTooShort) => {}
+            Err(_) => break 0,
+        }
+    };
+    let unread = io::Cursor::new(received.split_off(header_bytes));
+    Ok(Box::new(tokio::io::join(unread.chain(reader.into_inner()), writer)))
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
+use quorate_identity::SecureHash;
 use quorate_runtime::listener;
 use quorate_runtime::tasks::lock;
 
@@ -12,6 +13,8 @@ use quorate_runtime::tasks::lock;
 pub(crate) enum Client {
     /// An IPv4 address or an IPv6 /64 prefix.
     Address(IpAddr),
+    /// The hash of a validated TLS client certificate.
+    Certificate(SecureHash),
     User(Arc<str>),
 }
 

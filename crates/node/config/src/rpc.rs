@@ -1,7 +1,9 @@
 //! Decodes the `rpcSettings`, `rpcUsers` and `security` sections.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use ipnet::IpNet;
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_api::{Permissions, RpcUser, Users};
 use quorate_rpc::{Method, Password};
@@ -21,6 +23,12 @@ pub struct RpcSettings {
     pub admin_address: Option<NetworkHostAndPort>,
     /// The server's TLS settings, present if `useSsl = true`.
     pub tls: Option<RpcTls>,
+    /// The PEM file with the CAs of client certificates, or `None` if none are requested.
+    pub client_ca: Option<PathBuf>,
+    /// Whether a TLS connection without a client certificate is rejected.
+    pub requires_client_certificate: bool,
+    /// The networks from which the PROXY protocol is accepted.
+    pub trusted_proxies: Vec<IpNet>,
 }
 
 /// The files that hold the RPC server's certificate and private key.
@@ -94,9 +102,32 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
             None
         }
     };
+    let client_ca = ssl.text("clientCaPath").map(|path| base.join(path));
+    let requires_client_certificate =
+        ssl.boolean_or("requireClientCertificate", client_ca.is_some());
+    if requires_client_certificate && (client_ca.is_none() || !use_ssl) {
+        section.report_problem("ssl", "client certificates need useSsl = true and clientCaPath");
+    }
+    let mut trusted_proxies = Vec::new();
+    for text in section.texts("trustedProxies") {
+        match text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
+            Ok(network) => trusted_proxies.push(network),
+            Err(_) => section.report_problem(
+                "trustedProxies",
+                format!("'{text}' is neither an IP address nor a network such as 10.0.0.0/24"),
+            ),
+        }
+    }
     ssl.finish();
     section.finish();
-    RpcSettings { address, admin_address, tls }
+    RpcSettings {
+        address,
+        admin_address,
+        tls,
+        client_ca,
+        requires_client_certificate,
+        trusted_proxies,
+    }
 }
 
 pub(crate) fn users(root: &Section<'_>) -> Vec<RpcUser> {

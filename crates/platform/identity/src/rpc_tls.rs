@@ -1,5 +1,5 @@
-//! TLS for RPC. The server presents a certificate, and the client presents none and logs in with a
-//! password.
+//! TLS for RPC. The server presents a certificate, and the client logs in with a password. The
+//! server can also require a client certificate.
 //!
 //! RPC clients have no legal names, and operators supply their own certificates, so the standard
 //! Web PKI rules apply, with one addition. If the client's trust file contains the server's exact
@@ -18,7 +18,9 @@ use rcgen::{CertificateParams, DnType};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
-use rustls::server::{NoServerSessionStorage, VerifierBuilderError};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError as TlsCertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{
@@ -94,9 +96,17 @@ pub enum RpcTlsError {
          rpcSettings.ssl.certificatePath and keyPath"
     )]
     NoKey,
+    /// The file with the CAs of client certificates cannot be read or used.
+    #[error("cannot use {}; set clientCaPath to a PEM file of CA certificates", path.display())]
+    ClientCa {
+        /// The configured file.
+        path: PathBuf,
+        /// The I/O error, or the fault in the file's content.
+        source: std::io::Error,
+    },
 }
 
-/// The TLS certificate chain and private key of the RPC server.
+/// The TLS certificate chain and private key of an RPC server or client.
 pub struct RpcIdentity {
     /// The certificate chain, leaf first.
     certificates: Vec<CertificateDer<'static>>,
@@ -190,6 +200,23 @@ impl RpcIdentity {
         })
     }
 
+    /// Returns a copy of `config` that presents this identity as the client certificate.
+    ///
+    /// # Errors
+    /// Returns [`RpcTlsError::Key`] if the key is unsupported or does not match the certificate.
+    pub fn client_config(&self, config: &ClientConfig) -> Result<Arc<ClientConfig>, RpcTlsError> {
+        let mut config = config.clone();
+        config.client_auth_cert_resolver = Arc::new(self.resolver()?);
+        Ok(Arc::new(config))
+    }
+
+    fn resolver(&self) -> Result<SingleCertAndKey, RpcTlsError> {
+        let key = any_supported_type(&self.key).map_err(RpcTlsError::Key)?;
+        let certified = CertifiedKey::new(self.certificates.clone(), key);
+        certified.keys_match().map_err(RpcTlsError::Key)?;
+        Ok(certified.into())
+    }
+
     /// Encodes the server's certificates as PEM, for use in a client's trust file.
     #[must_use]
     pub fn certificates_pem(&self) -> String {
@@ -216,12 +243,40 @@ pub fn rpc_server_config(
     protocols: &[&[u8]],
     clock: Clock,
 ) -> Result<Arc<ServerConfig>, RpcTlsError> {
-    let key = any_supported_type(&identity.key).map_err(RpcTlsError::Key)?;
-    let certified = rustls::sign::CertifiedKey::new(identity.certificates.clone(), key);
-    certified.keys_match().map_err(RpcTlsError::Key)?;
+    server_config(identity, WebPkiClientVerifier::no_client_auth(), protocols, clock)
+}
+
+/// Builds the TLS configuration of an RPC listener that validates client certificates against the
+/// PEM file `client_ca`. Unless `is_required`, a client may also present none.
+///
+/// # Errors
+/// As for [`rpc_server_config`], and [`RpcTlsError::ClientCa`] if the file is unusable.
+pub fn mutual_rpc_server_config(
+    identity: &RpcIdentity,
+    client_ca: &Path,
+    is_required: bool,
+    clock: Clock,
+) -> Result<Arc<ServerConfig>, RpcTlsError> {
+    let unusable = |source| RpcTlsError::ClientCa { path: client_ca.to_owned(), source };
+    let text = std::fs::read(client_ca).map_err(unusable)?;
+    let roots = certificates_from_pem(&text).and_then(|trusted| root_store(&trusted));
+    let roots = roots.map_err(std::io::Error::other).map_err(unusable)?;
+    let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+    if !is_required {
+        verifier = verifier.allow_unauthenticated();
+    }
+    server_config(identity, verifier.build().map_err(RpcTlsError::Verifier)?, &[], clock)
+}
+
+fn server_config(
+    identity: &RpcIdentity,
+    clients: Arc<dyn ClientCertVerifier>,
+    protocols: &[&[u8]],
+    clock: Clock,
+) -> Result<Arc<ServerConfig>, RpcTlsError> {
     let mut config = server_builder(PROTOCOL_VERSIONS, clock)
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
+        .with_client_cert_verifier(clients)
+        .with_cert_resolver(Arc::new(identity.resolver()?));
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(Arc::new(config))
@@ -239,6 +294,17 @@ pub fn rpc_client_config(
     clock: Clock,
 ) -> Result<Arc<ClientConfig>, RpcTlsError> {
     let trusted = certificates_from_pem(trust_pem)?;
+    let roots = root_store(&trusted)?;
+    let web_pki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+        .build()
+        .map_err(RpcTlsError::Verifier)?;
+    let verifier = PinnedOrWebPkiVerifier { trusted, web_pki };
+    let mut config = client_builder(PROTOCOL_VERSIONS, clock, verifier).with_no_client_auth();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    Ok(Arc::new(config))
+}
+
+fn root_store(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, RpcTlsError> {
     if trusted.len() > MAX_TRUSTED_CERTIFICATES {
         return Err(RpcTlsError::TrustCount { count: trusted.len() });
     }
@@ -248,13 +314,7 @@ pub fn rpc_client_config(
             .add(certificate.clone())
             .map_err(|source| RpcTlsError::Trust { position: index + 1, source })?;
     }
-    let web_pki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
-        .build()
-        .map_err(RpcTlsError::Verifier)?;
-    let verifier = PinnedOrWebPkiVerifier { trusted, web_pki };
-    let mut config = client_builder(PROTOCOL_VERSIONS, clock, verifier).with_no_client_auth();
-    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-    Ok(Arc::new(config))
+    Ok(roots)
 }
 
 fn certificates_from_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, RpcTlsError> {

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use quorate_flow::Owner;
-use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
+use quorate_identity::rpc_tls::{RpcIdentity, mutual_rpc_server_config, rpc_server_config};
 use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509};
 use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
@@ -246,7 +246,13 @@ pub(crate) fn load_rpc_tls(
         RpcTls::Pem { certificate, key } => RpcIdentity::load_files(&[certificate, key], "")?,
     };
     let clock = certificate_clock(clock);
-    let config = rpc_server_config(&identity, &[b"h2"], clock)?;
+    let config = match &configuration.rpc.client_ca {
+        Some(path) => {
+            let is_required = configuration.rpc.requires_client_certificate;
+            mutual_rpc_server_config(&identity, path, is_required, clock)?
+        }
+        None => rpc_server_config(&identity, &[b"h2"], clock)?,
+    };
     let leaf = x509::Certificate::from_pem(identity.certificates_pem().as_bytes());
     Ok((Some(config), leaf.ok().map(|leaf| leaf.not_after())))
 }

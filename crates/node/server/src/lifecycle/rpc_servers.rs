@@ -36,7 +36,10 @@ pub(super) async fn start_rpc_servers(
     prepared.serving.set(&operations);
     let dispatcher = new_dispatcher(operations, rpc_options(prepared, traces)?);
     // Both servers carry the same passwords, so both use the same TLS configuration.
-    let listen = |address: String| ListenOptions::new(address, prepared.rpc_tls.clone());
+    let listen = |address: String| ListenOptions {
+        trusted_proxies: configuration.rpc.trusted_proxies.clone(),
+        ..ListenOptions::new(address, prepared.rpc_tls.clone())
+    };
     let mut rpc = None;
     if let Some(address) = &configuration.rpc.address {
         let options = listen(address.to_string());

@@ -1,13 +1,20 @@
 //! Tests that one client cannot deny service to another.
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate_identity::UnixTime;
+use quorate_identity::rpc_tls::{RpcIdentity, mutual_rpc_server_config, rpc_client_config};
 use quorate_node_api::ListenOptions;
+use quorate_rpc::{Client, ErrorCode, Password, Tls};
+use quorate_testkit::poll::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::fake::{FakeDatabase, Instance, TIMEOUT};
+use super::fake::{FakeDatabase, Instance, TIMEOUT, options};
+use super::has_failed_to_connect;
 
 /// Sends `request` to the web port. Returns the status code and the open connection.
 async fn send(instance: &Instance, request: &[u8]) -> (u16, TcpStream) {
@@ -51,4 +58,57 @@ async fn user_cannot_take_all_connections() {
     timeout(TIMEOUT, oldest.read_to_string(&mut rest)).await.unwrap().unwrap();
     assert!(rest.contains("HTTP/1.1 200"), "{rest}");
     drop(held);
+}
+
+#[tokio::test]
+async fn only_trusted_proxies_name_the_client() {
+    let trusting = |network: &str| {
+        let mut listen = ListenOptions::new("127.0.0.1:0", None);
+        listen.trusted_proxies = vec![network.parse().unwrap()];
+        Instance::with_listen_options(&FakeDatabase::new(), listen)
+    };
+    let guess = |header: &[u8]| [header, hello("ops:guess").as_slice()].concat();
+    let v1 = guess(b"PROXY TCP4 10.0.0.1 10.0.0.9 1 2\r\n");
+    let v2 = guess(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x09\0\x01\0\x02");
+    let other = guess(b"PROXY TCP6 2001:db8::1 ::1 1 2\r\n");
+    let instance = trusting("127.0.0.0/8");
+    for request in [&v1, &v1, &v2, &other, &guess(b"")] {
+        assert_eq!(send(&instance, request).await.0, 401);
+    }
+    assert_eq!(send(&instance, &v2).await.0, 429);
+    assert_eq!(send(&trusting("10.0.0.0/8"), &v1).await.0, 400);
+}
+
+#[tokio::test]
+async fn client_certificates_are_validated_and_have_their_own_limits() {
+    const NOW: UnixTime = UnixTime(1_800_000_000);
+    let [server, trusted, stranger] = ["server", "trusted", "stranger"]
+        .map(|name| RpcIdentity::self_signed(&[name.to_owned()], NOW).unwrap());
+    let ca = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(ca.path(), trusted.certificates_pem()).unwrap();
+    let [required, optional] = [true, false].map(|is_required| {
+        let tls = mutual_rpc_server_config(&server, ca.path(), is_required, Arc::new(|| NOW));
+        Instance::start_at(&FakeDatabase::new(), "127.0.0.1:0", Some(tls.unwrap()))
+    });
+    let client = |instance: &Instance, identity: Option<&RpcIdentity>, password: &str| {
+        let trust = server.certificates_pem();
+        let mut config = rpc_client_config(trust.as_bytes(), &[], Arc::new(|| NOW)).unwrap();
+        if let Some(identity) = identity {
+            config = identity.client_config(&config).unwrap();
+        }
+        let mut options = options(&[instance.rpc], "ops");
+        options.password = Password::from(password);
+        options.tls = Some(Tls { config, server_name: None });
+        Client::new(options).unwrap()
+    };
+    client(&required, Some(&trusted), "secret").node_info().await.unwrap();
+    for (instance, identity) in [(&required, None), (&optional, Some(&stranger))] {
+        let rejected = client(instance, identity, "secret");
+        until("the connection fails", async || has_failed_to_connect(&rejected)).await;
+    }
+    // A fourth guess without a certificate would be throttled.
+    for identity in [None, None, None, Some(&trusted)] {
+        let error = client(&optional, identity, "guess").connected().await.unwrap_err();
+        assert_eq!(error.code(), Some(ErrorCode::Unauthenticated), "{error}");
+    }
 }
