@@ -31,6 +31,10 @@ p2pAddress = {{ required "set node.p2pAddress" .Values.node.p2pAddress | toRawJs
 messagingServerAddress = "0.0.0.0:10002"
 rpcSettings.address = "0.0.0.0:10003"
 webAddress = "0.0.0.0:10004"
+{{- if ne .Values.node.mode "hot-hot" }}
+# Pods have no fixed addresses. A NetworkPolicy admits only the proxies to these two ports.
+rpcSettings.trustedProxies = [ "0.0.0.0/0", "::/0" ]
+{{- end }}
 highAvailability.mode = {{ .Values.node.mode }}
 keyStorePassword = ${KEY_STORE_PASSWORD}
 trustStorePassword = ${TRUST_STORE_PASSWORD}
@@ -87,7 +91,7 @@ backend instances
 listen {{ $name }}
     bind :{{ $port }}
     {{- range until (int $.Values.node.replicas) }}
-    server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:{{ $port }} track instances/node{{ add1 . }}
+    server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:{{ $port }} track instances/node{{ add1 . }}{{ if ne $name "p2p" }} send-proxy-v2{{ end }}
     {{- end }}
 {{ end }}
 {{- end }}

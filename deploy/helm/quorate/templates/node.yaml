@@ -37,6 +37,19 @@ routes the traffic.
   "objectName" (printf "%s-node-%d" $.Release.Name (add1 .))
   "ports" (merge (dict "operations" 10006) $ports)) }}
 {{- end }}
+---
+# The node trusts the PROXY header on its RPC and web ports, so only the proxies may reach them.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "quorate.metadata" (dict "root" . "name" "node") }}
+spec:
+  podSelector:
+    matchLabels: {{- include "quorate.labels" (dict "root" . "name" "node") | nindent 6 }}
+  ingress:
+    - ports: [{ port: 10006 }]
+    - from:
+        - podSelector:
+            matchLabels: {{- include "quorate.labels" (dict "root" . "name" "proxy") | nindent 14 }}
 {{- end }}
 
 {{- $frontend := $hasProxy | ternary "proxy" "node" }}

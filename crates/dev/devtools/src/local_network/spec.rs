@@ -207,6 +207,7 @@ p2pAddress = {first}
 additionalP2PAddresses = [ {additional} ]
 messagingServerAddress = "{host}:{}"
 rpcSettings {{ address = "{host}:{}" }}
+rpcSettings.trustedProxies = [ "127.0.0.1" ]
 webAddress = "{host}:{}"
 operations {{ address = "{host}:{}" }}
 rpcUsers = [ {{ user = "{RPC_USER}", password = "{RPC_USER}", permissions = [ "ALL" ] }} ]
