@@ -176,7 +176,7 @@ impl Target {
     fn closed_before_login(&self, reason: String) -> ConnectError {
         let tls = match self.server_name {
             None => "or it requires TLS (--tls-trust in quorate shell), ",
-            Some(_) => "",
+            Some(_) => "or it requires a valid client certificate (--tls-cert in quorate shell), ",
         };
         ConnectError::Transient(format!(
             "this is not an RPC port, {tls}or no active node is behind it: {reason}"
