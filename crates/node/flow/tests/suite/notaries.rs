@@ -108,6 +108,17 @@ fn backoff_grows_and_survives_restarts() {
 }
 
 #[test]
+fn retries_do_not_reset_the_waiting_time() {
+    let (mut harness, _) = start_notarisation(&["You", "Other"]);
+    let before = Vec::from_iter(harness.machine.statuses());
+    assert_eq!(before.len(), 1);
+    for _ in 0..3 {
+        expire_timeout(&mut harness);
+        assert_eq!(Vec::from_iter(harness.machine.statuses()), before);
+    }
+}
+
+#[test]
 fn failover_accepts_first_response() {
     let (mut harness, flow) = start_notarisation(&["You", "Other"]);
     expire_timeout(&mut harness);
