@@ -424,6 +424,11 @@ impl FlowState {
         })
     }
 
+    /// Returns whether the flow waits to repeat a request that a notary has declined.
+    pub(crate) fn is_backing_off(&self) -> bool {
+        self.pending.as_ref().is_some_and(|it| matches!(it.condition, WaitCondition::Backoff(..)))
+    }
+
     /// Returns when a wait expires. A change in the availability of notary workers can make this
     /// earlier than its deadline.
     fn expiry(&self, pending: &PendingOperation, availability: &Availability) -> Option<Timestamp> {

@@ -398,7 +398,8 @@ pub struct FlowView {
     pub waiting_for: Option<String>,
     /// The time at which the flow was started.
     pub started_at: Timestamp,
-    /// The time at which the flow entered its current state.
+    /// When the flow was stopped or resumed, or last made progress: it received a message, recorded
+    /// a transaction or changed its progress step. A retry is no progress.
     pub since: Timestamp,
     /// The reason why the flow is in the flow hospital, if it is.
     pub hospital_reason: Option<String>,

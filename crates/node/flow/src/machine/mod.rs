@@ -322,7 +322,7 @@ impl Machine {
         failing.map(FlowInstance::view)
     }
 
-    /// Returns the status of each unfinished flow and the time at which it entered that status.
+    /// Returns the status of each unfinished flow and its [`FlowView::since`].
     /// This is much cheaper than [`views`](Self::views).
     pub fn statuses(&self) -> impl Iterator<Item = (FlowId, FlowStatus, Timestamp)> + '_ {
         self.flows.iter().map(FlowInstance::status_since)

@@ -69,6 +69,7 @@ pub(super) struct FlowInstance {
     seed: [u8; 32],
     /// The flow's status. Never terminal, as a flow is removed once its final commit is durable.
     status: FlowStatus,
+    /// See [`FlowView::since`].
     since: Timestamp,
     progress: Option<String>,
     hospital_record: Option<HospitalRecord>,
@@ -138,6 +139,7 @@ impl FlowInstance {
         let stays_paused = checkpoint.status == FlowStatus::Paused && previous.is_none();
         if let Some(mut previous) = previous {
             previous.unload();
+            instance.since = previous.since;
             instance.body = previous.body;
             instance.host = previous.host;
             instance.loads = previous.loads;
@@ -330,8 +332,11 @@ impl FlowInstance {
     }
 
     fn set_status(&mut self, status: FlowStatus, env: &Environment) {
+        let is_stopped = |it| matches!(it, FlowStatus::Hospitalised | FlowStatus::Paused);
+        if is_stopped(self.status) || is_stopped(status) {
+            self.since = env.now;
+        }
         self.status = status;
-        self.since = env.now;
     }
 
     fn suspend(&mut self, env: &mut Environment) {
@@ -406,6 +411,13 @@ impl FlowInstance {
         };
         env.routes.extend(header.initiated().map(|session| (session, self.id)));
         step.checkpoint = self.commits.begin_step(&step, header, after);
+        // A timeout or a notary's request to retry later is no progress.
+        let is_refused = self.body.state().is_some_and(|state| state.is_backing_off());
+        let has_received = !step.consumed.is_empty() && !is_refused;
+        let has_new_label = step.progress.is_some() && step.progress != self.progress;
+        if has_received || has_new_label || !step.recordings.is_empty() {
+            self.since = env.now;
+        }
         if step.progress.is_some() {
             self.progress.clone_from(&step.progress);
         }
