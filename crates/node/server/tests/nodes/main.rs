@@ -26,6 +26,7 @@ mod database_outages;
 mod deposits;
 mod diagnostics;
 mod forgeries;
+mod health;
 mod hostile_members;
 mod hostile_payee;
 mod hostile_recovery;
