@@ -84,6 +84,8 @@ tests:
         values: 0 1 1 0+0x27
       - series: quorate_flows_stuck{job="node",instance="a",quorate="node"}
         values: 0 1 1 0+0x27
+      - series: quorate_self_check_failed{check="vault",job="node",instance="a",quorate="node"}
+        values: 0 1 0+0x28
       - series: quorate_transactions_in_flight_overdue{job="node",instance="a",quorate="node"}
         values: 0 1 1 0+0x27
       - series: quorate_deposits_failing_notaries{job="node",instance="a",quorate="node"}
@@ -120,6 +122,8 @@ tests:
         values: 1+0x30
       - series: quorate_flows_stuck{job="node",instance="a",quorate="node"}
         values: 1+0x30
+      - series: quorate_self_check_failed{check="vault",job="node",instance="a",quorate="node"}
+        values: 1+0x30
       - series: quorate_transactions_in_flight_overdue{job="node",instance="a",quorate="node"}
         values: 1+0x30
       - series: quorate_deposits_failing_notaries{job="node",instance="a",quorate="node"}
@@ -146,6 +150,7 @@ tests:
           - { labels: '{alertname="QuorateNodeDatabaseSlow"}', value: 1 }
           - { labels: '{alertname="QuorateNodeFlowsHospitalised"}', value: 1 }
           - { labels: '{alertname="QuorateNodeFlowsStuck"}', value: 1 }
+          - { labels: '{alertname="QuorateNodeSelfCheckFailed"}', value: 1 }
           - { labels: '{alertname="QuorateNodeTransactionsOverdue"}', value: 1 }
           - { labels: '{alertname="QuorateNodeDepositsFailing"}', value: 1 }
           - { labels: '{alertname="QuorateNodeDepositQuota"}', value: 1 }

@@ -62,6 +62,15 @@ groups:
           summary: "{{ $labels.job }} has flows in the flow hospital."
           runbook_url: https://book.example/how-to/alerts.html#quoratenodeflowshospitalised
 
+      - alert: QuorateNodeSelfCheckFailed
+        expr: quorate_self_check_failed > 0 unless ignoring (check) quorate_node_active == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} fails the health check {{ $labels.check }}."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeselfcheckfailed
+
       - alert: QuorateNodeFlowsStuck
         expr: sum by (job) (quorate_flows_stuck) > 0
         for: 15m

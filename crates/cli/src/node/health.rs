@@ -52,7 +52,7 @@ impl From<HealthCheck> for NodeHealth {
         // A restart cannot end a database outage.
         let has_failure = response.report.get("failure").is_some();
         match response.role.as_str() {
-            "active" if has_failure => Self::Blocked(response.message),
+            "active" | "read-only" if has_failure => Self::Blocked(response.message),
             // Nor can it restore a notary cluster's quorum, or repair a halted worker.
             "active" if response.notary_worker.is_some() => Self::Blocked(response.message),
             "starting" | "stopping" => Self::Transitioning,

@@ -119,6 +119,8 @@ pub struct NodeConfiguration {
     /// The addresses that the node info advertises to peers: `p2pAddress`, then
     /// `additionalP2PAddresses`.
     pub advertised_addresses: Vec<NetworkHostAndPort>,
+    /// Whether the node connects to its advertised addresses to check them (`checkP2PAddresses`).
+    pub check_p2p_addresses: bool,
     /// The address on which the node listens for peers.
     ///
     /// This is `messagingServerAddress` if set. Otherwise it is the port of `p2pAddress` on all
@@ -440,6 +442,7 @@ fn decode(
         "set it to the address at which peers reach this node",
     );
     let additional = root.parsed_list::<NetworkHostAndPort>("additionalP2PAddresses");
+    let check_p2p_addresses = root.boolean_or("checkP2PAddresses", true);
     let has_broker = root.boolean_or("messagingServerExternal", false);
     let listen = match has_broker {
         true => None,
@@ -564,6 +567,7 @@ fn decode(
         app_settings,
         http_endpoints,
         advertised_addresses: advertised,
+        check_p2p_addresses,
         p2p_listen: p2p_listen?,
         rpc,
         rpc_users,

@@ -141,6 +141,35 @@ impl Store {
         rows.await?.iter().map(decode).collect()
     }
 
+    /// Returns what would keep a transaction from being recorded in the vault, without writing.
+    pub async fn vault_problems(&self) -> Result<Vec<String>, Error> {
+        let operation = "checking the vault";
+        if self.engine() == crate::Engine::Postgres {
+            // VACUUM holds such a lock briefly, but yields it to a writer.
+            let sql = "WITH needed AS (SELECT name, to_regclass(name)::oid AS id FROM unnest(ARRAY[
+                    'transactions', 'vault_states', 'vault_consumptions', 'vault_locks']) AS name)
+                SELECT concat('the session ', pid, ' has locked the table ', name)
+                FROM needed JOIN pg_locks ON relation = id
+                WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                GROUP BY pid, name
+                HAVING bool_or(mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock',
+                                        'AccessExclusiveLock'))
+                   AND NOT bool_or(mode = 'ShareUpdateExclusiveLock')
+                UNION ALL
+                SELECT concat('the database user may not write to the table ', name)
+                FROM needed WHERE NOT has_table_privilege(id, 'INSERT')";
+            let decode = |row: &Row| row.text(0);
+            let problems: Vec<String> = self.fetch_all(operation, sql, values![], decode).await?;
+            if !problems.is_empty() {
+                return Ok(problems);
+            }
+        }
+        let sql =
+            "SELECT 1 FROM transactions, vault_states, vault_consumptions, vault_locks LIMIT 0";
+        self.fetch_rows(operation, sql, values![]).await?;
+        Ok(Vec::new())
+    }
+
     /// Returns up to `limit` unconsumed vault states with the names of their notaries, ordered by
     /// state reference and starting after `after`.
     pub async fn unconsumed_references(

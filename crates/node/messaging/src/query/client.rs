@@ -56,6 +56,15 @@ impl QueryError {
         Self(Box::new(Failure::NotRunning))
     }
 
+    /// Returns whether a server responded, but did not authenticate as the peer. A load balancer
+    /// without a backend only closes the connection, which does not count.
+    pub fn is_other_server(&self) -> bool {
+        match &*self.0 {
+            Failure::Dial(DialError::Tls(_, error)) => error.kind() == io::ErrorKind::InvalidData,
+            failure => matches!(failure, Failure::Dial(DialError::WrongPeer { .. })),
+        }
+    }
+
     /// Returns whether this node's own messaging was not running, so that the peer was not asked.
     pub fn is_not_running(&self) -> bool {
         matches!(*self.0, Failure::NotRunning)
@@ -112,6 +121,25 @@ impl QueryClient {
         let result = self.shutdown.run(exchange).await;
         let result = result.unwrap_or(Err(Failure::NotRunning));
         result.map_err(|failure| QueryError(Box::new(failure)))
+    }
+
+    /// Connects to this node at `address`, as a peer would. Cancellation-safe.
+    ///
+    /// # Errors
+    /// Returns an error unless an instance of this node responds there within `limit`.
+    pub async fn probe_self(
+        &self,
+        address: &HostAndPort,
+        limit: Duration,
+    ) -> Result<(), QueryError> {
+        let context = self.context.upgrade().ok_or_else(QueryError::not_running)?;
+        let connecting = Box::pin(connect(&context, &context.options.own_name, address));
+        let failure = match timeout(limit, connecting).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(failure)) => failure,
+            Err(_) => DialError::Timeout(address.clone()).into(),
+        };
+        Err(QueryError(Box::new(failure)))
     }
 
     async fn exchange(

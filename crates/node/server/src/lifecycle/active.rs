@@ -27,6 +27,7 @@ use super::key_health::KeyHealth;
 use super::ownership::Ownership;
 use super::ping::Pinger;
 use super::prepared::PreparedNode;
+use super::self_check::SelfChecks;
 use super::settings::SharedSettings;
 use super::startup::{STOP_TIMEOUT, Startup};
 use crate::api::operations::ActiveOperations;
@@ -109,6 +110,7 @@ pub(super) struct ServiceStatus {
     /// Shows whether the database accepts writes.
     pub(super) writes: WriteHealth,
     pub(super) keys: KeyHealth,
+    pub(super) self_checks: SelfChecks,
     /// Set if the node is a worker of a notary cluster.
     pub(super) notary_worker: Option<watch::Receiver<WorkerStatus>>,
     /// `true` while the node is in draining mode and starts no new flows.
@@ -232,6 +234,7 @@ impl<'a> ActiveNode<'a> {
             flows,
             writes: writer.health().clone(),
             keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
+            self_checks: SelfChecks::start(prepared, &messaging, &services.core),
             notary_worker: startup.notary_worker.get().map(|it| it.status()),
             draining: draining_rx,
             apps_changed: app_watcher.spawn(operations.app_retired.clone(), &services.core),

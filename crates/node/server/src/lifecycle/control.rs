@@ -30,6 +30,7 @@ use tokio::sync::{Notify, watch};
 use super::instances::{Instances, InstancesError};
 use super::notary::worker_status;
 use super::ping::Pinger;
+use super::self_check::SelfChecks;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
 
@@ -104,9 +105,6 @@ pub enum RequestError {
     CannotPing(String),
     #[error("this node is not a worker of a notary cluster: its node.conf has no notary.ordering")]
     NotWorker,
-    /// This worker of a notary cluster does not sign. Holds the reason.
-    #[error("{0}")]
-    NotSigning(String),
     #[error("the network map has no such {0}; see `run networkMapSnapshot` in the shell")]
     NoTarget(&'static str),
     /// This instance cannot serve or become active. Holds the reason from its readiness report.
@@ -139,6 +137,7 @@ struct Inner {
     report: watch::Sender<ReadinessReport>,
     pinger: Mutex<Option<Pinger>>,
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
+    self_checks: Mutex<Option<SelfChecks>>,
     recovery_warning: Mutex<Option<String>>,
     deposit_warning: Mutex<Option<&'static str>>,
     is_notary_closed: AtomicBool,
@@ -159,6 +158,7 @@ impl NodeControl {
                 serving: Mutex::new(None),
                 pinger: Mutex::new(None),
                 notary_worker: Mutex::new(None),
+                self_checks: Mutex::new(None),
                 recovery_warning: Mutex::new(None),
                 deposit_warning: Mutex::new(None),
                 is_notary_closed: AtomicBool::new(false),
@@ -215,6 +215,16 @@ impl NodeControl {
         *lock(&self.inner.notary_worker) = Some(status);
     }
 
+    pub(super) fn set_self_checks(&self, checks: SelfChecks) {
+        *lock(&self.inner.self_checks) = Some(checks);
+    }
+
+    /// Returns the failures that an active instance has found by polling.
+    pub(super) fn polled_failures(&self) -> Vec<String> {
+        let checks = lock(&self.inner.self_checks);
+        checks.iter().flat_map(|it| it.failures().into_values()).collect()
+    }
+
     pub(super) fn set_deposit_warning(&self, warning: Option<&'static str>) {
         *lock(&self.inner.deposit_warning) = warning;
     }
@@ -257,6 +267,7 @@ impl NodeControl {
     pub(crate) fn clear_serving(&self) {
         *lock(&self.inner.pinger) = None;
         *lock(&self.inner.serving) = None;
+        *lock(&self.inner.self_checks) = None;
         *lock(&self.inner.notary_worker) = None;
     }
 
@@ -299,15 +310,33 @@ impl NodeControl {
         InstanceReport { role: report.status.clone(), report: report.to_json() }
     }
 
-    /// Runs the instance's self-check, for at most [`SELF_CHECK_TIMEOUT`].
+    /// Runs the checks of `/healthz`, and returns the reason of each that fails.
+    async fn failed_checks(&self) -> Vec<(String, String)> {
+        let Some((health, _)) = self.inner.monitoring.get() else {
+            return Vec::new();
+        };
+        let failed = health.run().await.into_iter().filter(|(_, outcome)| outcome.is_err());
+        failed.map(|(component, outcome)| (component, describe_check(&outcome))).collect()
+    }
+
+    /// Runs the instance's self-check and the checks of `/healthz`, for at most
+    /// [`SELF_CHECK_TIMEOUT`]. The message lists every failure.
     pub async fn check_health(&self, clock: &Clock) -> HealthCheck {
-        let mut notary_worker = None;
-        let outcome = self.check(clock).await.and_then(|summary| {
-            notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
-            let failure = notary_worker.as_ref().and_then(|it| it.reason.clone());
-            failure.map_or(Ok(summary), |reason| Err(RequestError::NotSigning(reason)))
-        });
+        let (outcome, failed) = tokio::join!(self.check(clock), self.failed_checks());
+        let mut problems = Vec::from_iter(outcome.as_ref().err().map(ToString::to_string));
+        for (component, reason) in failed {
+            if !problems.iter().any(|known| known.contains(&reason)) {
+                problems.push(format!("{component}: {reason}"));
+            }
+        }
+        let ok = problems.is_empty();
         let InstanceReport { role, mut report } = self.report();
+        let mut notary_worker = None;
+        if outcome.is_ok() && !ok {
+            // The process works, so this field keeps a watchdog from restarting it.
+            report[FAILURE_KEY] = problems.join("; ").into();
+            notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
+        }
         if let Some(warning) = self.recovery_warning() {
             report[RECOVERY_WARNING_KEY] = warning.into();
         }
@@ -317,8 +346,7 @@ impl NodeControl {
         if self.is_notary_closed() {
             report[NOTARY_CLOSED_KEY] = true.into();
         }
-        let ok = outcome.is_ok();
-        let message = outcome.unwrap_or_else(|error| error.to_string());
+        let message = outcome.ok().filter(|_| ok).unwrap_or_else(|| problems.join("; "));
         HealthCheck { ok, message, role, report, notary_worker }
     }
 

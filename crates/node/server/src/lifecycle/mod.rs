@@ -46,6 +46,7 @@ mod retired_notaries;
 mod roles;
 mod rpc_servers;
 pub mod seal;
+mod self_check;
 mod settings;
 mod spent_states;
 mod standby;

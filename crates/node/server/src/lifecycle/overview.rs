@@ -25,7 +25,7 @@ use quorate_storage::lease::Holder;
 use tokio::sync::watch;
 
 use self::activity::Activity;
-use self::assessment::Assessor;
+use self::assessment::{Assessor, add_problem};
 use self::probes::Prober;
 pub(super) use self::probes::ReportServer;
 use self::stored::{Stored, StoredReader};
@@ -124,13 +124,13 @@ impl Overview {
         };
         let failure = self.control.standby_failure().or_else(|| self.control.quarantine());
         self.assessor.assess(&mut overview, failure, stored.is_draining, now);
+        for failure in self.control.polled_failures() {
+            add_problem(&mut overview, &format!("A health check fails: {failure}."));
+        }
         // The amounts are omitted, because this method needs no permission to read the vault.
         if self.control.recovery_warning().is_some() {
             let message = "A recovery is unacknowledged, and the vault may lack states.";
-            if overview.health == api::NodeHealth::Healthy {
-                overview.health = api::NodeHealth::Degraded;
-                overview.summary = message.to_owned();
-            }
+            add_problem(&mut overview, message);
             overview.warnings.push(api::NodeWarning {
                 code: super::findings::WARNING_CODE.to_owned(),
                 critical: false,
@@ -141,9 +141,8 @@ impl Overview {
             });
         }
         let warnings = self.retirement_warnings.borrow().clone();
-        if !warnings.is_empty() && overview.health == api::NodeHealth::Healthy {
-            overview.health = api::NodeHealth::Degraded;
-            overview.summary = "Transactions of a retired notary are forged or unchecked.".into();
+        if !warnings.is_empty() {
+            add_problem(&mut overview, "Transactions of a retired notary are forged or unchecked.");
         }
         overview.warnings.extend(warnings);
         if self.control.is_notary_closed() {

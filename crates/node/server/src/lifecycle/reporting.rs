@@ -16,6 +16,7 @@ use super::instance::Node;
 use super::notary::worker_status;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
+use super::self_check;
 use crate::api::queries::InstanceInfo;
 use crate::error::NodeError;
 
@@ -130,10 +131,11 @@ impl Reporter {
         prepared: &PreparedNode,
         status: &ServiceStatus,
     ) {
-        let outage = status.outage(prepared).or_else(|| status.keys.failure());
-        let mut report = self.report(outage.is_none(), "active");
-        if let Some(outage) = outage {
-            report = report.with_detail(FAILURE_KEY, outage.message_with_code());
+        let failures = status.outage(prepared).into_iter().chain(status.keys.failure());
+        let failures = Vec::from_iter(failures.map(|it| it.message_with_code()));
+        let mut report = self.report(failures.is_empty(), "active");
+        if !failures.is_empty() {
+            report = report.with_detail(FAILURE_KEY, failures.join("; "));
         }
         let partitions = status.flows.partitions().borrow().len();
         report = report.with_detail(PARTITIONS_KEY, partitions);
@@ -220,6 +222,14 @@ impl Reporter {
                 async move { failure.map_or(Ok(()), |reason| Err(reason.into())) }
             });
         }
+        self.control.set_self_checks(status.self_checks.clone());
+        for check in self_check::CHECKS {
+            let checks = status.self_checks.clone();
+            self.health.register(check, move || {
+                let failure = checks.failures().remove(check);
+                async move { failure.map_or(Ok(()), |reason| Err(reason.into())) }
+            });
+        }
         let flows = status.flows.clone();
         self.health.register("flows", move || {
             let flows = flows.clone();
@@ -236,7 +246,8 @@ impl Reporter {
     /// Undoes [`attach`](Self::attach).
     pub(super) fn detach(&self) {
         self.control.clear_serving();
-        for component in ["database", "flows", NOTARY_DATABASE, NOTARY_LOG] {
+        let components = ["database", "flows", NOTARY_DATABASE, NOTARY_LOG];
+        for component in components.into_iter().chain(self_check::CHECKS) {
             self.health.deregister(component);
         }
     }

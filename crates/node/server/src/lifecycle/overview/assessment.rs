@@ -78,13 +78,19 @@ impl Assessor {
         is_draining: bool,
         now: Timestamp,
     ) {
-        (overview.health, overview.summary) = match outage(overview, failure.is_some()) {
-            Some(reason) => (NodeHealth::Unavailable, reason.to_owned()),
-            None => match degradation(overview, failure.is_some(), is_draining) {
-                Some(reason) => (NodeHealth::Degraded, reason),
-                None => (NodeHealth::Healthy, healthy_summary(overview)),
-            },
+        let outage = outage(overview, failure.is_some());
+        let mut problems = match outage {
+            Some(_) => Vec::new(),
+            None => instance_problems(overview, failure.is_some()),
         };
+        problems.extend(payment_problems(overview, is_draining));
+        (overview.health, overview.summary) = match outage {
+            Some(reason) => (NodeHealth::Unavailable, reason.to_owned()),
+            None => (NodeHealth::Healthy, healthy_summary(overview)),
+        };
+        for problem in problems {
+            add_problem(overview, &problem);
+        }
         let databases = overview.databases.iter().zip(self.quarantine_remedies);
         let databases = databases.filter_map(|(it, remedy)| database_warning(it, remedy));
         let mut warnings = Vec::from_iter(databases);
@@ -97,9 +103,8 @@ impl Assessor {
         warnings.extend(self.certificates.iter().filter_map(|it| expiry_warning(it, now)));
         warnings.extend(release_warning(overview));
         if let Some(status) = self.map_service.as_ref().map(MapService::status) {
-            if status.unaccepted.is_some() && overview.health == NodeHealth::Healthy {
-                overview.health = NodeHealth::Degraded;
-                overview.summary = "The node uses outdated network parameters.".into();
+            if status.unaccepted.is_some() {
+                add_problem(overview, "The node uses outdated network parameters.");
             }
             warnings.extend(map_warnings(&status, now));
         }
@@ -203,37 +208,60 @@ fn outage(overview: &NodeOverview, has_failed: bool) -> Option<&'static str> {
     }
 }
 
-/// Returns the most important reason why the node is degraded, if it is.
-fn degradation(overview: &NodeOverview, has_failed: bool, is_draining: bool) -> Option<String> {
+/// Adds a sentence to the health line. The node is then degraded at best.
+pub(super) fn add_problem(overview: &mut NodeOverview, problem: &str) {
+    if overview.health == NodeHealth::Healthy {
+        overview.health = NodeHealth::Degraded;
+        overview.summary.clear();
+    } else {
+        overview.summary.push(' ');
+    }
+    overview.summary.push_str(problem);
+}
+
+/// Returns what is wrong with the instances of a node that is available.
+fn instance_problems(overview: &NodeOverview, has_failed: bool) -> Vec<String> {
+    let mut problems = Vec::new();
+    if has_failed {
+        problems.push("This instance cannot serve, but another one is active.".to_owned());
+    }
     let served: usize = overview.instances.iter().map(|it| it.partitions.len()).sum();
     let all = PartitionSet::ALL.len();
+    let running = count(overview, "active") + count(overview, "standby");
+    // An operator drains an instance before removing it.
+    let is_one_down = overview.instances.iter().any(|it| it.role == "down" && !it.drained);
+    if served < all {
+        problems.push(format!("Only {served} of {all} partitions have an active owner."));
+    } else if is_one_down {
+        problems.push(roles(overview));
+    } else if overview.mode != "single" && running < 2 {
+        problems.push("No other instance is ready to take over.".to_owned());
+    }
+    problems
+}
+
+/// Returns what else holds up payments.
+fn payment_problems(overview: &NodeOverview, is_draining: bool) -> Vec<String> {
+    let mut problems = Vec::new();
     let is_lost = |worker: &NotaryWorker| {
         matches!(worker.reachability, Reachability::Down | Reachability::NotSigning)
     };
-    let notaries = || overview.notaries.iter();
-    let mut own_workers = notaries().filter(|it| it.kind.is_some()).flat_map(|it| &it.workers);
-    let running = count(overview, "active") + count(overview, "standby");
-    // An operator drains an instance before removing it.
-    let mut instances = overview.instances.iter();
-    let is_one_down = instances.any(|it| it.role == "down" && !it.drained);
-    Some(if has_failed {
-        "This instance cannot serve, but another one is active.".to_owned()
-    } else if served < all {
-        format!("Only {served} of {all} partitions have an active owner.")
-    } else if let Some(notary) = notaries().find(|it| it.workers.iter().all(is_lost)) {
-        format!("The notary {} is unavailable.", notary.name.organisation())
-    } else if is_draining {
-        "Draining mode is on, so no new flow starts.".to_owned()
-    } else if is_one_down {
-        roles(overview)
-    } else if overview.mode != "single" && running < 2 {
-        "No other instance is ready to take over.".to_owned()
-    } else if let Some(worker) = own_workers.find(|it| is_lost(it)) {
-        format!("The notary worker {} is unavailable.", worker.name)
-    } else {
-        let peer = overview.peers.iter().find(|peer| peer.stalled)?;
-        format!("Messages to {} are not being delivered.", peer.name.organisation())
-    })
+    for notary in &overview.notaries {
+        if notary.workers.iter().all(is_lost) {
+            problems.push(format!("The notary {} is unavailable.", notary.name.organisation()));
+        } else if notary.kind.is_some() {
+            for worker in notary.workers.iter().filter(|it| is_lost(it)) {
+                problems.push(format!("The notary worker {} is unavailable.", worker.name));
+            }
+        }
+    }
+    if is_draining {
+        problems.push("Draining mode is on, so no new flow starts.".to_owned());
+    }
+    for peer in overview.peers.iter().filter(|peer| peer.stalled) {
+        problems.push(format!("Messages to {} are not being delivered.", peer.name.organisation()));
+    }
+    problems
 }
 
 /// Describes a node without a known fault. A notary that has not been probed may still be down.

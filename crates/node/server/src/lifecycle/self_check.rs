@@ -1,0 +1,182 @@
+//! Polls what a payment needs beyond the flow engine: the vault, the advertised addresses, and a
+//! notary of the kind that the network parameters list.
+//!
+//! The results fail health checks, but never readiness. A load balancer routes only to ready
+//! instances, so an unready one could never pass the check of its address.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_messaging::{Handle as Messaging, HostAndPort};
+use quorate_runtime::tasks::{error_chain, lock};
+use quorate_runtime::{Metrics, Tasks};
+use quorate_storage::Store;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::prepared::PreparedNode;
+
+const VAULT: &str = "vault";
+const P2P_ADDRESS: &str = "p2p-address";
+const NOTARY_KIND: &str = "notary-kind";
+
+/// The names of the health checks.
+pub(super) const CHECKS: [&str; 3] = [VAULT, P2P_ADDRESS, NOTARY_KIND];
+
+/// The interval between polls, and the timeout of a connection.
+const INTERVAL: Duration = Duration::from_secs(3);
+const VAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an address may fail unreported. A load balancer needs time to find a new instance.
+const ADDRESS_GRACE: Duration = Duration::from_secs(5);
+
+/// The current failure of each check. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct SelfChecks {
+    failures: Arc<Mutex<BTreeMap<&'static str, String>>>,
+    metrics: Metrics,
+}
+
+impl SelfChecks {
+    /// Spawns the polls of an active instance in `tasks`.
+    pub(super) fn start(prepared: &PreparedNode, messaging: &Messaging, tasks: &Tasks) -> Self {
+        let checks = Self { failures: Arc::default(), metrics: prepared.metrics.clone() };
+        let configuration = &prepared.configuration;
+        checks.spawn(VAULT, checks.clone().poll_vault(prepared.store.clone()), tasks);
+        if configuration.check_p2p_addresses {
+            let addresses = configuration.advertised_addresses.iter().map(|it| Advertised {
+                address: HostAndPort { host: it.host().to_owned(), port: it.port() },
+                was_reached: false,
+            });
+            let has_standbys = configuration.mutual_exclusion.enabled;
+            let poll =
+                checks.clone().poll_addresses(messaging.clone(), addresses.collect(), has_standbys);
+            checks.spawn(P2P_ADDRESS, poll, tasks);
+        }
+        if let Some((notary, spent)) = configuration.notary.as_ref().zip(prepared.spent_states()) {
+            let name = spent.notary.name().clone();
+            let validating = notary.service.validating;
+            let network = prepared.network.clone();
+            let results = checks.clone();
+            let poll = async move {
+                loop {
+                    let listed =
+                        network.borrow().parameters().notary(&name).map(|it| it.validating);
+                    let differing = listed.filter(|listed| *listed != validating);
+                    results.set(NOTARY_KIND, differing.map(kind_mismatch));
+                    sleep(INTERVAL).await;
+                }
+            };
+            checks.spawn(NOTARY_KIND, poll, tasks);
+        }
+        checks
+    }
+
+    pub(super) fn failures(&self) -> BTreeMap<&'static str, String> {
+        lock(&self.failures).clone()
+    }
+
+    fn spawn(
+        &self,
+        check: &'static str,
+        poll: impl Future<Output = ()> + Send + 'static,
+        tasks: &Tasks,
+    ) {
+        self.set(check, None);
+        let checks = self.clone();
+        let shutdown = tasks.shutdown().clone();
+        let poll = Box::pin(poll);
+        tasks.spawn(format!("{check} check"), async move {
+            shutdown.run(poll).await;
+            checks.set(check, None);
+        });
+    }
+
+    fn set(&self, check: &'static str, failure: Option<String>) {
+        let help = "1 while this health check of an active instance fails.";
+        let gauges = self.metrics.gauge_family("quorate_self_check_failed", help, &["check"]);
+        gauges.with_label_values(&[check]).set(failure.is_some().into());
+        let mut failures = lock(&self.failures);
+        let previous = failures.remove(check);
+        if let Some(reason) = failure {
+            if previous.is_none() {
+                tracing::warn!(check, reason, "a health check fails");
+            }
+            failures.insert(check, reason);
+        }
+    }
+
+    async fn poll_vault(self, store: Store) {
+        loop {
+            sleep(INTERVAL).await;
+            let problems = match timeout(VAULT_TIMEOUT, store.vault_problems()).await {
+                Ok(problems) => problems.unwrap_or_else(|error| vec![error_chain(&error)]),
+                Err(_) => vec![format!("no response within {VAULT_TIMEOUT:?}")],
+            };
+            let describe =
+                || format!("cannot use the vault: {} [errorCode=database]", problems.join(", "));
+            self.set(VAULT, (!problems.is_empty()).then(describe));
+        }
+    }
+
+    async fn poll_addresses(
+        self,
+        messaging: Messaging,
+        mut addresses: Vec<Advertised>,
+        has_standbys: bool,
+    ) {
+        let client = messaging.queries();
+        let mut has_had_peers = false;
+        let mut failing_since: Option<Instant> = None;
+        let mut started = Instant::now();
+        loop {
+            sleep(INTERVAL.saturating_sub(started.elapsed())).await;
+            started = Instant::now();
+            has_had_peers |= messaging.status().inbound_connections > 0;
+            let mut probes = Vec::new();
+            for advertised in &addresses {
+                probes.push(client.probe_self(&advertised.address, INTERVAL));
+            }
+            let results = join_all(probes).await;
+            // A standby's port is closed, so one working address is enough.
+            let may_be_standby = has_standbys && results.iter().any(Result::is_ok);
+            let mut causes = Vec::new();
+            for (advertised, result) in addresses.iter_mut().zip(results) {
+                advertised.was_reached |= result.is_ok();
+                // Behind NAT without hairpinning, an address works only for peers.
+                let may_be_nat = has_had_peers && !advertised.was_reached;
+                if let Err(error) = result
+                    && (error.is_other_server() || !(may_be_standby || may_be_nat))
+                {
+                    causes.push(error_chain(&error));
+                }
+            }
+            failing_since = (!causes.is_empty()).then_some(failing_since.unwrap_or(started));
+            let is_due = failing_since.is_some_and(|since| since.elapsed() >= ADDRESS_GRACE);
+            self.set(P2P_ADDRESS, is_due.then(|| address_failure(&causes)));
+        }
+    }
+}
+
+/// An advertised address, and whether this instance has ever reached the node there.
+struct Advertised {
+    address: HostAndPort,
+    was_reached: bool,
+}
+
+fn address_failure(causes: &[String]) -> String {
+    format!(
+        "the node does not respond at an advertised address: {}; check p2pAddress, \
+         additionalP2PAddresses, messagingServerAddress and any load balancer or firewall, or set \
+         checkP2PAddresses = false if only peers can reach the address",
+        causes.join(", ")
+    )
+}
+
+fn kind_mismatch(listed: bool) -> String {
+    format!(
+        "notary.validating contradicts the network parameters; set it to {listed} and restart, or \
+         have the network's operator correct them [errorCode=configuration]"
+    )
+}
