@@ -351,8 +351,16 @@ impl NodeControl {
     }
 
     pub(super) fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {
-        if let Some(worker) = lock(&self.inner.notary_worker).as_ref() {
-            return Ok(worker_status(&worker.borrow()));
+        let worker = lock(&self.inner.notary_worker).clone();
+        if let Some(worker) = worker {
+            let mut status = worker_status(&worker.borrow());
+            // An idle worker does not notice a full disk or an unusable key by itself.
+            if let Some(failure) = self.standby_failure() {
+                let reasons = Vec::from_iter(status.reason.take().into_iter().chain([failure]));
+                status.reason = Some(reasons.join("; "));
+                status.serving = false;
+            }
+            return Ok(status);
         }
         match (self.role(), self.quarantine().or_else(|| self.standby_failure())) {
             (_, Some(failure)) => Err(RequestError::CannotTakeOver(failure)),
@@ -524,6 +532,24 @@ pub fn check_not_running(base_directory: &Path) -> Result<(), NodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn worker_with_a_full_disk_does_not_count_as_serving() {
+        let control = NodeControl::new(false);
+        let status = WorkerStatus {
+            not_serving: None,
+            block: None,
+            log_height: 0,
+            history: quorate_storage::HistoryHead::EMPTY,
+            has_notarised: false,
+            clock_problem: None,
+        };
+        control.set_notary_worker(watch::channel(status).1);
+        assert!(control.notary_worker().unwrap().serving);
+        control.publish(&ReadinessReport::new(false, "active").with_detail(FAILURE_KEY, "full"));
+        let status = control.notary_worker().unwrap();
+        assert_eq!((status.serving, status.reason.as_deref()), (false, Some("full")));
+    }
 
     #[test]
     fn health_checks_do_not_keep_the_control_alive() {
