@@ -401,7 +401,7 @@ async fn workers_do_not_sign_after_all_machines_have_lost_spends() {
 async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
     let cluster = Cluster::new([("One", true), ("Two", false), ("Three", false)], true).await;
     let world = &cluster.world;
-    let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
+    let (mut one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client = a.client().await;
     let coin = StateRef::new(issue(&client, "10").await, 0);
@@ -414,6 +414,14 @@ async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
         let incarnation = cluster.incarnation("One").await;
         // PostgreSQL may choose the statement as the victim of a deadlock with the worker.
         until("the commits are lost", async || world.spawn_sql("One", loss).await.unwrap()).await;
+        if loss == wipe {
+            until("the worker refuses a second reset", async || {
+                one.control.quarantine().is_some_and(|it| it.contains("runs from a copy"))
+            })
+            .await;
+            one.stop().await;
+            one = cluster.start("One").await;
+        }
         until("the worker has reset its database", async || {
             cluster.incarnation("One").await > incarnation
         })
