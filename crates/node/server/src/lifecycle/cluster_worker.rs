@@ -107,7 +107,7 @@ impl PreparedNode {
             }
             reason => reason?,
         };
-        if reason.is_none() {
+        if reason.is_none() || self.has_reset_worker() {
             return Ok(None);
         }
         // The channel cannot rebuild spent states that a database provider has recorded.
@@ -129,23 +129,24 @@ impl PreparedNode {
              catching up from the ordering channel. If this node also had transactions of its \
              own, stop it and run `quorate node recover --fetch-only`"
         );
-        let cluster = self.notary_cluster.as_ref();
-        if cluster.is_some_and(|it| it.has_reset.swap(true, Ordering::Relaxed)) {
-            tracing::warn!(
-                "the database has lost commits more than once; if it was not restored, check \
-                 that no other process runs from a copy of this worker's directory, because two \
-                 copies keep resetting each other"
-            );
-        }
         let (writer, service) = self.store.recovery_writer(fence.clone(), Relevance::default());
         // The writer service exits when the writer is dropped.
         let reset = async move {
             let ended_flows = restore::reset::<NodeError>(self, &writer).await?;
             restore::lift_quarantine(&writer, UnitOfWork::new()).await?;
+            if let Some(cluster) = &self.notary_cluster {
+                cluster.has_reset.store(true, Ordering::Relaxed);
+            }
             tracing::info!(ended_flows, "the notary worker's database has been reset");
             Ok(())
         };
         tokio::join!(Box::pin(reset), Box::pin(service.run())).0
+    }
+
+    /// Returns whether this process has reset its database. It does so only once, because two
+    /// copies of a worker would otherwise reset each other for ever.
+    pub(super) fn has_reset_worker(&self) -> bool {
+        self.notary_cluster.as_ref().is_some_and(|it| it.has_reset.load(Ordering::Relaxed))
     }
 
     fn vault_marker(&self) -> PathBuf {

@@ -161,9 +161,12 @@ impl PreparedNode {
     pub(super) fn quarantine_remedy(&self, database: Database) -> &'static str {
         if self.holds_spent_states(database) {
             "run `quorate notary recover`, or bring back the latest copy of the database"
+        } else if self.has_reset_worker() {
+            "this worker has already reset its database once; stop any process that runs from a \
+             copy of its directory, and then restart the worker"
         } else if self.configuration.notary_ordering().is_some() {
-            "a worker of a notary cluster recovers by itself; only a worker that has held vault \
-             states needs `quorate node recover`"
+            "a worker of a notary cluster recovers by itself, once after each start; only a \
+             worker that has held vault states needs `quorate node recover`"
         } else {
             "run `quorate node recover`, or bring back the latest copy of the database"
         }
