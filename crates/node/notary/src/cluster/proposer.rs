@@ -24,6 +24,10 @@ const REJECTION_DELAY: Duration = Duration::from_millis(100);
 /// How long a record is resent before its requests are declined. It outlasts a leader election.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The largest factor by which failed appends stretch [`RESEND_INTERVAL`] and [`APPEND_TIMEOUT`].
+/// Each copy is another block to apply, so resends at a fixed rate would keep a slow worker behind.
+const MAX_BACKOFF: u32 = 4;
+
 /// The interval between clock probes while requests have time windows.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -47,6 +51,8 @@ pub(super) struct Proposer<'a> {
     view: watch::Receiver<View>,
     next_heartbeat: Instant,
     next_probe: Instant,
+    /// The current factor, from 1 to [`MAX_BACKOFF`].
+    backoff: u32,
     /// The dispute about which this worker has already asked the others.
     announced_dispute: Option<String>,
 }
@@ -58,6 +64,7 @@ impl<'a> Proposer<'a> {
             view: shared.view(),
             next_heartbeat: Instant::now(),
             next_probe: Instant::now(),
+            backoff: 1,
             announced_dispute: None,
         }
     }
@@ -176,7 +183,8 @@ impl<'a> Proposer<'a> {
         let sent = shared.now();
         let outcome = None;
         shared.update(|view| view.pending = Some(Pending { id, sent, outcome }));
-        let deadline = Instant::now() + APPEND_TIMEOUT;
+        let started = Instant::now();
+        let limit = APPEND_TIMEOUT * self.backoff;
         let mut failure: Option<LogError> = None;
         let mut is_retry = self.view.borrow().append_failure.is_some();
         loop {
@@ -188,6 +196,9 @@ impl<'a> Proposer<'a> {
                 if let Some(Outcome::Applied { results, .. }) = &pending.outcome {
                     let results = results.clone();
                     drop(view);
+                    if started.elapsed() < APPEND_TIMEOUT {
+                        self.backoff = 1;
+                    }
                     self.on_applied(wants_reply);
                     return Ok(results);
                 }
@@ -202,8 +213,11 @@ impl<'a> Proposer<'a> {
                     entries: entries.clone(),
                 }
             };
-            if Instant::now() >= deadline {
-                let silence = || format!("no record was ordered within {APPEND_TIMEOUT:?}");
+            if started.elapsed() >= limit {
+                // A rejected copy adds no block, and the end of an outage must be noticed promptly.
+                self.backoff =
+                    if failure.is_some() { 1 } else { MAX_BACKOFF.min(self.backoff * 2) };
+                let silence = || format!("no record was ordered within {limit:?}");
                 let reason = failure.map_or_else(silence, |error| error.to_string());
                 shared.update(|view| view.append_failure = Some(reason.clone()));
                 return Err(NotServing::NoQuorum(reason));
@@ -231,7 +245,7 @@ impl<'a> Proposer<'a> {
         let has_outcome = |view: &View| view.pending.as_ref().is_none_or(|it| it.outcome.is_some());
         tokio::select! {
             _ = self.view.wait_for(has_outcome) => None,
-            () = sleep(RESEND_INTERVAL) => None,
+            () = sleep(RESEND_INTERVAL * self.backoff) => None,
             error = rejected => Some(error),
         }
     }

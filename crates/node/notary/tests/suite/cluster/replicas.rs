@@ -237,3 +237,14 @@ async fn worker_halts_on_database_of_another_provider() {
     cluster.start(0).await;
     cluster.wait_for_halt(0, "quorate notary migrate").await;
 }
+
+#[tokio::test]
+async fn worker_backs_off_while_its_records_are_not_applied() {
+    let cluster = Cluster::serving(2).await;
+    cluster.log.set(|faults| faults.has_no_quorum = true);
+    cluster.worker(0).barrier().await.unwrap_err();
+    let longer = Some(NotServing::NoQuorum("no record was ordered within 6s".to_owned()));
+    cluster.wait_for(0, |status| status.not_serving == longer).await;
+    cluster.log.release();
+    cluster.converge().await;
+}
