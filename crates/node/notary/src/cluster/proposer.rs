@@ -33,7 +33,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest pause of this machine that the replicas may not detect from the other workers' times.
 const MAX_UNDETECTED_PAUSE: Duration = HEARTBEAT_INTERVAL
-    .saturating_add(APPEND_TIMEOUT)
+    .saturating_add(APPEND_TIMEOUT.saturating_mul(MAX_BACKOFF))
     .saturating_add(MAX_TIME_LAG)
     .saturating_add(CLOCK_TOLERANCE);
 
