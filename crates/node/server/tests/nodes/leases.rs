@@ -198,3 +198,21 @@ async fn write_failure_on_activation_returns_to_standby() {
     world.sql("Beginner", clear).await;
     instance.wait_until_active().await.unwrap().stop().await;
 }
+
+/// Blocking the runtime's only thread pauses the node.
+#[tokio::test]
+async fn paused_instance_keeps_its_term() {
+    let world = TestNetwork::new(vec![node_spec("PartyA").with(&lease_config(200, 3_200))]).await;
+    let a = world.start("PartyA").await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    let lease = async || quorate_storage::lease::current(&store, "node").await.unwrap().unwrap();
+    let generation = lease().await.generation;
+    std::thread::sleep(Duration::from_millis(3_500));
+    for _ in 0..3 {
+        let before = lease().await.renewed_at;
+        until("the lease is renewed", async || lease().await.renewed_at > before).await;
+    }
+    let after = lease().await;
+    assert!(!after.released && after.generation == generation, "{after:?}");
+    a.stop().await;
+}
