@@ -99,7 +99,6 @@ mod tests {
         for (failure, code) in [
             (NodeError::Renewal(fenced()), "lease-lost"),
             (NodeError::Commit(CommitError::Fenced(Arc::new(fenced()))), "lease-lost"),
-            (NodeError::ProcessStalled(silent), "lease-lost"),
             (NodeError::LeaseNotRenewed { elapsed: silent, reason: why }, "database"),
             (NodeError::ServiceStopped("the flow driver stopped".to_owned()), "other"),
         ] {

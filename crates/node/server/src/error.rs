@@ -291,13 +291,6 @@ pub enum NodeError {
         /// The reason why the last attempt to renew the lease failed.
         reason: String,
     },
-    /// The active instance's process was suspended or starved of CPU for so long that its lease may
-    /// have expired.
-    #[error(
-        "this process has not run for {0:.1?} (suspended or starved of CPU), so its lease \
-         may have expired"
-    )]
-    ProcessStalled(Duration),
     /// Lease renewal failed permanently, because another instance holds the lease or the lease row
     /// was edited.
     #[error("the lease could not be renewed")]
@@ -391,7 +384,6 @@ impl NodeError {
             }
             Self::Outage(_) => FailureReason::transient("database"),
             Self::AsynchronousReplication { .. } => FailureReason::transient("notary-database"),
-            Self::ProcessStalled(_) => FailureReason::transient("lease-lost"),
             Self::NotaryStore(error) => {
                 FailureReason { code: "notary-database", ..FailureReason::from_store_error(error) }
             }

@@ -72,6 +72,7 @@ mod reads;
 mod replica;
 mod replication;
 mod rollback;
+mod running_time;
 mod schedules;
 mod schemas;
 mod seal;
@@ -122,6 +123,7 @@ pub use reads::{
 pub use replica::StoredReplica;
 pub use replication::Replication;
 pub use rollback::Protection;
+pub use running_time::timeout_while_running;
 pub use schedules::ScheduledState;
 pub use selection::{SelectionError, Selector};
 pub use spends::{

@@ -11,6 +11,7 @@ use sqlx::Connection as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{ErrorClass, classify, is_read_only};
+use crate::running_time::timeout_while_running;
 use crate::servers::Watchdog;
 
 /// The idle time after which a pooled connection is pinged before reuse. Pinging on every use would
@@ -46,8 +47,8 @@ impl<D: sqlx::Database> OpenConnection<D> {
             return true;
         }
         self.is_busy = false;
-        let ping = tokio::time::timeout(PING_TIMEOUT, self.connection.ping());
-        matches!(ping.await, Ok(Ok(())))
+        let ping = timeout_while_running(PING_TIMEOUT, self.connection.ping());
+        matches!(ping.await, Some(Ok(())))
     }
 }
 

@@ -21,6 +21,7 @@ use tracing::info;
 
 use crate::error::{DbMessage, is_unavailable, response_timeout_error};
 use crate::options::ServerType;
+use crate::running_time::timeout_while_running;
 
 /// The interval between attempts to reach a server, and between checks for a promotion.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -299,8 +300,8 @@ impl Watchdog {
         tokio::select! {
             biased;
             () = replaced => Err(replaced_error()),
-            response = timeout(self.servers.response_timeout, response) => {
-                response.unwrap_or_else(|_| Err(response_timeout_error()))
+            response = timeout_while_running(self.servers.response_timeout, response) => {
+                response.unwrap_or_else(|| Err(response_timeout_error()))
             }
             () = silent => Err(response_timeout_error()),
         }
@@ -324,11 +325,11 @@ impl Watchdog {
                 let _ = connection.close().await;
                 row.try_get::<bool, _>(0)
             };
-            match timeout(limit, check).await {
-                Ok(Ok(is_working)) => is_working,
+            match timeout_while_running(limit, check).await {
+                Some(Ok(is_working)) => is_working,
                 // A server that rejects the connection, for example at its limit, is not silent.
-                Ok(Err(error)) => error.as_database_error().is_some(),
-                Err(_) => false,
+                Some(Err(error)) => error.as_database_error().is_some(),
+                None => false,
             }
         })
     }

@@ -44,6 +44,7 @@ use crate::options::Engine;
 use crate::position::Position;
 use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::progress::{FenceCheck, Progress};
+use crate::running_time::timeout_while_running;
 use crate::sql::{Combiner, Connection, values};
 use crate::turn::TurnMetrics;
 use crate::unit::{
@@ -565,7 +566,8 @@ impl WriterService {
     /// Commits a group of write requests. Retries with backoff while the database is unavailable,
     /// until the retry timeout expires.
     async fn persist(&mut self, group: &mut Vec<Job>) -> Result<BatchResults, AttemptError> {
-        let started = Instant::now();
+        let idle_timeout = self.store.database().options().idle_transaction_timeout;
+        let mut started = Instant::now();
         let mut retries = 0;
         loop {
             let attempt_start = Instant::now();
@@ -580,7 +582,11 @@ impl WriterService {
                 ) => {
                     self.discard_session().await;
                     self.health.record_failure(&error);
-                    if started.elapsed() >= self.retry_timeout(&error) {
+                    if retries == 0 && error.is_disconnected() && started.elapsed() >= idle_timeout
+                    {
+                        // The server may have ended the session because this process was paused.
+                        started = Instant::now();
+                    } else if started.elapsed() >= self.retry_timeout(&error) {
                         return Err(AttemptError::NotCommitted(error));
                     }
                     if let Some(metrics) = &self.metrics {
@@ -845,8 +851,8 @@ async fn with_timeout<T>(
     operation: &'static str,
     work: impl Future<Output = T>,
 ) -> Result<T, Error> {
-    let result = tokio::time::timeout(response_timeout, work).await;
-    result.map_err(|_| response_timeout_error()).context(operation)
+    let result = timeout_while_running(response_timeout, work).await;
+    result.ok_or_else(response_timeout_error).context(operation)
 }
 
 /// Returns the partitions that a writer with `owned` has once `units` are committed.

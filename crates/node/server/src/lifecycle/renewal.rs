@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, Mode, MutualExclusion};
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Fence, Store, lease};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use quorate_storage::{Fence, Store, lease, timeout_while_running};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::error::NodeError;
 
@@ -20,10 +20,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// connections that a restart of the database can have broken.
 const ATTEMPTS: u32 = 3;
 
+const NO_RESPONSE: &str = "the database does not respond";
+
 /// When an instance renews its lease, and when it gives up.
 struct Timing {
     update_interval: Duration,
-    /// How long after a renewal was due the instance steps down.
+    /// For how much running time the instance tries to renew before it steps down.
     grace_period: Duration,
     attempt_timeout: Duration,
     /// Whether the instance steps down early if its connections to the database fail.
@@ -54,28 +56,20 @@ impl Timing {
     }
 }
 
-/// Renews the lease periodically, and returns the reason once the lease may have been lost. It
-/// returns before other instances may take over. `last_commit` gives the start of the last commit,
-/// which also renewed the lease.
+/// Renews the lease periodically, and returns the reason once it is lost or cannot be renewed.
+/// A late renewal is safe, because it fails if the term has ended. `last_commit` gives the start of
+/// the last commit, which also renewed the lease.
 pub(super) async fn renew_until_lost(
     store: &Store,
     fence: &Fence,
     settings: &MutualExclusion,
     last_commit: impl Fn() -> Option<std::time::Instant>,
 ) -> NodeError {
-    let timing = Timing::new(settings);
-    let retry_delay = RETRY_DELAY.min(timing.grace_period / ATTEMPTS);
     // A lower bound on the time of the last renewal.
     let mut renewed = Instant::now();
-    let mut last_failure = None;
-    let mut disconnections = 0;
     loop {
-        if let Some(committed) = last_commit().map(Instant::from_std)
-            && committed > renewed
-        {
-            renewed = committed;
-            disconnections = 0;
-        }
+        let timing = Timing::new(settings);
+        renewed = renewed.max(last_commit().map_or(renewed, Instant::from_std));
         let due = renewed + timing.update_interval;
         let now = Instant::now();
         if now < due {
@@ -85,39 +79,61 @@ pub(super) async fn renew_until_lost(
                 continue;
             }
         }
-        let now = Instant::now();
-        let remaining = (due + timing.grace_period).saturating_duration_since(now);
-        if remaining.is_zero() || (timing.fails_fast && disconnections >= ATTEMPTS) {
-            let elapsed = now - renewed;
-            return match last_failure {
-                Some(reason) => NodeError::LeaseNotRenewed { elapsed, reason },
-                None => NodeError::ProcessStalled(elapsed),
-            };
+        let mut failures = Failures::default();
+        let attempts = renew_with_retries(store, fence, &timing, &mut failures);
+        let outcome = timeout_while_running(timing.grace_period, attempts).await;
+        match outcome.transpose().map(Option::flatten) {
+            Ok(Some(started)) => renewed = started,
+            Ok(None) if last_commit().is_some_and(|at| Instant::from_std(at) > renewed) => {}
+            Ok(None) => {
+                let reason = failures.reason.unwrap_or_else(|| NO_RESPONSE.to_owned());
+                return NodeError::LeaseNotRenewed { elapsed: renewed.elapsed(), reason };
+            }
+            Err(error) => return NodeError::Renewal(error),
         }
-        let attempt = remaining.min(timing.attempt_timeout);
-        let (reason, delay) = match timeout(attempt, lease::renew(store, fence)).await {
-            Ok(Ok(_)) => {
-                renewed = now;
-                disconnections = 0;
-                if last_failure.take().is_some() {
+    }
+}
+
+/// The failed attempts of one renewal.
+#[derive(Default)]
+struct Failures {
+    reason: Option<String>,
+    disconnections: u32,
+}
+
+/// Returns when the successful attempt started, or `None` if the instance should step down early.
+async fn renew_with_retries(
+    store: &Store,
+    fence: &Fence,
+    timing: &Timing,
+    failures: &mut Failures,
+) -> Result<Option<Instant>, quorate_storage::Error> {
+    let retry_delay = RETRY_DELAY.min(timing.grace_period / ATTEMPTS);
+    while !timing.fails_fast || failures.disconnections < ATTEMPTS {
+        let started = Instant::now();
+        let attempt = lease::renew(store, fence);
+        let (reason, delay) = match timeout_while_running(timing.attempt_timeout, attempt).await {
+            Some(Ok(_)) => {
+                if failures.reason.is_some() {
                     tracing::info!("lease renewal works again");
                 }
-                continue;
+                return Ok(Some(started));
             }
-            Ok(Err(error)) if error.is_transient() => {
-                disconnections += u32::from(error.is_disconnected());
+            Some(Err(error)) if error.is_transient() => {
+                failures.disconnections += u32::from(error.is_disconnected());
                 (error_chain(&error), retry_delay)
             }
-            Ok(Err(error)) => return NodeError::Renewal(error),
-            Err(_) => ("the database does not respond".to_owned(), Duration::ZERO),
+            Some(Err(error)) => return Err(error),
+            None => (NO_RESPONSE.to_owned(), Duration::ZERO),
         };
         // Log each reason once, because renewal is retried several times a second.
-        if last_failure.as_ref() != Some(&reason) {
+        if failures.reason.as_ref() != Some(&reason) {
             tracing::warn!(reason, "the lease could not be renewed, retrying");
         }
-        last_failure = Some(reason);
+        failures.reason = Some(reason);
         sleep(delay).await;
     }
+    Ok(None)
 }
 
 /// Returns whether the database shows that the term of `fence` is over. Returns `false` if the

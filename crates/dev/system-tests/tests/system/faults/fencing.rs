@@ -124,12 +124,7 @@ async fn suspend_and_resume(
         if survived {
             ensure!(exits, "{hot} exited with {status} instead of becoming a standby");
             let last = node.log().lines().last().unwrap_or_default().to_owned();
-            let why = [
-                "taken over",
-                "has passed from generation",
-                "could not be renewed",
-                "has not run for",
-            ];
+            let why = ["taken over", "has passed from generation", "could not be renewed"];
             ensure!(
                 why.iter().any(|why| last.contains(why)),
                 "the last log line of {hot} does not explain its exit: {last}"
