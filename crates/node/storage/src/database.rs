@@ -19,6 +19,7 @@ use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
 use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
 use crate::pool::{ConnectionHandle, OpenConnection, Pool};
 use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
+use crate::spares::Spares;
 use crate::sql::{Connection, STATEMENT_CACHE, values};
 use crate::write_queue::WriteQueue;
 
@@ -84,6 +85,7 @@ enum Pools {
 /// The connection pools and connection options of one database.
 pub(crate) struct Database {
     pools: Pools,
+    spares: Spares,
     scans: Semaphore,
     name: String,
     options: Options,
@@ -173,6 +175,7 @@ impl Database {
         };
         let database = Arc::new(Self {
             pools,
+            spares: Spares::default(),
             scans: Semaphore::new((options.readers / READERS_PER_SCAN).max(1) as usize),
             name,
             options,
@@ -213,6 +216,41 @@ impl Database {
     /// Opens a dedicated connection that belongs to no pool.
     pub(crate) async fn connect(&self, purpose: ConnectionPurpose) -> Result<Connection, Error> {
         self.connection(purpose, false).await
+    }
+
+    pub(crate) fn spares(&self) -> &Spares {
+        &self.spares
+    }
+
+    /// Like [`connect`](Self::connect), but prefers the spare connection.
+    pub(crate) fn spare_or_connect(
+        &self,
+        purpose: ConnectionPurpose,
+    ) -> BoxFuture<'_, Result<Connection, Error>> {
+        Box::pin(async move {
+            match self.spares.take(purpose).await {
+                Some(spare) => Ok(spare),
+                None => self.connect(purpose).await,
+            }
+        })
+    }
+
+    /// Adds a connection to each PostgreSQL pool that has fewer than a takeover needs.
+    pub(crate) async fn replenish_pools(&self) -> Result<(), Error> {
+        let Pools::Postgres { servers, readers, control } = &self.pools else { return Ok(()) };
+        for purpose in [ConnectionPurpose::Control, ConnectionPurpose::Read] {
+            let vacancy = match purpose {
+                ConnectionPurpose::Read => readers.vacancy(1).await,
+                _ => control.vacancy(CONTROL_CONNECTIONS).await,
+            };
+            if let Some(slot) = vacancy {
+                let open = self.open_postgres(servers, purpose).await;
+                let open = open.map_err(|source| self.connect_error(source))?;
+                // Dropping the handle puts the connection into the pool.
+                drop(ConnectionHandle::new(open, Some(slot)));
+            }
+        }
+        Ok(())
     }
 
     /// Acquires a database connection from the pool for read-only queries. While the database is
@@ -369,6 +407,7 @@ impl Database {
     }
 
     pub(crate) async fn close(&self) {
+        self.spares.close().await;
         match &self.pools {
             Pools::Postgres { readers, control, .. } => {
                 readers.close().await;

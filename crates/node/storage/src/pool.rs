@@ -94,6 +94,24 @@ impl<D: sqlx::Database> Pool<D> {
         Ok((slot, None))
     }
 
+    /// Discards the longest idle connection if it is broken. Then returns a slot for a new
+    /// connection if fewer than `wanted` are open.
+    pub(crate) async fn vacancy(self: &Arc<Self>, wanted: u32) -> Option<Slot<D>> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        let oldest = {
+            let mut idle = lock(&self.idle);
+            (!idle.is_empty()).then(|| idle.remove(0))
+        };
+        if let Some(mut open) = oldest
+            && open.is_usable().await
+        {
+            lock(&self.idle).push(open);
+        }
+        let used_by_others = self.size as usize - self.permits.available_permits() - 1;
+        let count = lock(&self.idle).len() + used_by_others;
+        (count < wanted as usize).then(|| Slot { pool: Arc::clone(self), _permit: permit })
+    }
+
     /// Waits until all connections have been returned, and closes them.
     pub(crate) async fn close(&self) {
         let _all = self.permits.acquire_many(self.size).await;

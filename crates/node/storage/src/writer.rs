@@ -467,7 +467,11 @@ impl WriterService {
             }
         }
         if let Some(session) = self.session.take() {
-            session.connection.close().await;
+            let spares = self.store.database().spares();
+            match session.in_transaction {
+                true => session.connection.close().await,
+                false => spares.keep(ConnectionPurpose::Write, session.connection).await,
+            }
         }
         WriterExit::Closed
     }
@@ -801,7 +805,7 @@ impl WriterService {
 
     async fn open_session(&mut self, operation: &'static str) -> Result<(), Error> {
         let database = self.store.database();
-        let mut connection = database.connect(ConnectionPurpose::Write).await?;
+        let mut connection = database.spare_or_connect(ConnectionPurpose::Write).await?;
         let mut backend = None;
         if connection.engine() == Engine::Postgres {
             if let Some(Backend { pid, started }) = &self.abandoned_backend {

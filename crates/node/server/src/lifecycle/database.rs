@@ -93,6 +93,15 @@ pub(super) fn follow_promotions(store: &Store, tasks: &Tasks) {
     });
 }
 
+/// Spawns a task that keeps the connections to `store` open that a takeover needs.
+pub(super) fn hold_connections(store: &Store, tasks: &Tasks) {
+    let store = store.clone();
+    let shutdown = tasks.shutdown().clone();
+    tasks.spawn("spare database connections", async move {
+        shutdown.run(store.hold_connections()).await;
+    });
+}
+
 /// Keeps a notary from serving while a failover of its database could lose spent states.
 pub(super) struct ReplicationCheck {
     /// The database of spent states.

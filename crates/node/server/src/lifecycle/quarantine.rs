@@ -12,6 +12,7 @@ use quorate_runtime::Tasks;
 use quorate_storage::{Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
 
+use super::database::hold_connections;
 use super::notary::NOTARY_MARK;
 use super::prepared::{IDENTITY_SETTING, PreparedNode};
 use super::seal::{SealFile, check_not_migrated};
@@ -59,9 +60,13 @@ impl PreparedNode {
     }
 
     /// Opens the high-water marks of an instance, and spawns the tasks that sync them.
+    /// With high availability, also keeps the connections for a takeover open.
     pub(super) async fn protect_databases(&mut self, tasks: &Tasks) -> Result<(), NodeError> {
         self.open_marks(false).await?;
         for (_, store) in self.databases() {
+            if self.configuration.mutual_exclusion.enabled {
+                hold_connections(store, tasks);
+            }
             let store = store.clone();
             let shutdown = tasks.shutdown().clone();
             tasks.spawn("high-water mark", async move {

@@ -13,7 +13,7 @@ use super::eviction::evicting;
 use super::expiry::{Expiry, Policy, micros};
 use super::fence::Fence;
 use super::holder::Holder;
-use super::locking::{self, TAKEOVER_TIMEOUT};
+use super::locking;
 use super::rows::{self, Lease};
 use crate::Store;
 use crate::error::{Error, ErrorClass, ErrorContext};
@@ -151,11 +151,11 @@ impl Candidate {
     /// `false` if the lease has been renewed or has ended since it was read.
     pub async fn revoke(&mut self, lapsed: &Lease) -> Result<bool, Error> {
         let revocation = async {
-            let mut connection = locking::begin(&self.store, TAKEOVER_TIMEOUT).await?;
+            let mut connection = locking::begin_takeover(&self.store).await?;
             let reason = LossReason::of_lapsed(lapsed);
             let is_revoked = end_lease(&mut connection, lapsed, false, reason).await?;
             connection.commit().await.context("revoking a lease")?;
-            connection.close().await;
+            locking::finish_takeover(&self.store, connection).await;
             Ok(is_revoked)
         };
         let is_revoked = evicting(&self.store, std::slice::from_ref(lapsed), revocation).await?;
@@ -179,9 +179,14 @@ impl Candidate {
         }
         let mut connection = locking::begin_turn(&self.store, &leases(conflicts)).await?;
         let outcome = Box::pin(self.acquire_in_turn(&mut connection)).await;
-        match outcome {
-            Ok(_) => connection.close().await,
-            Err(_) => connection.discard().await,
+        let has_ended = match &outcome {
+            Ok(AcquireOutcome::Acquired(_)) => true,
+            Ok(AcquireOutcome::Held { .. }) => connection.rollback().await.is_ok(),
+            Err(_) => false,
+        };
+        match has_ended {
+            true => locking::finish_takeover(&self.store, connection).await,
+            false => connection.discard().await,
         }
         outcome
     }
@@ -207,7 +212,7 @@ impl Candidate {
         });
         let next = next.await;
         match next {
-            Ok(Some(_)) => connection.close().await,
+            Ok(Some(_)) => locking::finish_takeover(&self.store, connection).await,
             _ => connection.discard().await,
         }
         next

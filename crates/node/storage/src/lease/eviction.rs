@@ -81,6 +81,9 @@ pub(super) async fn evicting<T>(
 
 async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
     // The pooled connections may all be waiting for the stalled writer.
+    if let Some(mut spare) = store.database().spares().control().await {
+        return terminate_sessions(&mut spare, ending).await;
+    }
     let mut connection = store.database().connect(ConnectionPurpose::Control).await?;
     let evicted = match &store.database().options().url {
         DatabaseUrl::Postgres { .. } => terminate_sessions(&mut connection, ending).await,

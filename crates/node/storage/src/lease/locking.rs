@@ -35,9 +35,28 @@ pub(super) async fn update(
 /// Opens a connection and starts a transaction. On SQLite, it fails with a transient error if the
 /// write lock is not available within `timeout`.
 pub(crate) async fn begin(store: &Store, timeout: Duration) -> Result<Connection, Error> {
+    let connection = store.database().connect(ConnectionPurpose::Candidate).await?;
+    begin_on(store, connection, timeout).await
+}
+
+/// Like [`begin`], but may use the spare connection. Pass it to [`finish_takeover`] afterwards.
+pub(super) async fn begin_takeover(store: &Store) -> Result<Connection, Error> {
+    let connection = store.database().spare_or_connect(ConnectionPurpose::Candidate).await?;
+    begin_on(store, connection, TAKEOVER_TIMEOUT).await
+}
+
+/// Keeps a connection whose transaction has ended for the next takeover.
+pub(super) async fn finish_takeover(store: &Store, connection: Connection) {
+    store.database().spares().keep(ConnectionPurpose::Candidate, connection).await;
+}
+
+async fn begin_on(
+    store: &Store,
+    mut connection: Connection,
+    timeout: Duration,
+) -> Result<Connection, Error> {
     let database = store.database();
     let deadline = Instant::now() + timeout;
-    let mut connection = database.connect(ConnectionPurpose::Candidate).await?;
     let attempts = async {
         loop {
             match connection.begin().await {
@@ -59,7 +78,7 @@ pub(crate) async fn begin(store: &Store, timeout: Duration) -> Result<Connection
 /// until it ends. `ending` lists the leases that the caller is about to revoke.
 pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
     let locked = evicting(store, ending, async {
-        let mut connection = begin(store, TAKEOVER_TIMEOUT).await?;
+        let mut connection = begin_takeover(store).await?;
         let operation = "waiting for the write turn";
         let sql = "UPDATE write_turn SET term = term";
         connection.execute(operation, sql, values![]).await?;

@@ -252,6 +252,29 @@ async fn unit_joins_transaction_that_waits_for_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn takeover_needs_no_new_connection() {
+    let db = database(Postgres).await;
+    let server = db.server.as_ref().unwrap();
+    let store = db.store().await;
+    let holding = store.clone();
+    let holding = tokio::spawn(async move { holding.hold_connections().await });
+    // The second round of checks shows that the first one has opened every spare.
+    let checked = "SELECT COUNT(*) FROM pg_stat_activity
+                   WHERE datname = current_database() AND query = 'SELECT 1'";
+    until("the spares are open", async || server.psql(&db.name, checked).unwrap() == "3").await;
+    let mut frozen = hold_turn(&db, "quorate").await;
+    let refuse = format!("ALTER DATABASE {} ALLOW_CONNECTIONS false", db.name);
+    server.psql("postgres", &refuse).unwrap();
+    take_lease(&store, "a").await;
+    assert!(frozen.ping().await.is_err());
+    // The connection of the first takeover serves the second one.
+    let node = start_writer(store, "b").await;
+    node.set("name", "value").await;
+    assert_eq!(node.store.setting("name").await.unwrap().as_deref(), Some("value"));
+    holding.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn frozen_candidate_is_evicted() {
     let db = database(Postgres).await;
     let node = join(db.store().await, "a").await;
