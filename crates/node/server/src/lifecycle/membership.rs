@@ -4,10 +4,12 @@
 //! an incompatible instance, and revokes lapsed leases in hot-hot.
 
 use std::net::IpAddr;
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_config::{Mode, MutualExclusion};
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
@@ -64,6 +66,41 @@ pub(super) fn state_of(Member { lease, expires_in }: &Member) -> State {
     }
 }
 
+/// How long a revocation may take before the instance reports it.
+const REVOCATION_REPORT_DELAY: Duration = Duration::from_secs(2);
+
+/// Since when, and why, a lapsed lease has not been revoked. Clones share the state.
+#[derive(Clone, Default)]
+pub(super) struct PendingRevocation(Arc<Mutex<Option<(Instant, String)>>>);
+
+impl PendingRevocation {
+    /// Describes the revocation if it is overdue.
+    pub(super) fn problem(&self) -> Option<String> {
+        let (since, problem) = lock(&self.0).clone()?;
+        (since.elapsed() >= REVOCATION_REPORT_DELAY).then_some(problem)
+    }
+
+    /// Records an attempt to revoke `lease`, or its `failure`. Logs each new failure once.
+    fn record(&self, lease: &Lease, failure: Option<&StoreError>) {
+        let holder = lease.holder.instance();
+        let cause = match failure {
+            Some(error) => error_chain(error),
+            None => "the database is slow or locked".to_owned(),
+        };
+        let problem = format!("cannot take over from {holder}, whose lease has lapsed: {cause}");
+        let mut pending = lock(&self.0);
+        let (_, known) = pending.get_or_insert_with(|| (Instant::now(), problem.clone()));
+        if failure.is_some() && *known != problem {
+            tracing::warn!("{problem}");
+            *known = problem;
+        }
+    }
+
+    fn clear(&self) {
+        *lock(&self.0) = None;
+    }
+}
+
 /// This instance as a member of its node. It lasts through all role changes.
 pub(super) struct Membership {
     store: Store,
@@ -73,6 +110,7 @@ pub(super) struct Membership {
     profile: Profile,
     metrics: RoleMetrics,
     switch_backoff: SwitchBackoff,
+    pending_revocation: PendingRevocation,
     /// Whether this process may have written its lease row since it last left.
     has_joined: bool,
 }
@@ -102,6 +140,7 @@ impl Membership {
             profile,
             metrics: RoleMetrics::new(&prepared.metrics),
             switch_backoff: SwitchBackoff::default(),
+            pending_revocation: PendingRevocation::default(),
             has_joined: false,
         }
     }
@@ -133,6 +172,10 @@ impl Membership {
             self.revoke_lapsed(&members).await?;
         }
         Ok(has_older)
+    }
+
+    pub(super) fn pending_revocation(&self) -> PendingRevocation {
+        self.pending_revocation.clone()
     }
 
     pub(super) fn holder(&self) -> &Holder {
@@ -244,11 +287,16 @@ impl Membership {
         for Member { lease, expires_in } in members {
             if expires_in.is_zero() && !lease.released && !self.is_own(lease) {
                 has_lapsed = true;
-                if self.candidate.revoke(lease).await? {
+                self.pending_revocation.record(lease, None);
+                let revoked = self.candidate.revoke(lease).await;
+                if revoked
+                    .inspect_err(|error| self.pending_revocation.record(lease, Some(error)))?
+                {
                     self.metrics.revocations.inc();
                 }
             }
         }
+        self.pending_revocation.clear();
         Ok(has_lapsed)
     }
 

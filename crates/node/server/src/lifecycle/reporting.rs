@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::active::{ServiceStatus, ServiceTasks};
 use super::control::{NodeControl, QUARANTINED};
 use super::instance::Node;
+use super::membership::PendingRevocation;
 use super::notary::worker_status;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
@@ -130,10 +131,12 @@ impl Reporter {
         generation: u64,
         prepared: &PreparedNode,
         status: &ServiceStatus,
+        revocation: &PendingRevocation,
     ) {
         let failures = status.outage(prepared).into_iter().chain(status.keys.failure());
-        let failures = Vec::from_iter(failures.map(|it| it.message_with_code()));
+        let mut failures = Vec::from_iter(failures.map(|it| it.message_with_code()));
         let mut report = self.report(failures.is_empty(), "active");
+        failures.extend(revocation.problem());
         if !failures.is_empty() {
             report = report.with_detail(FAILURE_KEY, failures.join("; "));
         }

@@ -471,6 +471,7 @@ impl Roles<'_> {
         let mut partitions = status.flows.partitions();
         let mut draining = status.draining.clone();
         let mut stop_when_drained = prepared.stop_when_drained.subscribe();
+        let revocation = membership.pending_revocation();
         let mut placing = pin!(follow_placement(
             &prepared.configuration.mutual_exclusion,
             fence,
@@ -488,10 +489,12 @@ impl Roles<'_> {
                     // requests, which operators can make once the role is published.
                     reporter.attach(prepared, status);
                     metrics.active(fence.generation());
-                    reporter.publish_active(fence.generation(), prepared, status);
+                    reporter.publish_active(fence.generation(), prepared, status, &revocation);
                     on_serving(addresses);
                 }
-                Some(_) => reporter.publish_active(fence.generation(), prepared, status),
+                Some(_) => {
+                    reporter.publish_active(fence.generation(), prepared, status, &revocation)
+                }
                 None if was_serving => {
                     reporter.publish_role("stopping");
                     reporter.detach();

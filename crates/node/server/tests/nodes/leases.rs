@@ -146,6 +146,30 @@ async fn safe_start_pauses_flows_once_per_process() {
     a.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_revocation_is_reported() {
+    let spec = node_spec("PartyA").on_postgres().in_mode(quorate_node_config::Mode::HotHot);
+    let world = TestNetwork::new(vec![spec]).await;
+    let a = world.start("PartyA").await;
+    let refuse = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RAISE disk_full; END';
+        CREATE TRIGGER no_room BEFORE UPDATE ON leases FOR EACH ROW
+        WHEN (OLD.machine = 'lost' AND OLD.released = 0) EXECUTE FUNCTION no_room()";
+    world.sql("PartyA", refuse).await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    let update_interval = Duration::from_millis(50);
+    let policy = Policy::Shared { update_interval, wait_interval: update_interval * 2 };
+    let lost = Holder::this_process("lost", "/opt/node");
+    Candidate::new(&store, "node", lost, policy).acquire().await.unwrap();
+    let get = |path: &'static str| http(a.operations, "GET", path, None, "");
+    let problem = "cannot take over from lost:/opt/node";
+    until("health names the holder", async || get("/healthz").await.1.contains(problem)).await;
+    assert_eq!(get("/readyz").await.0, 200);
+    world.sql("PartyA", "DROP FUNCTION no_room CASCADE").await;
+    until("the problem clears", async || !get("/healthz").await.1.contains(problem)).await;
+    a.stop().await;
+}
+
 /// No instance is active, and a full database disk prevents the standby from acquiring the lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_that_cannot_acquire_lease_is_unhealthy() {
