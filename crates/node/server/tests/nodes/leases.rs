@@ -107,6 +107,35 @@ async fn handover_without_standby_is_reported() {
     stop_all([a, b]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn table_lock_is_named_and_keeps_the_term() {
+    let spec = node_spec("PartyA").on_postgres().with(&lease_config(200, 3_200));
+    let world = TestNetwork::new(vec![spec]).await;
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    let generation = a.control.report().report["generation"].clone();
+    let lock = "BEGIN; LOCK TABLE flows IN SHARE MODE; SELECT pg_sleep(60)";
+    let blocker = world.spawn_sql("PartyA", lock);
+    let session = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    let count = format!("SELECT COUNT(*) FROM {session}");
+    until("the table is locked", async || {
+        world.spawn_sql("PartyA", &count).await.unwrap().unwrap().trim() == "1"
+    })
+    .await;
+    let get = |path: &'static str| http(a.operations, "GET", path, None, "");
+    let meanwhile = async {
+        until("health names the lock", async || get("/healthz").await.1.contains("table flows"))
+            .await;
+        until("the instance is ready", async || get("/readyz").await.0 == 200).await;
+        assert_eq!(balance(&client).await, 0);
+        world.sql("PartyA", &format!("SELECT pg_terminate_backend(pid) FROM {session}")).await;
+        blocker.await.unwrap().unwrap_err();
+    };
+    tokio::join!(run_ok(&client, "test.Nap", json!({ "millis": 1 })), meanwhile);
+    assert_eq!(a.control.report().report["generation"], generation);
+    a.stop().await;
+}
+
 /// When a process becomes active a second time, flows that an operator resumed keep running and the
 /// others stay paused.
 #[tokio::test(flavor = "multi_thread")]
