@@ -469,6 +469,11 @@ impl Error {
         self.is_unavailable() || (is_open && self.class() == ErrorClass::Connection)
     }
 
+    /// Returns whether PostgreSQL cancelled a statement with `lock_not_available`.
+    pub(crate) fn is_lock_timeout(&self) -> bool {
+        matches!(self, Self::Database { source, .. } if source.code().as_deref() == Some("55P03"))
+    }
+
     /// Returns whether a statement failed because a table or column does not exist, as in a
     /// database that has not been migrated.
     pub fn is_missing_table(&self) -> bool {

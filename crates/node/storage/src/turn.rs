@@ -99,6 +99,9 @@ async fn evict_stalled_holders(store: &Store) -> Infallible {
 
 /// Uses one round trip. Each step reads the result of the one before, which fixes the lock order.
 /// `FOR UPDATE` reads the current row even if an interrupted commit ended during the wait.
+///
+/// The lock timeout applies only to the rest of the transaction. A writer that waited there would
+/// keep its lease row locked, and so prevent renewals.
 async fn lock_postgres(
     connection: &mut Connection,
     fence: &Fence,
@@ -118,7 +121,8 @@ async fn lock_postgres(
          UPDATE lease_history SET last_batch = p.number FROM previous p, database_state s
          WHERE term = $1 AND s.singleton = 1
          RETURNING p.number, p.last_batch, p.renewed_at, s.quarantine, s.valid_from,
-             (SELECT e.last_batch FROM lease_history e WHERE e.term = $4)";
+             (SELECT e.last_batch FROM lease_history e WHERE e.term = $4),
+             set_config('lock_timeout', '100ms', true)";
     let generation = int(fence.generation())?;
     let parameters = values![&fence.term, fence.resource(), generation, evidence];
     connection.fetch_one(TAKING, sql, parameters).await

@@ -7,10 +7,11 @@ use quorate_runtime::tasks::{error_chain, lock};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use crate::database::ConnectionPurpose;
 use crate::error::Error;
 use crate::lease::{self, Fence};
 use crate::sql::values;
-use crate::{DatabaseUrl, Store};
+use crate::{DatabaseUrl, Engine, Store};
 
 /// How long database writes must fail before an outage is reported. Brief failures are ignored.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
@@ -37,6 +38,9 @@ const MIN_FREE_BYTES: u32 = 1 << 20;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a write is in progress before, and between, the searches for a table lock.
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 const DISK_FULL: &str = "the database's disk is full; free some space or enlarge the disk";
 
 const HANGING: &str = "a commit does not finish; check the server's disk, its locks and its \
@@ -50,6 +54,8 @@ pub struct Outage {
     pub since: Instant,
     /// The error message of the latest failed database write.
     pub reason: String,
+    /// Whether the cause is another session's table lock, which affects all instances alike.
+    pub is_table_locked: bool,
     last_attempt: Instant,
 }
 
@@ -59,6 +65,7 @@ impl Outage {
         *slot = Some(Self {
             since: slot.as_ref().map_or(started, |previous| previous.since),
             reason,
+            is_table_locked: false,
             last_attempt: Instant::now(),
         });
     }
@@ -77,6 +84,8 @@ struct State {
     probes: Option<Outage>,
     /// Set while the disk is full. Only a check of the free space clears it.
     full_disk: Option<Outage>,
+    /// Set while a table lock delays the write that is in progress.
+    table_lock: Option<Outage>,
     /// When the writer began the database transaction that is in progress.
     writing_since: Option<Instant>,
 }
@@ -92,10 +101,15 @@ impl WriteHealth {
                 && outage.last_attempt.elapsed() < OUTAGE_EXPIRY
         });
         let hanging = state.writing_since.filter(|since| since.elapsed() >= HANG_TIMEOUT);
-        let ongoing = state.full_disk.as_ref().or(ongoing);
+        let table_lock = state.table_lock.as_ref().filter(|outage| {
+            state.writing_since == Some(outage.since)
+                && outage.since.elapsed() >= OUTAGE_REPORT_DELAY
+        });
+        let ongoing = state.full_disk.as_ref().or(table_lock).or(ongoing);
         ongoing.cloned().or(hanging.map(|since| Outage {
             since,
             reason: HANGING.to_owned(),
+            is_table_locked: false,
             last_attempt: since,
         }))
     }
@@ -152,6 +166,26 @@ impl WriteHealth {
         }
     }
 
+    /// Searches for a table lock while a write is slow. Never returns.
+    pub(crate) async fn watch_locks(self, store: Store) {
+        loop {
+            tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
+            let since = lock(&self.0).writing_since;
+            let Some(since) = since.filter(|since| since.elapsed() >= LOCK_CHECK_INTERVAL) else {
+                continue;
+            };
+            let found = store.table_lock().await.ok().flatten();
+            let mut state = lock(&self.0);
+            let known = state.table_lock.take();
+            let Some(reason) = found else { continue };
+            if known.is_none_or(|known| known.reason != reason) {
+                warn!("database writes are blocked: {reason}");
+            }
+            state.table_lock =
+                Some(Outage { since, reason, is_table_locked: true, last_attempt: since });
+        }
+    }
+
     /// Renews the lease whenever `heartbeats` shows no recent commit, and records the result. A
     /// renewal is a real commit, but it does not advance the database's position. Never returns.
     pub(crate) async fn probe(
@@ -186,6 +220,37 @@ impl WriteHealth {
                 None => state.probes = None,
             }
         }
+    }
+}
+
+impl Store {
+    /// Describes a PostgreSQL session that prevents writes to a table of the node's schema, if
+    /// there is one. The description omits its query, which may contain secrets.
+    pub async fn table_lock(&self) -> Result<Option<String>, Error> {
+        if self.engine() == Engine::Sqlite {
+            return Ok(None);
+        }
+        let operation = "searching for table locks";
+        // A request that still waits for its lock also blocks all later writes.
+        let sql =
+            "SELECT format('PostgreSQL session %s (user %s, application %L) %s %s on table %s',
+                       l.pid, a.usename, a.application_name,
+                       CASE WHEN l.granted THEN 'holds' ELSE 'waits for' END, l.mode, c.relname)
+                   FROM pg_locks l JOIN pg_class c ON c.oid = l.relation
+                       JOIN pg_namespace n ON n.oid = c.relnamespace
+                       JOIN pg_database d ON d.oid = l.database
+                       LEFT JOIN pg_stat_activity a ON a.pid = l.pid
+                   WHERE l.locktype = 'relation' AND c.relkind = 'r'
+                       AND d.datname = current_database() AND n.nspname = current_schema()
+                       AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock',
+                           'AccessExclusiveLock')
+                   ORDER BY l.granted DESC, l.pid, c.relname LIMIT 1";
+        // The pooled connections may all be waiting for the lock.
+        let mut connection = self.database().connect(ConnectionPurpose::Control).await?;
+        let row = connection.fetch_one(operation, sql, values![]).await?;
+        connection.close().await;
+        let session = row.map(|row| row.text(0)).transpose()?;
+        Ok(session.map(|it| format!("{it}; wait for it, or end it with pg_terminate_backend")))
     }
 }
 

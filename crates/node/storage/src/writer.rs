@@ -56,6 +56,9 @@ use crate::write_health::WriteHealth;
 const RECONNECT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
 
+/// The delay before a write is retried that another session's lock has blocked.
+const BLOCKED_RETRY_DELAY: Duration = Duration::from_millis(200);
+
 /// If a batch of database writes takes longer than this, later batches are made smaller.
 const SLOW_WRITE: Duration = Duration::from_millis(500);
 
@@ -439,9 +442,10 @@ impl WriterService {
         let store = self.store.clone();
         let fence = self.fence.clone();
         let space = self.health.clone().watch_space(store.clone());
+        let locks = Box::pin(self.health.clone().watch_locks(store.clone()));
         let renewals = self.health.clone().probe(store, fence, self.heartbeats.clone());
         async move {
-            tokio::join!(space, renewals);
+            tokio::join!(space, locks, renewals);
         }
     }
 
@@ -583,6 +587,15 @@ impl WriterService {
                 Err(
                     AttemptError::NotCommitted(error)
                     | AttemptError::Rejected(BatchError::Database(error)),
+                ) if self.is_blocked(&error) => {
+                    self.health.record_failure(&error);
+                    tokio::time::sleep(BLOCKED_RETRY_DELAY).await;
+                    // Failing the callers would only restart services that meet the same lock.
+                    started = Instant::now();
+                }
+                Err(
+                    AttemptError::NotCommitted(error)
+                    | AttemptError::Rejected(BatchError::Database(error)),
                 ) => {
                     self.discard_session().await;
                     self.health.record_failure(&error);
@@ -612,6 +625,14 @@ impl WriterService {
                 }
             }
         }
+    }
+
+    /// Returns whether another session's lock caused `error`. A wait for the turn itself ends with
+    /// the statement timeout.
+    fn is_blocked(&self, error: &Error) -> bool {
+        error.is_lock_timeout()
+            || (error.class() == ErrorClass::Temporary
+                && self.health.outage().is_some_and(|outage| outage.is_table_locked))
     }
 
     /// Returns how long to keep retrying after `error`.
@@ -687,14 +708,19 @@ impl WriterService {
         if let Some(taken) = taken {
             self.batch_sizer.record(group.len(), taken.elapsed());
         }
+        let keeps_session = match &written {
+            Err(AttemptError::Rejected(BatchError::Database(error))) => error.is_lock_timeout(),
+            Err(AttemptError::Rejected(_) | AttemptError::Fenced(_)) => true,
+            _ => false,
+        };
         let (turn, partitions, results) = match written {
             Ok(written) => written,
-            Err(AttemptError::Rejected(BatchError::Unit(..) | BatchError::UnidentifiedUnit(_)))
-            | Err(AttemptError::Fenced(_))
-                if matches!(
-                    with_timeout(response_timeout, "rolling back", connection.rollback()).await,
-                    Ok(Ok(()))
-                ) =>
+            Err(_)
+                if keeps_session
+                    && matches!(
+                        with_timeout(response_timeout, "rolling back", connection.rollback()).await,
+                        Ok(Ok(()))
+                    ) =>
             {
                 self.session = Some(session);
                 return written.map(|(.., results)| results);

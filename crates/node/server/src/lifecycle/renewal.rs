@@ -81,12 +81,22 @@ pub(super) async fn renew_until_lost(
         }
         let mut failures = Failures::default();
         let attempts = renew_with_retries(store, fence, &timing, &mut failures);
-        let outcome = timeout_while_running(timing.grace_period, attempts).await;
+        let mut table_lock = None;
+        let diagnosis = async {
+            sleep(timing.grace_period / 2).await;
+            table_lock = Box::pin(store.table_lock()).await.ok().flatten();
+            std::future::pending::<()>().await;
+        };
+        let outcome = tokio::select! {
+            outcome = timeout_while_running(timing.grace_period, attempts) => outcome,
+            () = diagnosis => None,
+        };
         match outcome.transpose().map(Option::flatten) {
             Ok(Some(started)) => renewed = started,
             Ok(None) if last_commit().is_some_and(|at| Instant::from_std(at) > renewed) => {}
             Ok(None) => {
-                let reason = failures.reason.unwrap_or_else(|| NO_RESPONSE.to_owned());
+                let reason =
+                    table_lock.or(failures.reason).unwrap_or_else(|| NO_RESPONSE.to_owned());
                 return NodeError::LeaseNotRenewed { elapsed: renewed.elapsed(), reason };
             }
             Err(error) => return NodeError::Renewal(error),

@@ -133,9 +133,11 @@ impl Reporter {
         status: &ServiceStatus,
         revocation: &PendingRevocation,
     ) {
-        let failures = status.outage(prepared).into_iter().chain(status.keys.failure());
-        let mut failures = Vec::from_iter(failures.map(|it| it.message_with_code()));
-        let mut report = self.report(failures.is_empty(), "active");
+        let errors = Vec::from_iter(status.outage(prepared).into_iter().chain(status.keys.failure()));
+        // Reads continue under a table lock, and no other instance is better placed.
+        let is_lock = |error: &_| matches!(error, NodeError::Outage(it) if it.is_table_locked);
+        let mut report = self.report(errors.iter().all(is_lock), "active");
+        let mut failures = Vec::from_iter(errors.iter().map(NodeError::message_with_code));
         failures.extend(revocation.problem());
         if !failures.is_empty() {
             report = report.with_detail(FAILURE_KEY, failures.join("; "));
