@@ -4,7 +4,7 @@ use std::fmt;
 use std::fs;
 use std::os::unix::fs::OpenOptionsExt;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
 use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
+use crate::overload::Overload;
 use crate::pool::{ConnectionHandle, OpenConnection, Pool};
 use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
 use crate::spares::Spares;
@@ -88,6 +89,7 @@ pub(crate) struct Database {
     spares: Spares,
     scans: Semaphore,
     name: String,
+    overload: Mutex<Overload>,
     options: Options,
 }
 
@@ -178,6 +180,7 @@ impl Database {
             spares: Spares::default(),
             scans: Semaphore::new((options.readers / READERS_PER_SCAN).max(1) as usize),
             name,
+            overload: Mutex::default(),
             options,
         });
         if let Pools::Postgres { servers, .. } = &database.pools {
@@ -193,6 +196,10 @@ impl Database {
 
     pub(crate) fn engine(&self) -> Engine {
         self.options.url.engine()
+    }
+
+    pub(crate) fn overload(&self) -> &Mutex<Overload> {
+        &self.overload
     }
 
     pub(crate) fn options(&self) -> &Options {

@@ -62,6 +62,7 @@ pub mod migrate;
 pub mod network;
 mod options;
 mod order;
+mod overload;
 mod packages;
 mod pool;
 mod position;

@@ -25,6 +25,8 @@ const NO_RESPONSE: &str = "the database does not respond";
 /// When an instance renews its lease, and when it gives up.
 struct Timing {
     update_interval: Duration,
+    /// The interval that a renewal writes into a shared lease.
+    shared_wait_interval: Option<Duration>,
     /// For how much running time the instance tries to renew before it steps down.
     grace_period: Duration,
     attempt_timeout: Duration,
@@ -33,9 +35,9 @@ struct Timing {
 }
 
 impl Timing {
-    fn new(settings: &MutualExclusion) -> Self {
+    fn new(settings: &MutualExclusion, overload_factor: u32) -> Self {
         let update_interval = settings.update_interval;
-        let wait_interval = settings.wait_interval;
+        let wait_interval = settings.wait_interval * overload_factor;
         let slack = wait_interval.saturating_sub(update_interval);
         let fails_fast = settings.mode != Mode::HotCold;
         let (update_interval, grace_period) = match settings.mode {
@@ -48,6 +50,7 @@ impl Timing {
         };
         Self {
             update_interval,
+            shared_wait_interval: (settings.mode == Mode::HotHot).then_some(wait_interval),
             grace_period,
             // With a long grace period, an attempt that hangs leaves time for retries.
             attempt_timeout: grace_period / if fails_fast { 1 } else { ATTEMPTS },
@@ -67,18 +70,26 @@ pub(super) async fn renew_until_lost(
 ) -> NodeError {
     // A lower bound on the time of the last renewal.
     let mut renewed = Instant::now();
+    let mut attempted = renewed;
+    let mut written_factor = 1;
     loop {
-        let timing = Timing::new(settings);
+        let factor = lease::overload_factor(store);
+        let timing = Timing::new(settings, factor);
         renewed = renewed.max(last_commit().map_or(renewed, Instant::from_std));
-        let due = renewed + timing.update_interval;
+        let mut due = renewed + timing.update_interval;
         let now = Instant::now();
-        if now < due {
+        // Commits neither write the factor nor show when it may fall.
+        if factor > 1 {
+            due = due.min(attempted + timing.update_interval);
+        }
+        if now < due && factor == written_factor {
             sleep_until(due.min(now + HOLDER_POLL_INTERVAL)).await;
             // If another instance has taken over, renew now: the error names the new holder.
             if Instant::now() >= due || !has_ended(store, fence, due).await {
                 continue;
             }
         }
+        attempted = Instant::now();
         let mut failures = Failures::default();
         let attempts = renew_with_retries(store, fence, &timing, &mut failures);
         let mut table_lock = None;
@@ -91,8 +102,14 @@ pub(super) async fn renew_until_lost(
             outcome = timeout_while_running(timing.grace_period, attempts) => outcome,
             () = diagnosis => None,
         };
+        if fence.is_shared() && failures.disconnections == 0 {
+            lease::record_renewal(store, attempted.elapsed(), timing.grace_period);
+        }
         match outcome.transpose().map(Option::flatten) {
-            Ok(Some(started)) => renewed = started,
+            Ok(Some(started)) => {
+                renewed = started;
+                written_factor = factor;
+            }
             Ok(None) if last_commit().is_some_and(|at| Instant::from_std(at) > renewed) => {}
             Ok(None) => {
                 let reason =
@@ -121,7 +138,7 @@ async fn renew_with_retries(
     let retry_delay = RETRY_DELAY.min(timing.grace_period / ATTEMPTS);
     while !timing.fails_fast || failures.disconnections < ATTEMPTS {
         let started = Instant::now();
-        let attempt = lease::renew(store, fence);
+        let attempt = lease::renew_for(store, fence, timing.shared_wait_interval);
         let (reason, delay) = match timeout_while_running(timing.attempt_timeout, attempt).await {
             Some(Ok(_)) => {
                 if failures.reason.is_some() {

@@ -230,6 +230,25 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
     active.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_renewals_lengthen_a_shared_lease() {
+    let spec = node_spec("PartyA").on_postgres();
+    let settings = "highAvailability { mode = hot-hot, updateInterval = 200, waitInterval = 2000 }";
+    let world = TestNetwork::new(vec![spec.with(settings)]).await;
+    let a = world.start("PartyA").await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    let delay = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_sleep(0.9); RETURN NULL; END';
+        CREATE TRIGGER slow BEFORE UPDATE OF present_since ON leases EXECUTE FUNCTION slow()";
+    world.sql("PartyA", delay).await;
+    until("the lease is longer", async || {
+        let leases = quorate_storage::lease::all(&store, "node").await.unwrap();
+        leases.iter().any(|lease| lease.wait_interval >= Duration::from_secs(4))
+    })
+    .await;
+    a.stop().await;
+}
+
 /// The database disk fills up after an instance acquires the lease and before it becomes active.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: waits while the write is retried"]

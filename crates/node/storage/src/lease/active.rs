@@ -1,17 +1,21 @@
 //! The operations on an active lease: renewal, profile changes and release.
 
+use std::time::{Duration, Instant};
+
 use quorate_flow::PartitionSet;
 use quorate_ledger::Timestamp;
-use tracing::info;
+use quorate_runtime::tasks::lock;
+use tracing::{info, warn};
 
 use super::events::{self, LossReason};
 use super::eviction::evicting;
+use super::expiry::micros;
 use super::fence::{Fence, fenced_error};
 use super::locking::{TAKEOVER_TIMEOUT, begin, update};
 use crate::Store;
 use crate::error::{Error, ErrorContext};
 use crate::options::Engine;
-use crate::sql::{int, values};
+use crate::sql::{Value, int, values};
 
 /// Renews the lease with a heartbeat and returns the database's time.
 ///
@@ -19,17 +23,46 @@ use crate::sql::{int, values};
 /// Returns [`Error::Fenced`] if the lease has been lost. After any other error, it is unknown
 /// whether this instance still holds the lease.
 pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
+    renew_for(store, fence, None).await
+}
+
+/// Like [`renew`]. A `wait_interval` replaces the time after which a shared lease lapses.
+pub async fn renew_for(
+    store: &Store,
+    fence: &Fence,
+    wait_interval: Option<Duration>,
+) -> Result<Timestamp, Error> {
+    let parameters = [fence.key()?, vec![Value::Int(wait_interval.map(micros))]].concat();
     let sql = "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1, present_since =
-                   CASE WHEN renewed_at + wait_interval > {now} THEN present_since ELSE {now} END
+                   CASE WHEN renewed_at + wait_interval > {now} THEN present_since ELSE {now} END,
+                   wait_interval = COALESCE($4, wait_interval)
                WHERE resource = $1 AND generation = $2 AND term = $3 AND released = 0
                RETURNING renewed_at";
     let mut control = store.database().control().await?;
     fail::fail_point!("lease::before_renewal");
-    let renewed = update(store, &mut control, "renewing the lease", sql, fence.key()?).await?;
+    let renewed = update(store, &mut control, "renewing the lease", sql, parameters).await?;
     fail::fail_point!("lease::after_renewal");
     match renewed {
         Some(row) => row.timestamp(0),
         None => Err(fenced_error(&mut control, fence).await),
+    }
+}
+
+/// Returns the factor by which this instance should lengthen its lease. It is 1 without overload.
+pub fn overload_factor(store: &Store) -> u32 {
+    lock(store.database().overload()).factor()
+}
+
+/// Adjusts [`overload_factor`] after a renewal that took `elapsed` of the `allowed` time.
+pub fn record_renewal(store: &Store, elapsed: Duration, allowed: Duration) {
+    let mut overload = lock(store.database().overload());
+    let before = overload.factor();
+    overload.record(elapsed, allowed, Instant::now());
+    let factor = overload.factor();
+    if factor > before {
+        warn!(factor, ?elapsed, "this host or the database is overloaded; lengthening the lease");
+    } else if factor < before {
+        info!(factor, "renewals are faster again; shortening the lease");
     }
 }
 

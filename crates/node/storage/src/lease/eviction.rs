@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
 use tracing::warn;
 
 use super::holder::ProcessIdentity;
@@ -82,11 +82,11 @@ pub(super) async fn evicting<T>(
 async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
     // The pooled connections may all be waiting for the stalled writer.
     if let Some(mut spare) = store.database().spares().control().await {
-        return terminate_sessions(&mut spare, ending).await;
+        return terminate_sessions(store, &mut spare, ending).await;
     }
     let mut connection = store.database().connect(ConnectionPurpose::Control).await?;
     let evicted = match &store.database().options().url {
-        DatabaseUrl::Postgres { .. } => terminate_sessions(&mut connection, ending).await,
+        DatabaseUrl::Postgres { .. } => terminate_sessions(store, &mut connection, ending).await,
         DatabaseUrl::Sqlite { path } => kill_process(&mut connection, path, ending).await,
     };
     connection.close().await;
@@ -96,14 +96,20 @@ async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
 /// Terminates a stalled holder of the write turn, and the sessions that lock the rows of `ending`.
 /// A row's `xmax` is the transaction that is updating it. Unlike `pg_blocking_pids`, it does not
 /// name the healthy sessions that are waiting for the same row.
-async fn terminate_sessions(connection: &mut Connection, ending: &[Lease]) -> Result<bool, Error> {
+async fn terminate_sessions(
+    store: &Store,
+    connection: &mut Connection,
+    ending: &[Lease],
+) -> Result<bool, Error> {
     let operation = "terminating a stalled writer's session";
     let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
                FROM pg_stat_activity
                WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM write_turn)
                    AND wait_event_type = 'Client'
                    AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond'";
-    let millis = STALL_TIMEOUT.as_millis() as i64;
+    // If this instance is overloaded, the holder is probably only slow too.
+    let factor = lock(store.database().overload()).factor();
+    let millis = (STALL_TIMEOUT * factor).as_millis() as i64;
     let parameters = values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME];
     let mut sessions = connection.fetch(operation, sql, parameters).await?;
     for lease in ending {

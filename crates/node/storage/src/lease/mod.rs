@@ -38,7 +38,9 @@ mod locking;
 mod rows;
 mod timeline;
 
-pub use active::{release, renew, set_profile, step_down};
+pub use active::{
+    overload_factor, record_renewal, release, renew, renew_for, set_profile, step_down,
+};
 pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
 pub use events::LossReason;
 pub(crate) use events::{record_gain, record_loss, record_restore};
