@@ -1082,6 +1082,60 @@ mod tests {
         assert!(start.elapsed() >= THROTTLE_DELAY * 10);
     }
 
+    /// Sends 500 concurrent guesses, and returns how many are answered within 5 s.
+    async fn answered_guesses(
+        authenticator: &Authenticator,
+        now: Instant,
+        user_and_address: fn(usize) -> (String, String),
+    ) -> usize {
+        let guesses = (0..500).map(user_and_address).map(|(user, address)| async move {
+            let connection = connection_from(&address);
+            let guess = authenticator.log_in(&connection, &user, "guess", GRPC_INTERFACE, now);
+            tokio::time::timeout(Duration::from_secs(5), guess).await.ok()
+        });
+        futures::future::join_all(guesses).await.into_iter().flatten().count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_connections_allow_no_more_guesses() {
+        let authenticator = authenticator_for(&["ops"]);
+        let now = Instant::now();
+        let one_prefix = |n: usize| (format!("user{n}"), format!("[2001:db8::{n}]:1"));
+        let answered = answered_guesses(&authenticator, now, one_prefix).await;
+        assert!((101..=130).contains(&answered), "{answered}");
+        login(&authenticator, "10.0.0.1", "ops", "pa:ss", now).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_addresses_allow_no_more_guesses() {
+        let authenticator = authenticator_for(&["ops"]);
+        let now = Instant::now();
+        let correct = |address| login(&authenticator, address, "ops", "pa:ss", now);
+        correct("10.0.0.1").unwrap();
+        correct("10.0.0.2").unwrap();
+        for _ in 0..KNOWN_ADDRESS_LIMIT.burst {
+            login(&authenticator, "10.0.0.2", "ops", "guess", now).unwrap_err();
+        }
+        let forged = |n: usize| ("ops".to_owned(), format!("[2001:db8:{n}::1]:1"));
+        let answered = answered_guesses(&authenticator, now, forged).await;
+        assert!((101..=130).contains(&answered), "{answered}");
+
+        // Filling the table of failures resets neither limit.
+        for n in 0..MAX_FAILURE_ENTRIES {
+            let address = format!("[2001:db9:{n}::1]");
+            login(&authenticator, &address, &format!("user{n}"), "guess", now).unwrap_err();
+        }
+        assert_eq!(correct("10.0.0.2"), Err(ErrorCode::TooManyAttempts));
+        assert_eq!(correct("10.0.0.3"), Err(ErrorCode::TooManyAttempts));
+        correct("10.0.0.1").unwrap();
+
+        let mut connection = connection_from("10.0.0.3:1");
+        authenticator.log_in(&connection, "ops", "pa:ss", GRPC_INTERFACE, now).await.unwrap();
+        connection.set_source(Client::Certificate(SecureHash::sha256(b"certificate")));
+        let certified = authenticator.log_in(&connection, "ops", "pa:ss", GRPC_INTERFACE, now);
+        certified.now_or_never().unwrap().unwrap();
+    }
+
     #[test]
     fn malformed_and_expensive_hashes_are_rejected() {
         let hash = PasswordHash::generate("secret").unwrap().to_string();
