@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -25,10 +25,6 @@ use quorate_runtime::tasks::{blocking, lock};
 use super::shares::Client;
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
-///
-/// Failures are counted per user and address. A global limit per user would let anyone who knows a
-/// user name delay all its logins. The cost is that an attacker with many addresses can use the limit
-/// of each.
 const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
 /// The limit on a user's failed logins from an address that the user has logged in from before.
 ///
@@ -38,6 +34,9 @@ const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration:
 /// The limit on failed logins from one address, across all user names. Users who have logged in
 /// from that address before are exempt.
 const PER_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
+/// The limit on a user's failed logins from all new addresses together, which may be forged. One
+/// address cannot exhaust it.
+const PER_NAME_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
 /// entry is evicted first.
 const MAX_FAILURE_ENTRIES: usize = 4096;
@@ -49,6 +48,8 @@ pub const MAX_CREDENTIAL_BYTES: usize = 1024;
 /// How long a login above a rate limit waits before its password is verified. It is well below the
 /// connect timeout of clients.
 const THROTTLE_DELAY: Duration = Duration::from_secs(2);
+/// The minimum interval between the delayed logins of one [`Queue`].
+const THROTTLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum duration of a failed login if any password is hashed. It hides whether the user
 /// exists only if the hash, including its time in the queue, takes less than this.
 const FAILED_LOGIN_DURATION: Duration = Duration::from_millis(250);
@@ -589,12 +590,24 @@ impl Authenticator {
         };
         let mut verified = self.verify(&attempt).await;
         if verified.as_ref().is_err_and(|error| error.code == ErrorCode::TooManyAttempts) {
-            tokio::time::sleep(THROTTLE_DELAY).await;
+            self.delay(&attempt).await;
             attempt.was_delayed = true;
             verified = self.verify(&attempt).await.or(verified);
         }
         let (user, permissions) = verified?;
         Ok(connection.caller(user, permissions, interface))
+    }
+
+    /// Waits until a throttled login may be verified. A cancelled login leaves its queues.
+    async fn delay(&self, attempt: &Attempt) {
+        tokio::time::sleep(THROTTLE_DELAY).await;
+        let queues = lock(&self.logins).queues_for(&attempt.user, &attempt.source);
+        let mut turns = Vec::new();
+        for queue in &queues {
+            turns.push(queue.lock().await);
+        }
+        tokio::time::sleep(THROTTLE_INTERVAL).await;
+        drop(turns);
     }
 
     async fn verify(&self, attempt: &Attempt) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
@@ -698,6 +711,23 @@ enum RateLimitKey {
     /// A user name at an address. The name is hashed because the client can send any text.
     User(SecureHash, Client),
     Source(Client),
+    /// A [`name_slot`] at any new address.
+    Name(u16),
+}
+
+/// A queue of delayed logins.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Queue {
+    Source(Client),
+    NewAddresses(u16),
+    KnownAddresses(u16),
+}
+
+/// Maps user names to so few values that their limits need no eviction. Unknown names are treated
+/// alike, so that the limits do not reveal which users exist.
+fn name_slot(name: &str) -> u16 {
+    let hash = SecureHash::sha256(name.as_bytes());
+    u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])
 }
 
 impl RateLimitKey {
@@ -717,17 +747,43 @@ struct LoginLimiter {
     order: VecDeque<RateLimitKey>,
     /// The (user, address) pairs of successful logins, with the most recent last.
     known: VecDeque<RateLimitKey>,
+    /// The waiting logins own the queues, so the connection limits bound their number.
+    queues: HashMap<Queue, Weak<tokio::sync::Mutex<()>>>,
 }
 
 impl LoginLimiter {
     /// Returns the keys and rate limits that apply to a login of `user` from `source`.
     fn limits_for(&self, user: &str, source: &Client) -> Vec<(RateLimitKey, RateLimit)> {
+        let any_address = RateLimitKey::Name(name_slot(user));
         let user = RateLimitKey::user(user, source);
         if self.known.contains(&user) {
             return vec![(user, KNOWN_ADDRESS_LIMIT)];
         }
         let any_user = RateLimitKey::Source(source.clone());
-        vec![(user, NEW_ADDRESS_LIMIT), (any_user, PER_ADDRESS_LIMIT)]
+        let mut limits = vec![(user, NEW_ADDRESS_LIMIT), (any_user, PER_ADDRESS_LIMIT)];
+        if matches!(source, Client::Address(_)) {
+            limits.push((any_address, PER_NAME_LIMIT));
+        }
+        limits
+    }
+
+    /// Returns the queues of a delayed login, in locking order. The source's is first, so that a
+    /// source has only one place in the user's.
+    fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
+        self.queues.retain(|_, queue| queue.strong_count() > 0);
+        let mut keys = vec![Queue::Source(source.clone())];
+        if matches!(source, Client::Address(_)) {
+            keys.push(match self.known.contains(&RateLimitKey::user(user, source)) {
+                true => Queue::KnownAddresses(name_slot(user)),
+                false => Queue::NewAddresses(name_slot(user)),
+            });
+        }
+        let queues = keys.into_iter().map(|key| {
+            let queue = self.queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+            self.queues.insert(key, Arc::downgrade(&queue));
+            queue
+        });
+        queues.collect()
     }
 
     /// Returns how long this login stays above a rate limit.
@@ -754,11 +810,16 @@ impl LoginLimiter {
 
     fn record_failure(&mut self, user: &str, source: &Client, now: Instant) {
         for (key, limit) in self.limits_for(user, source) {
-            if !self.failures.contains_key(&key) {
-                if self.failures.len() >= MAX_FAILURE_ENTRIES
+            if !matches!(key, RateLimitKey::Name(_)) && !self.failures.contains_key(&key) {
+                while self.order.len() >= MAX_FAILURE_ENTRIES
                     && let Some(oldest) = self.order.pop_front()
                 {
-                    self.failures.remove(&oldest);
+                    // No other limit covers a known address. They fill only part of the table.
+                    if self.known.contains(&oldest) {
+                        self.order.push_back(oldest);
+                    } else {
+                        self.failures.remove(&oldest);
+                    }
                 }
                 self.order.push_back(key.clone());
             }
@@ -1013,8 +1074,9 @@ mod tests {
     #[test]
     fn login_state_is_limited() {
         let authenticator = authenticator_for(&["ops"]);
-        let now = Instant::now();
+        let mut now = Instant::now();
         for n in 0..2 * MAX_FAILURE_ENTRIES {
+            now += PER_NAME_LIMIT.refill;
             let address = format!("10.{}.{}.1", n / 256, n % 256);
             let rejected = login(&authenticator, &address, "ops", "guess", now);
             assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
@@ -1024,7 +1086,7 @@ mod tests {
             login(&authenticator, &address, "ops", "pa:ss", now).unwrap();
         }
         let logins = authenticator.logins.lock().unwrap();
-        assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES + 1);
         assert_eq!(logins.order.len(), MAX_FAILURE_ENTRIES);
         assert_eq!(logins.known.len(), MAX_KNOWN_LOGINS);
     }
