@@ -248,8 +248,8 @@ async fn read_proxy_header(
         match ProxyHeader::parse(&received, ParseConfig::default()) {
             Ok((header, bytes)) => {
                 if let Some(address) = header.proxied_address() {
-                    connection.peer = address.source;
-                    connection.set_source(Client::at(address.source));
+                    connection.peer = quorate_runtime::net::canonical(address.source);
+                    connection.set_source(Client::at(connection.peer));
                 }
                 break bytes;
             }
