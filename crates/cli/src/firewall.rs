@@ -143,13 +143,14 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     let tasks = Tasks::new("");
     service::reopen_logs_on_sighup(&tasks)?;
     let metrics = Metrics::new();
+    let health = Health::new();
     let readiness = Readiness::new();
     if let Some(address) = &configuration.operations_address {
         let address = address.to_string();
         let server = in_use::retry_bind(|| Listener::bind("operations endpoint", &address)).await?;
         show!("Operations address                : {}", server.address());
         let operations = Operations {
-            health: Health::new(),
+            health: health.clone(),
             readiness: readiness.clone(),
             metrics: metrics.clone(),
             logs: control.with_token_in(&configuration.base_directory),
@@ -161,8 +162,9 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         };
         http::serve(server, &tasks, operations.router());
     }
-    let audit_log = RollingFile::open_audit(&audit_file)
+    let audit_log = RollingFile::open_audit(&audit_file, u64::MAX)
         .with_context(|| format!("cannot open the audit log {}", audit_file.display()))?;
+    audit_log.register_health(&health);
     let context = FirewallContext {
         clock: Clock::system(),
         entropy: Entropy::system(),

@@ -285,7 +285,10 @@ async fn serve(
             max_bytes: logging.max_file_bytes,
             max_rotated_files: logging.kept_files,
         }),
-        audit_file: Some(log_directory.join(format!("audit-{host}.jsonl"))),
+        audit_file: Some((
+            log_directory.join(format!("audit-{host}.jsonl")),
+            logging.max_audit_file_bytes,
+        )),
         layout: if logging.json { telemetry::Layout::Json } else { telemetry::Layout::Corda },
         metrics: None,
     })?;
@@ -310,6 +313,7 @@ async fn serve(
     service::reopen_logs_on_sighup(&tasks)?;
     let metrics = Metrics::new();
     let health = Health::new();
+    logs.register_health(&health);
     let readiness = Readiness::new();
     let console = ConsoleHost::new(quorate_console::node::router());
     if let Some(address) = &configuration.operations_address {

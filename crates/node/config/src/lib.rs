@@ -197,6 +197,8 @@ pub struct LoggingConfiguration {
     pub spec: LogSpec,
     /// The size in bytes at which the log file is rotated.
     pub max_file_bytes: u64,
+    /// The size in bytes at which the audit file is rotated before the end of the day.
+    pub max_audit_file_bytes: u64,
     /// The number of rotated log files to keep.
     pub kept_files: u32,
     /// Whether log lines are written as JSON.
@@ -778,11 +780,12 @@ fn logging(root: &Section<'_>) -> LoggingConfiguration {
     let spec = section.parsed_or::<LogSpec>("level", LogSpec::default());
     let max_file_bytes =
         section.bytes_or("maxFileSize", DEFAULT_MAX_FILE_BYTES, 64 * 1024..=1 << 40);
+    let max_audit_file_bytes = section.bytes_or("maxAuditFileSize", 1 << 40, 1 << 20..=1 << 40);
     let kept_files =
         section.integer_or("keptFiles", u64::from(DEFAULT_MAX_ROTATED_FILES), 1..=1000) as u32;
     let json = section.boolean_or("json", false);
     section.finish();
-    LoggingConfiguration { spec, max_file_bytes, kept_files, json }
+    LoggingConfiguration { spec, max_file_bytes, max_audit_file_bytes, kept_files, json }
 }
 
 #[cfg(test)]

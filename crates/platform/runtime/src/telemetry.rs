@@ -13,6 +13,7 @@
 //!
 //! The binary calls [`init`] once at startup. Tests use [`build`].
 
+mod audit_monitor;
 mod corda;
 mod fabric;
 mod filter;
@@ -32,6 +33,7 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::Metrics;
 use crate::metrics::families::IntCounterVec;
+use crate::operations::Health;
 use crate::tasks::lock;
 use filter::LevelFilterLayer;
 
@@ -61,8 +63,9 @@ pub struct Options {
     pub console: Option<Level>,
     /// The log file's path and rotation settings. `None` disables file output.
     pub file: Option<FileOptions>,
-    /// The file that receives a copy of each [audit record](AUDIT_TARGET), as a line of JSON.
-    pub audit_file: Option<PathBuf>,
+    /// The file that receives each [audit record](AUDIT_TARGET) as a line of JSON, and the size in
+    /// bytes at which it is rotated.
+    pub audit_file: Option<(PathBuf, u64)>,
     /// The format of each log line.
     pub layout: Layout,
     /// If set, log lines are counted by level in the metrics `logging_entries_checked` and
@@ -143,12 +146,20 @@ pub struct LogControl {
     spec: Arc<Mutex<LogSpec>>,
     filter: Option<reload::Handle<LevelFilterLayer, Registry>>,
     token_file: Option<PathBuf>,
+    audit_file: Option<Arc<RollingFile>>,
 }
 
 impl LogControl {
     /// Creates a handle that is not attached to any logger, for tests.
     pub fn detached() -> Self {
-        Self { spec: Arc::default(), filter: None, token_file: None }
+        Self { spec: Arc::default(), filter: None, token_file: None, audit_file: None }
+    }
+
+    /// Adds the check `audit-log` to `health`, if there is an audit file.
+    pub fn register_health(&self, health: &Health) {
+        if let Some(file) = &self.audit_file {
+            file.register_health(health);
+        }
     }
 
     /// Authorises `PUT /logspec` for clients that present the content of `logspec.token` in
@@ -235,17 +246,20 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
             Some(layer(Arc::new(writer), &options.layout))
         }
     };
-    let audit = match &options.audit_file {
+    let audit_file = match &options.audit_file {
         None => None,
-        Some(path) => {
-            let writer = RollingFile::open_audit(path)
+        Some((path, max_bytes)) => {
+            let writer = RollingFile::open_audit(path, *max_bytes)
                 .map_err(|source| Error::File { path: path.clone(), source })?;
-            let lines = tracing_subscriber::fmt::layer().with_writer(Arc::new(writer)).json();
-            Some(AuditLayer(
-                lines.flatten_event(true).with_current_span(false).with_span_list(false),
-            ))
+            Some(Arc::new(writer))
         }
     };
+    let audit = audit_file.as_ref().map(|file| {
+        // Reporting an error on a full standard error would panic. The health check reports it.
+        let lines = tracing_subscriber::fmt::layer().log_internal_errors(false);
+        let lines = lines.with_writer(Arc::clone(file)).json();
+        AuditLayer(lines.flatten_event(true).with_current_span(false).with_span_list(false))
+    });
     let counter_layer = options.metrics.as_ref().map(EntryCounterLayer::new);
     let subscriber =
         Registry::default().with(filter).with(counter_layer).with(console).with(audit).with(file);
@@ -253,6 +267,7 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
         spec: Arc::new(Mutex::new(options.spec.clone())),
         filter: Some(handle),
         token_file: None,
+        audit_file,
     };
     Ok((Dispatch::new(subscriber), control))
 }
@@ -371,7 +386,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         let options = Options {
-            audit_file: Some(path.clone()),
+            audit_file: Some((path.clone(), u64::MAX)),
             ..file_options(&dir.path().join("node.log"))
         };
         let (dispatch, control) = build(&options).unwrap();

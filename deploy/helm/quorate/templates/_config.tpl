@@ -13,6 +13,7 @@ dataSourceProperties.dataSource {
 {{- end }}
 
 {{- define "quorate.config.member" -}}
+logging.maxAuditFileSize = 5MiB
 operations.address = "0.0.0.0:10006"
 {{- with .Values.network }}
 {{- if eq (empty .url) (empty .configMap) }}

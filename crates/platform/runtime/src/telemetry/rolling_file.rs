@@ -6,15 +6,17 @@
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use rolling_file::{BasicRollingFileAppender, RollingConditionBasic};
 
 use super::FileOptions;
+use super::audit_monitor::AuditMonitor;
+use crate::operations::Health;
 use crate::tasks::lock;
 
-/// The number of rotated audit files to keep. Each covers at least one day.
+/// The number of rotated audit files to keep.
 const KEPT_AUDIT_FILES: u32 = 400;
 
 /// The number of calls of [`reopen_files`]. Like the signal that causes them, it is process-wide.
@@ -33,6 +35,7 @@ pub struct RollingFile {
     path: PathBuf,
     kept_files: u32,
     file: Mutex<OpenFile>,
+    monitor: Option<Arc<AuditMonitor>>,
 }
 
 #[derive(Debug)]
@@ -68,18 +71,27 @@ impl RollingFile {
         Self::new(&options.path, condition, options.max_rotated_files)
     }
 
-    /// Opens an audit log. It is rotated daily, because with a size limit a client could delete
-    /// old records by causing new ones.
+    /// Opens an audit log. It is synced every second, and rotated daily and at `max_bytes`. With a
+    /// low limit, a client can displace old records by causing new ones.
     ///
     /// # Errors
     /// Fails like [`Self::open`].
-    pub fn open_audit(path: &Path) -> io::Result<Self> {
-        Self::new(path, RollingConditionBasic::new().daily(), KEPT_AUDIT_FILES)
+    pub fn open_audit(path: &Path, max_bytes: u64) -> io::Result<Self> {
+        let condition = RollingConditionBasic::new().daily().max_size(max_bytes);
+        let file = Self::new(path, condition, KEPT_AUDIT_FILES)?;
+        Ok(Self { monitor: Some(AuditMonitor::start(path)?), ..file })
+    }
+
+    /// Adds the check `audit-log` to `health`, if this is an audit log.
+    pub fn register_health(&self, health: &Health) {
+        if let Some(monitor) = &self.monitor {
+            Arc::clone(monitor).register(health);
+        }
     }
 
     fn new(path: &Path, condition: RollingConditionBasic, kept_files: u32) -> io::Result<Self> {
         let file = Mutex::new(OpenFile::new(path, condition, kept_files)?);
-        Ok(Self { path: path.to_owned(), kept_files, file })
+        Ok(Self { path: path.to_owned(), kept_files, file, monitor: None })
     }
 
     /// Writes one line, which must include its trailing newline.
@@ -95,7 +107,11 @@ impl RollingFile {
                 *file = reopened;
             }
         }
-        file.appender.write_all(line)
+        let result = file.appender.write_all(line);
+        if let Some(monitor) = &self.monitor {
+            monitor.record_write(&result);
+        }
+        result
     }
 }
 
