@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use axum::Router;
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -57,7 +57,7 @@ pub fn serve_with<S, F>(
         let owner = owner.clone();
         let handshake = handshake(tcp);
         Some(async move {
-            let connection = Box::pin(serve_connection(handshake, owner.shutdown()));
+            let connection = Box::pin(serve_connection(handshake, peer, owner.shutdown()));
             match slot.run(connection).await {
                 Ok(Ok(())) => {}
                 Ok(Err(reason)) => tracing::debug!(%peer, %reason, "HTTP connection closed early"),
@@ -67,6 +67,10 @@ pub fn serve_with<S, F>(
     };
     tasks.spawn_essential("accept", listener.serve(tasks.clone(), admit));
 }
+
+/// A request extension with the remote address of the connection.
+#[derive(Clone, Copy)]
+pub(crate) struct ClientAddress(pub(crate) SocketAddr);
 
 /// The reason why an HTTP connection closed abnormally. The client is usually the cause.
 #[derive(Debug, thiserror::Error)]
@@ -80,6 +84,7 @@ enum ConnectionError {
 /// Serves one HTTP connection until the client disconnects or shutdown is requested.
 async fn serve_connection<S>(
     handshake: impl Future<Output = Option<(S, Router)>>,
+    peer: SocketAddr,
     shutdown: &Shutdown,
 ) -> Result<(), ConnectionError>
 where
@@ -88,6 +93,7 @@ where
     let Some((stream, router)) = shutdown.run(handshake).await.flatten() else {
         return Ok(());
     };
+    let router = router.layer(Extension(ClientAddress(peer)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)

@@ -37,6 +37,7 @@ use futures::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use crate::http::ClientAddress;
 use crate::listener::{BindError, Listener};
 use crate::tasks::{error_chain, lock};
 use crate::telemetry::{AUDIT_TARGET, LogControl, MIN_TOKEN_BYTES};
@@ -388,6 +389,7 @@ struct LogSpecRequest {
 }
 
 async fn write_logspec(State(operations): Shared, request: Request) -> Response {
+    let origin = request.extensions().get::<ClientAddress>().map(|client| client.0.to_string());
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
     let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
         Ok(Ok(body)) => body,
@@ -418,7 +420,7 @@ async fn write_logspec(State(operations): Shared, request: Request) -> Response 
     };
     match request.spec.parse() {
         Ok(spec) => {
-            tracing::info!(target: AUDIT_TARGET, %spec, "log levels changed with logspec.token");
+            tracing::info!(target: AUDIT_TARGET, %spec, origin, "log levels changed with logspec.token");
             operations.logs.set(spec);
             let loggers = operations.logs.unmatched_loggers();
             if !loggers.is_empty() {
