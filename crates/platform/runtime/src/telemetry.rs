@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use tracing::level_filters::LevelFilter;
-use tracing::{Dispatch, Event, Subscriber};
+use tracing::{Dispatch, Event, Subscriber, span};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{Layer, Registry, reload};
 
@@ -243,7 +243,7 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
         Some(file) => {
             let writer = RollingFile::open(file)
                 .map_err(|source| Error::File { path: file.path.clone(), source })?;
-            Some(layer(Arc::new(writer), &options.layout))
+            Some(WithoutAttribution(layer(Arc::new(writer), &options.layout)))
         }
     };
     let audit_file = match &options.audit_file {
@@ -298,6 +298,26 @@ struct AuditLayer<L>(L);
 impl<S: Subscriber, L: Layer<S>> Layer<S> for AuditLayer<L> {
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         if event.metadata().target() == AUDIT_TARGET {
+            self.0.on_event(event, context);
+        }
+    }
+}
+
+/// Hides the audit records of flows from a layer, because each payment causes several.
+struct WithoutAttribution<L>(L);
+
+impl<S: Subscriber, L: Layer<S>> Layer<S> for WithoutAttribution<L> {
+    fn on_new_span(&self, fields: &span::Attributes<'_>, id: &span::Id, context: Context<'_, S>) {
+        self.0.on_new_span(fields, id, context);
+    }
+
+    fn on_record(&self, id: &span::Id, values: &span::Record<'_>, context: Context<'_, S>) {
+        self.0.on_record(id, values, context);
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        let metadata = event.metadata();
+        if metadata.target() != AUDIT_TARGET || metadata.fields().field("started_by").is_none() {
             self.0.on_event(event, context);
         }
     }
@@ -393,10 +413,11 @@ mod tests {
         tracing::dispatcher::with_default(&dispatch, || {
             for spec in ["debug", "off", "quorate.audit=off:info"] {
                 control.set(spec.parse().unwrap());
-                tracing::info!(target: AUDIT_TARGET, user = "ops", "RPC");
+                tracing::info!(target: AUDIT_TARGET, user = "ops", started_by = "ops", "starting");
                 tracing::error!("not an audit record");
             }
         });
+        assert!(!lines(&dir.path().join("node.log")).concat().contains("started_by"));
         let lines = lines(&path);
         assert_eq!(lines.len(), 3, "{lines:?}");
         assert!(lines.iter().all(|line| line.contains(r#""user":"ops""#)), "{lines:?}");

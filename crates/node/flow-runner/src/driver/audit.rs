@@ -31,11 +31,10 @@ pub(super) fn log_step(machine: &Machine, step: &StepCommit) {
 
 /// Records that a flow is about to perform `action`.
 pub(super) fn log(machine: &Machine, flow: FlowId, tx: Option<TxId>, action: &str) {
-    let view = machine.view(flow);
-    let view = view.as_ref();
+    let start = machine.start_record(flow);
     let tx = tx.map(tracing::field::display);
-    let started_by = view.map(|view| started_by(&view.origin));
-    let class = view.map(|view| view.class.as_str());
-    let client_id = view.and_then(|view| view.client_id.as_ref()).map(ClientId::as_str);
+    let started_by = start.map(|start| started_by(&start.origin));
+    let class = start.map(|start| start.class.as_str());
+    let client_id = start.and_then(|start| start.client_id.as_ref()).map(ClientId::as_str);
     tracing::info!(target: AUDIT_TARGET, tx, %flow, started_by, class, client_id, "{action}");
 }

@@ -333,6 +333,11 @@ impl Machine {
         self.flows.get(flow).map(FlowInstance::view)
     }
 
+    /// Returns how a flow was started. Unlike [`Self::view`], it copies nothing.
+    pub fn start_record(&self, flow: FlowId) -> Option<&crate::commit::FlowStart> {
+        self.flows.get(flow).map(FlowInstance::start_record)
+    }
+
     /// Returns the transactions that flows are working on. Paused and hospitalised flows do not
     /// count.
     pub fn active_transactions(&self) -> impl Iterator<Item = TxId> + '_ {

@@ -926,6 +926,10 @@ impl FlowInstance {
         }
     }
 
+    pub(super) fn start_record(&self) -> &FlowStart {
+        &self.start
+    }
+
     /// Reads the flow's header (sessions, deadline, etc.) from memory, or else from its last
     /// checkpoint. Returns `None` if the header is unreadable.
     fn with_header<R>(&self, read: impl FnOnce(&FlowHeader) -> R) -> Option<R> {
