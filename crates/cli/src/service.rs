@@ -1,6 +1,8 @@
 //! The interface between a server process and whatever runs it: exit codes, signals, systemd
 //! notifications, reserved environment variables and console output at startup.
 
+use std::io::IsTerminal as _;
+
 use anyhow::Result;
 use quorate_runtime::config::DecodeSummary;
 use quorate_runtime::telemetry::{self, AUDIT_TARGET};
@@ -60,8 +62,16 @@ pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
     Ok(())
 }
 
-/// Reopens the log files whenever the process receives SIGHUP.
+/// Returns whether SIGHUP means that the process's terminal has closed. Call it at startup.
+pub(crate) fn stops_on_sighup() -> bool {
+    std::io::stdout().is_terminal()
+}
+
+/// Reopens the log files whenever the process receives SIGHUP, unless it [`stops_on_sighup`].
 pub(crate) fn reopen_logs_on_sighup(tasks: &Tasks) -> Result<()> {
+    if stops_on_sighup() {
+        return Ok(());
+    }
     let mut hangup = signal(SignalKind::hangup())?;
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("reopen logs", async move {

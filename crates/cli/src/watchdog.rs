@@ -156,6 +156,7 @@ async fn supervise(
 ) -> Result<Outcome> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let stops_on_sighup = crate::service::stops_on_sighup();
     let mut hangup = signal(SignalKind::hangup())?;
     let mut supervisor = Supervisor::new(limits);
     let started_at = Instant::now();
@@ -178,8 +179,11 @@ async fn supervise(
             _ = terminate.recv() => Event::Stop,
             _ = interrupt.recv() => Event::Stop,
             _ = hangup.recv() => {
-                send_signal(child.as_ref(), Signal::HUP);
-                continue;
+                if !stops_on_sighup {
+                    send_signal(child.as_ref(), Signal::HUP);
+                    continue;
+                }
+                Event::Stop
             }
         };
         let mut events = vec![event];
