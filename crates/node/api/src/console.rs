@@ -75,7 +75,8 @@ impl ConsoleHost {
         timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await.ok()?.ok()?;
         let tls = self.backend.get().and_then(|backend| backend.tls.as_ref());
         let tls = tls.filter(|_| first == [TLS_HANDSHAKE]);
-        let mut connection = Connection::new(tcp.peer_addr().map(quorate_runtime::net::canonical).ok()?);
+        let mut connection =
+            Connection::new(tcp.peer_addr().map(quorate_runtime::net::canonical).ok()?);
         let stream = handshake(tcp, false, tls, &mut connection).await.ok()?;
         Some((stream, router.layer(Extension(connection))))
     }

@@ -133,7 +133,8 @@ impl Reporter {
         status: &ServiceStatus,
         revocation: &PendingRevocation,
     ) {
-        let errors = Vec::from_iter(status.outage(prepared).into_iter().chain(status.keys.failure()));
+        let errors =
+            Vec::from_iter(status.outage(prepared).into_iter().chain(status.keys.failure()));
         // Reads continue under a table lock, and no other instance is better placed.
         let is_lock = |error: &_| matches!(error, NodeError::Outage(it) if it.is_table_locked);
         let mut report = self.report(errors.iter().all(is_lock), "active");
