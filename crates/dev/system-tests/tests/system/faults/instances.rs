@@ -57,17 +57,38 @@ impl Traffic {
 
     /// Like [`Self::start`], with a client for PartyB of the caller's choice.
     async fn with_client(network: &Network, client: Client) -> Result<Self> {
+        Self::new(network, client, Load::at_rate).await
+    }
+
+    /// Like [`Self::start`], but a payment may fail. The audit checks that it then moved no cash.
+    pub(super) async fn tolerant(network: &Network) -> Result<Self> {
+        Self::new(network, network.client("PartyB")?, Load::tolerant).await
+    }
+
+    async fn new(
+        network: &Network,
+        client: Client,
+        load: fn(Payer, usize, Duration) -> Load,
+    ) -> Result<Self> {
         let payers = [
             Payer::new(network, "PartyA", "PartyB", COINS).await?,
             Payer::with_client(client, network, "PartyB", "PartyA", COINS).await?,
         ];
-        let loads = payers.clone().map(|payer| Load::at_rate(payer, IN_FLIGHT, PAYMENT_INTERVAL));
+        let loads = payers.clone().map(|payer| load(payer, IN_FLIGHT, PAYMENT_INTERVAL));
         Ok(Self { payers, loads })
     }
 
     /// Applies [`settle`] to the payments in both directions.
     pub(super) async fn settle(&self) -> Result<Duration> {
         settle(&self.loads).await
+    }
+
+    /// Waits until the running payments have ended, and later ones succeed in both directions.
+    pub(super) async fn wait_for_successes(&self) -> Result<()> {
+        self.settle().await?;
+        let [a, b] = &self.loads;
+        tokio::try_join!(a.wait_for_payments(2), b.wait_for_payments(2))?;
+        Ok(())
     }
 
     /// Returns the label of the instance to which PartyB's client is connected.

@@ -27,6 +27,7 @@ mod recovery;
 mod restart;
 mod standby;
 pub(crate) mod support;
+mod table;
 mod upgrade;
 mod waiting;
 mod workers;

@@ -1,0 +1,263 @@
+//! The failure table of the operator's guide, with one test per row.
+//!
+//! Where a healthy instance exists, payments continue. Otherwise health names the cause in time.
+//! No running process fails its liveness probe, service returns when the fault ends, and the books
+//! are exact. A new kind of fault also needs a variant of [`Fault`].
+
+mod injection;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
+use quorate_devtools::local_network::LocalNode;
+use quorate_testkit::machine;
+use quorate_testkit::poll::within;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::injection::{Fault, LEASE, Scenario, Target};
+use crate::faults::instances::Traffic;
+use crate::faults::support::network::Network;
+use crate::faults::support::{TIMEOUT, ensure_contains};
+
+const GUIDE: &str = include_str!("../../../../../../docs/how-to/operate-a-node.md");
+
+/// A request for health that starts within this time must name the fault.
+const DETECTION_LIMIT: Duration = Duration::from_secs(10);
+/// Every fault outlasts a lease.
+const MIN_FAULT_DURATION: Duration = LEASE.saturating_add(Duration::from_secs(2));
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of consecutive samples that must show a stuck flow. They span a retry of the flow.
+const STUCK_SAMPLES: usize = 8;
+
+/// Every write transaction updates `leases`.
+const FILL_DISK: &str = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql
+    AS $$BEGIN RAISE disk_full USING MESSAGE = 'No space left on device'; END$$;
+    CREATE TRIGGER no_room BEFORE UPDATE ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
+const FREE_DISK: &str = "DROP FUNCTION no_room CASCADE";
+
+/// What must happen while a fault lasts.
+#[derive(Debug, Clone, Copy)]
+enum Outcome {
+    /// Running and new payments complete in both directions.
+    Continues,
+    /// On every instance of the target, `/healthz` has this text in a `component: reason`.
+    Names(&'static str),
+    /// The target has no process that could respond, so PartyA reports its waiting flows.
+    Stuck,
+}
+
+/// Declares `ROWS` and a test for each row. The target selects the runner through its `check`.
+macro_rules! table {
+    ($($name:ident: $text:literal, $target:expr, $fault:expr => $outcome:expr;)*) => {
+        const ROWS: &[(&str, Outcome)] = {
+            use Outcome::*;
+            &[$(($text, $outcome)),*]
+        };
+        $(
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "full tier: waits for leases and health checks"]
+            async fn $name() -> Result<()> {
+                use self::{Fault::*, Outcome::*, Target::*};
+                let _machine = machine::shared();
+                $target.check($fault, $outcome).await
+            }
+        )*
+    };
+}
+
+table! {
+    hot_hot_hangs_on_full_server:
+        "A hot-hot instance hangs while PostgreSQL has no free connection",
+        HotHot, FreezeOnFullServer => Continues;
+    hot_warm_hangs_on_full_server:
+        "A hot-warm instance hangs while PostgreSQL has no free connection",
+        HotWarm, FreezeOnFullServer => Continues;
+    hot_hot_is_killed:
+        "A hot-hot instance is killed",
+        HotHot, Kill => Continues;
+    hot_warm_is_killed:
+        "A hot-warm instance is killed",
+        HotWarm, Kill => Continues;
+    hot_cold_hangs:
+        "A hot-cold instance hangs",
+        HotCold, Freeze => Continues;
+    hot_hot_loses_database:
+        "A hot-hot instance gets no response from the database",
+        HotHot, DatabaseSilent => Continues;
+    hot_warm_loses_database:
+        "A hot-warm instance cannot connect to the database",
+        HotWarm, DatabaseCut => Continues;
+    worker_is_killed:
+        "One of two notary workers is killed",
+        Worker, Kill => Continues;
+    worker_hangs:
+        "One of two notary workers hangs",
+        Worker, Freeze => Continues;
+    worker_loses_database:
+        "One of two notary workers cannot connect to its databases",
+        Worker, DatabaseCut => Continues;
+    vault_is_locked:
+        "A session locks a table of the vault",
+        HotHot, Lock("partyb", "vault_states") => Names("table vault_states");
+    outbox_is_locked:
+        "A session locks the queue of outgoing messages",
+        Single, Lock("partyb", "outbox") => Names("table outbox");
+    spent_states_are_locked:
+        "A session locks the notary workers' spent states",
+        Worker, Lock("shared", "notary_states") => Names("table notary_states");
+    database_crashes:
+        "The database server crashes",
+        HotWarm, DatabaseCrash => Names("cannot connect to the database");
+    notary_loses_database:
+        "The only notary gets no response from the database",
+        Notary, DatabaseSilent => Names("database:");
+    database_disk_is_full:
+        "The database's disk is full",
+        Single, Sql(FILL_DISK, FREE_DISK) => Names("No space left on device");
+    address_is_closed:
+        "Nothing listens at the advertised address",
+        Single, AddressClosed => Names("does not respond at an advertised address");
+    notary_has_wrong_kind:
+        "The notary's kind contradicts the network parameters",
+        Notary, Setting("notary.validating = true") => Names("notary.validating contradicts");
+    only_instance_is_paused:
+        "The only instance of a node is paused for longer than its lease",
+        NoStandby, Freeze => Stuck;
+    only_notary_is_killed:
+        "The only notary is killed",
+        Notary, Kill => Stuck;
+}
+
+#[test]
+fn guide_has_the_same_rows() {
+    let mut expected = String::from("| Fault | Outcome |\n|---|---|\n");
+    for (fault, outcome) in ROWS {
+        let outcome = match outcome {
+            Outcome::Continues => "Payments continue".to_owned(),
+            Outcome::Names(cause) => format!("Health reports `{cause}`"),
+            Outcome::Stuck => "Peers count waiting payments in `quorate_flows_stuck`".to_owned(),
+        };
+        expected += &format!("| {fault} | {outcome} |\n");
+    }
+    expected.push('\n');
+    assert!(GUIDE.contains(&expected), "operate-a-node.md must contain:\n{expected}");
+}
+
+impl Target {
+    async fn check(self, fault: Fault, outcome: Outcome) -> Result<()> {
+        let mut scenario = Scenario::launch(self, fault).await?;
+        let traffic = match fault {
+            // A misconfigured node may reject payments. Other faults may only delay them.
+            Fault::Setting(_) => Traffic::tolerant(&scenario.network).await?,
+            _ => Traffic::start(&scenario.network).await?,
+        };
+        wait_for_service(&scenario.network, &traffic).await.context("before the fault")?;
+        let victim = match self {
+            Self::HotCold | Self::HotWarm | Self::HotHot => {
+                traffic.serving_instance(&scenario.network).await?
+            }
+            _ => scenario.network.nodes[0].label.clone(),
+        };
+
+        scenario.begin_fault(&victim).await?;
+        let network = &scenario.network;
+        let earliest_end = Instant::now() + MIN_FAULT_DURATION;
+        let observe = async {
+            outcome.check(network, &traffic).await?;
+            sleep_until(earliest_end).await;
+            anyhow::Ok(())
+        };
+        let running = network.nodes.iter().filter(|it| it.label != victim || !fault.stops_victim());
+        let result = tokio::select! {
+            observed = observe => observed,
+            probed = try_join_all(running.map(probe_liveness)) => probed.map(drop),
+        };
+        result.context("during the fault")?;
+
+        scenario.end_fault(&victim).await?;
+        let network = &scenario.network;
+        wait_for_service(network, &traffic).await.context("after the fault")?;
+        traffic.audit(network).await?;
+        if self == Self::HotHot {
+            network.wait_until_balanced("PartyB").await?;
+        }
+        scenario.network.finish().await
+    }
+}
+
+impl Outcome {
+    async fn check(self, network: &Network, traffic: &Traffic) -> Result<()> {
+        match self {
+            Self::Continues => traffic.wait_for_successes().await?,
+            Self::Names(cause) => {
+                let instances = network.instances(network.nodes[0].organisation);
+                try_join_all(instances.map(|node| wait_for_cause(node, cause))).await?;
+            }
+            Self::Stuck => {
+                let payer = network.instances("PartyA").next().context("no PartyA")?;
+                within(DETECTION_LIMIT, "a flow is stuck", async || check_stuck(payer).await)
+                    .await?;
+                for _ in 0..STUCK_SAMPLES {
+                    sleep(PROBE_INTERVAL).await;
+                    check_stuck(payer).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn wait_for_cause(node: &LocalNode, cause: &str) -> Result<()> {
+    let description = format!("{} names the cause", node.label);
+    let named = within(DETECTION_LIMIT, &description, async || {
+        ensure_contains(&failed_checks(node).await?, &[cause])
+    });
+    Ok(named.await?)
+}
+
+/// Returns a line of `component: reason` for each failed health check.
+async fn failed_checks(node: &LocalNode) -> Result<String> {
+    let (status, body) = node.get("/healthz").await?;
+    let report: Value = serde_json::from_str(&body)?;
+    let mut lines = String::new();
+    for check in report["failed_checks"].as_array().into_iter().flatten() {
+        let component = check["component"].as_str().unwrap_or_default();
+        lines += &format!("{component}: {}\n", check["reason"]);
+    }
+    ensure!(lines.is_empty() == (status == 200), "status {status} with {body}");
+    Ok(lines)
+}
+
+async fn check_stuck(node: &LocalNode) -> Result<()> {
+    let (_, metrics) = node.get("/metrics").await?;
+    let stuck = metrics.lines().find_map(|line| line.strip_prefix("quorate_flows_stuck "));
+    ensure!(stuck.is_some_and(|count| count != "0"), "quorate_flows_stuck is {stuck:?}");
+    Ok(())
+}
+
+/// Polls the liveness URL that the guide recommends. Returns only if a probe fails.
+async fn probe_liveness(node: &LocalNode) -> Result<()> {
+    let query = GUIDE.split('`').find(|code| code.starts_with("?exclude="));
+    let page = format!("/healthz{}", query.context("the guide has no liveness URL")?);
+    loop {
+        let (status, body) = node.get(&page).await.with_context(|| node.tail())?;
+        ensure!(status == 200, "{} fails its liveness probe: {body}", node.label);
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Waits until payments succeed and every instance is healthy.
+async fn wait_for_service(network: &Network, traffic: &Traffic) -> Result<()> {
+    traffic.wait_for_successes().await?;
+    for node in &network.nodes {
+        within(TIMEOUT, &format!("{} is healthy", node.label), async || {
+            let failures = failed_checks(node).await?;
+            ensure!(failures.is_empty(), "{failures}");
+            anyhow::Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,207 @@
+//! Starts the network of a row, and begins and ends its fault.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use quorate_devtools::local_network::{Engine, Mode, NodeSpec, Role};
+use quorate_testkit::ports::free_port;
+use quorate_testkit::postgres::Postgres;
+use quorate_testkit::proxy::Proxy;
+use rustix::process::Signal;
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+
+use crate::faults::support::network::Network;
+
+/// Long enough that the load of other tests ends no term.
+pub(super) const LEASE: Duration = Duration::from_secs(5);
+
+/// Longer than the interval at which an instance probes its advertised addresses.
+const ADDRESS_PROBE_DELAY: Duration = Duration::from_secs(4);
+
+/// A flow retries before it counts as stuck, so a retry that resets its waiting time is detected.
+const FLOW_SETTINGS: &str = "flowTimeout { timeout = 1 s, maxRestartCount = 2 }
+    flowMonitorPeriodMillis = 500, flowMonitorSuspensionLoggingThresholdMillis = 4000";
+
+/// The node of which one instance, the victim, suffers the fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    Single,
+    /// A hot-cold instance without a standby. Unlike `Single`, it can have a short lease.
+    NoStandby,
+    HotCold,
+    HotWarm,
+    HotHot,
+    Notary,
+    /// One of two notary workers.
+    Worker,
+}
+
+impl Target {
+    /// Returns the nodes of the network. The first is the target.
+    fn plan(self) -> Vec<NodeSpec> {
+        let single = NodeSpec::single;
+        let worker = |name| NodeSpec { role: Role::NotaryWorker, ..NodeSpec::single(name) };
+        let party_b = |mode, count| NodeSpec::in_mode("PartyB", mode, count);
+        let mut plan = match self {
+            Self::Single => vec![single("PartyB"), single("Notary")],
+            Self::NoStandby => {
+                let lease = format!(
+                    "enterpriseConfiguration.mutualExclusionConfiguration {{ on = true, \
+                     machineName = one, updateInterval = 500, waitInterval = {} }}",
+                    LEASE.as_millis()
+                );
+                vec![single("PartyB").with_config(&lease), single("Notary")]
+            }
+            Self::HotCold => vec![party_b(Mode::HotCold, 2), single("Notary")],
+            Self::HotWarm => vec![party_b(Mode::HotWarm, 2), single("Notary")],
+            Self::HotHot => vec![party_b(Mode::HotHot, 3), single("Notary")],
+            Self::Notary => vec![single("Notary"), single("PartyB")],
+            Self::Worker => vec![worker("Worker1"), worker("Worker2"), single("PartyB")],
+        };
+        plan[0].wait_interval = LEASE;
+        plan.push(single("PartyA").with_config(FLOW_SETTINGS));
+        plan
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    Freeze,
+    /// Another client takes every free connection of the server, and then the victim freezes.
+    FreezeOnFullServer,
+    /// The victim's connections to PostgreSQL are closed.
+    DatabaseCut,
+    /// The victim's connections to PostgreSQL deliver nothing.
+    DatabaseSilent,
+    DatabaseCrash,
+    /// A session holds the lock that `CREATE INDEX` takes, in this database and on this table.
+    Lock(&'static str, &'static str),
+    /// Statements that begin and end the fault in PartyB's database.
+    Sql(&'static str, &'static str),
+    /// The load balancer at the advertised address stops.
+    AddressClosed,
+    /// The victim restarts with this setting, and later without it.
+    Setting(&'static str),
+}
+
+impl Fault {
+    pub(super) fn stops_victim(self) -> bool {
+        matches!(self, Self::Kill | Self::Freeze | Self::FreezeOnFullServer)
+    }
+}
+
+/// A running network and the resources of its fault.
+pub(super) struct Scenario {
+    pub(super) network: Network,
+    target: Target,
+    fault: Fault,
+    server: Arc<Postgres>,
+    sessions: Vec<PgConnection>,
+    balancer_port: u16,
+    balancer: Option<Proxy>,
+}
+
+impl Scenario {
+    pub(super) async fn launch(target: Target, fault: Fault) -> Result<Self> {
+        let mut plan = target.plan();
+        let organisation = plan[0].organisation;
+        let balancer_port = free_port();
+        let has_balancer = fault == Fault::AddressClosed;
+        plan[0].advertised = has_balancer.then(|| vec![balancer_port]);
+        let mut network = Network::new(Engine::Postgres, &plan)?;
+        if matches!(fault, Fault::DatabaseCut | Fault::DatabaseSilent) {
+            network.add_database_proxies(organisation)?;
+        }
+        let p2p = network.node(organisation).ports.p2p;
+        let balancer = has_balancer.then(|| Proxy::start_on(balancer_port, p2p)).transpose()?;
+        network.start().await?;
+        if target == Target::HotHot {
+            network.wait_until_balanced(organisation).await?;
+        }
+        let server = network.postgres.clone().context("no server")?;
+        Ok(Self { network, target, fault, server, sessions: Vec::new(), balancer_port, balancer })
+    }
+
+    pub(super) async fn begin_fault(&mut self, victim: &str) -> Result<()> {
+        match self.fault {
+            Fault::Kill => self.network.node(victim).kill()?,
+            Fault::Freeze => self.network.node(victim).signal(Signal::STOP)?,
+            Fault::FreezeOnFullServer => {
+                self.take_all_connections().await?;
+                self.network.node(victim).signal(Signal::STOP)?;
+            }
+            Fault::DatabaseCut => self.network.database_proxy(victim).cut(),
+            Fault::DatabaseSilent => self.network.database_proxy(victim).silence(),
+            Fault::DatabaseCrash => block_in_place(|| self.server.kill())?,
+            Fault::Lock(database, table) => {
+                let mut session = PgConnection::connect(&self.server.url(database)).await?;
+                let sql = format!("BEGIN; LOCK TABLE {table} IN SHARE MODE");
+                sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut session).await?;
+                self.sessions.push(session);
+            }
+            Fault::Sql(begin, _) => self.execute(begin)?,
+            Fault::AddressClosed => {
+                // An address that only peers have ever reached is attributed to NAT.
+                sleep(ADDRESS_PROBE_DELAY).await;
+                drop(self.balancer.take());
+            }
+            Fault::Setting(setting) => self.restart_with(victim, setting).await?,
+        }
+        Ok(())
+    }
+
+    /// Removes the cause. Restarts the victim only where a supervisor or an operator has to.
+    pub(super) async fn end_fault(&mut self, victim: &str) -> Result<()> {
+        match self.fault {
+            Fault::Kill => self.network.node(victim).spawn()?,
+            Fault::Freeze | Fault::FreezeOnFullServer => {
+                self.sessions.clear();
+                let node = self.network.node(victim);
+                node.signal(Signal::CONT)?;
+                if self.target == Target::HotCold {
+                    node.wait_for_exit().await?;
+                    node.spawn()?;
+                }
+            }
+            Fault::DatabaseCut | Fault::DatabaseSilent => {
+                self.network.database_proxy(victim).resume();
+            }
+            Fault::DatabaseCrash => block_in_place(|| self.server.ensure_running())?,
+            Fault::Lock(..) => self.sessions.clear(),
+            Fault::Sql(_, end) => self.execute(end)?,
+            Fault::AddressClosed => {
+                let p2p = self.network.node(victim).ports.p2p;
+                self.balancer = Some(Proxy::start_on(self.balancer_port, p2p)?);
+            }
+            Fault::Setting(_) => self.restart_with(victim, "").await?,
+        }
+        Ok(())
+    }
+
+    async fn take_all_connections(&mut self) -> Result<()> {
+        let url = self.server.url("postgres");
+        loop {
+            match PgConnection::connect(&url).await {
+                Ok(session) => self.sessions.push(session),
+                Err(error) if error.to_string().contains("too many clients") => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    fn execute(&self, sql: &str) -> Result<()> {
+        block_in_place(|| self.server.psql("partyb", sql))?;
+        Ok(())
+    }
+
+    async fn restart_with(&mut self, victim: &str, setting: &str) -> Result<()> {
+        let node = self.network.node(victim);
+        node.kill()?;
+        node.configure(&format!("{}\n{setting}\n", node.configuration))?;
+        node.start().await.map(drop)
+    }
+}
