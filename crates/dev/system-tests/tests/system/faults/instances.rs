@@ -91,6 +91,11 @@ impl Traffic {
         Ok(())
     }
 
+    /// Returns the numbers of payments that PartyA and PartyB have made so far.
+    pub(super) fn counts(&self) -> [u64; 2] {
+        self.loads.each_ref().map(Load::count)
+    }
+
     /// Returns the label of the instance to which PartyB's client is connected.
     pub(super) async fn serving_instance(&self, network: &Network) -> Result<String> {
         let name = self.payers[1].client.diagnostics().await?.instance;

@@ -22,6 +22,7 @@ mod kill;
 mod namespaces;
 mod node_backup;
 mod operators;
+mod overload;
 mod patroni;
 mod recovery;
 mod restart;
