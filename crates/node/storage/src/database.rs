@@ -246,11 +246,11 @@ impl Database {
     pub(crate) async fn replenish_pools(&self) -> Result<(), Error> {
         let Pools::Postgres { servers, readers, control } = &self.pools else { return Ok(()) };
         for purpose in [ConnectionPurpose::Control, ConnectionPurpose::Read] {
-            let vacancy = match purpose {
-                ConnectionPurpose::Read => readers.vacancy(1).await,
-                _ => control.vacancy(CONTROL_CONNECTIONS).await,
+            let free_slot = match purpose {
+                ConnectionPurpose::Read => readers.free_slot(1).await,
+                _ => control.free_slot(CONTROL_CONNECTIONS).await,
             };
-            if let Some(slot) = vacancy {
+            if let Some(slot) = free_slot {
                 let open = self.open_postgres(servers, purpose).await;
                 let open = open.map_err(|source| self.connect_error(source))?;
                 // Dropping the handle puts the connection into the pool.

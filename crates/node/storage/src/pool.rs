@@ -96,7 +96,7 @@ impl<D: sqlx::Database> Pool<D> {
 
     /// Discards the longest idle connection if it is broken. Then returns a slot for a new
     /// connection if fewer than `wanted` are open.
-    pub(crate) async fn vacancy(self: &Arc<Self>, wanted: u32) -> Option<Slot<D>> {
+    pub(crate) async fn free_slot(self: &Arc<Self>, wanted: u32) -> Option<Slot<D>> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         let oldest = {
             let mut idle = lock(&self.idle);

@@ -82,7 +82,7 @@ async fn only_trusted_proxies_name_the_client() {
 #[tokio::test]
 async fn client_certificates_are_validated_and_have_their_own_limits() {
     const NOW: UnixTime = UnixTime(1_800_000_000);
-    let [server, trusted, stranger] = ["server", "trusted", "stranger"]
+    let [server, trusted, untrusted] = ["server", "trusted", "untrusted"]
         .map(|name| RpcIdentity::self_signed(&[name.to_owned()], NOW).unwrap());
     let ca = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(ca.path(), trusted.certificates_pem()).unwrap();
@@ -102,7 +102,7 @@ async fn client_certificates_are_validated_and_have_their_own_limits() {
         Client::new(options).unwrap()
     };
     client(&required, Some(&trusted), "secret").node_info().await.unwrap();
-    for (instance, identity) in [(&required, None), (&optional, Some(&stranger))] {
+    for (instance, identity) in [(&required, None), (&optional, Some(&untrusted))] {
         let rejected = client(instance, identity, "secret");
         until("the connection fails", async || has_failed_to_connect(&rejected)).await;
     }
