@@ -1,5 +1,7 @@
 //! Opens database connections and pools, with the session settings that each purpose requires.
 
+mod spares;
+
 use std::fmt;
 use std::fs;
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,12 +17,12 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use self::spares::Spares;
 use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
 use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
 use crate::overload::Overload;
 use crate::pool::{ConnectionHandle, OpenConnection, Pool};
 use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
-use crate::spares::Spares;
 use crate::sql::{Connection, STATEMENT_CACHE, values};
 use crate::write_queue::WriteQueue;
 

@@ -29,7 +29,7 @@
 //! | `spends` | Decides whether a request is a double spend, without I/O |
 //! | `mark`, `position` | The high-water mark file; the name of one commit |
 //! | `sql` | One interface to both engines |
-//! | `pool`, `spares`, `servers` | Connections; finding the PostgreSQL primary |
+//! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
 //!
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
 //! [`WriterService`] for how commits work, and the SQL migrations for the tables.
@@ -80,7 +80,6 @@ mod seal;
 mod selection;
 mod selection_index;
 mod servers;
-mod spares;
 mod spends;
 mod spent;
 mod sql;

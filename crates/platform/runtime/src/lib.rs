@@ -30,6 +30,7 @@ pub mod clock;
 pub mod config;
 pub mod entropy;
 pub mod go_json;
+mod health;
 pub mod hocon;
 pub mod host;
 pub mod http;

@@ -32,8 +32,8 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::Metrics;
+use crate::health::Health;
 use crate::metrics::families::IntCounterVec;
-use crate::operations::Health;
 use crate::tasks::lock;
 use filter::LevelFilterLayer;
 

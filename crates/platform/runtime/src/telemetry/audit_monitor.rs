@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::operations::{CheckResult, Health};
+use crate::health::{CheckResult, Health};
 use crate::tasks::lock;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use rolling_file::{BasicRollingFileAppender, RollingConditionBasic};
 
 use super::FileOptions;
 use super::audit_monitor::AuditMonitor;
-use crate::operations::Health;
+use crate::health::Health;
 use crate::tasks::lock;
 
 /// The number of rotated audit files to keep.
