@@ -127,13 +127,12 @@ impl SelfChecks {
         has_standbys: bool,
     ) {
         let client = messaging.queries();
-        let mut has_had_peers = false;
         let mut failing_since: Option<Instant> = None;
         let mut started = Instant::now();
         loop {
             sleep(INTERVAL.saturating_sub(started.elapsed())).await;
             started = Instant::now();
-            has_had_peers |= messaging.status().inbound_connections > 0;
+            let has_peers = messaging.status().inbound_connections > 0;
             let mut probes = Vec::new();
             for advertised in &addresses {
                 probes.push(client.probe_self(&advertised.address, INTERVAL));
@@ -145,7 +144,7 @@ impl SelfChecks {
             for (advertised, result) in addresses.iter_mut().zip(results) {
                 advertised.was_reached |= result.is_ok();
                 // Behind NAT without hairpinning, an address works only for peers.
-                let may_be_nat = has_had_peers && !advertised.was_reached;
+                let may_be_nat = has_peers && !advertised.was_reached;
                 if let Err(error) = result
                     && (error.is_other_server() || !(may_be_standby || may_be_nat))
                 {

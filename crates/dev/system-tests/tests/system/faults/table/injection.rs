@@ -11,15 +11,11 @@ use quorate_testkit::proxy::Proxy;
 use rustix::process::Signal;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::task::block_in_place;
-use tokio::time::sleep;
 
 use crate::faults::support::network::Network;
 
 /// Long enough that the load of other tests ends no term.
 pub(super) const LEASE: Duration = Duration::from_secs(5);
-
-/// Longer than the interval at which an instance probes its advertised addresses.
-const ADDRESS_PROBE_DELAY: Duration = Duration::from_secs(4);
 
 /// A flow retries before it counts as stuck, so a retry that resets its waiting time is detected.
 const FLOW_SETTINGS: &str = "flowTimeout { timeout = 1 s, maxRestartCount = 2 }
@@ -144,11 +140,7 @@ impl Scenario {
                 self.sessions.push(session);
             }
             Fault::Sql(begin, _) => self.execute(begin)?,
-            Fault::AddressClosed => {
-                // An address that only peers have ever reached is attributed to NAT.
-                sleep(ADDRESS_PROBE_DELAY).await;
-                drop(self.balancer.take());
-            }
+            Fault::AddressClosed => drop(self.balancer.take()),
             Fault::Setting(setting) => self.restart_with(victim, setting).await?,
         }
         Ok(())
