@@ -122,8 +122,10 @@ async fn payments_take_few_steps() {
     // The commit of the first of four steps locks the coin. Only a selection that also searches for
     // dust, as the first one does, is a request of its own.
     issue(&client, "2").await;
-    for _ in 0..2 {
+    for total in [300, 400] {
         pay(&client, "1", "PartyB").await.unwrap();
+        // Otherwise the payee may request this transaction as the next one's backchain.
+        until("the payment has arrived", async || balance(&payee).await == total).await;
     }
     assert_eq!(steps(&a).await, Some(4.0 + 2.0 + 2.0 * 4.0));
     let selections = "quorate_flows_request_seconds_count{request=\"select\"}";
