@@ -141,7 +141,9 @@ impl<'a> Standby<'a> {
     ) -> Result<Option<Fence>, NodeError> {
         let reporter = self.reporter;
         let released = self.state.released.as_ref();
-        if let Some(failure) = released.and_then(|it| it.failure.as_ref()) {
+        let failure = released.and_then(|it| it.failure.as_ref());
+        // A quarantined instance is no standby. The first poll publishes its role.
+        if let Some(failure) = failure.filter(|it| !it.is_quarantine()) {
             reporter.publish_failure("standby", failure);
         }
         let interval = poll_interval(self.settings);
