@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
-use quorate_ledger::{NotarisationResponse, Timestamp, TxId};
+use quorate_identity::{Party, SecureHash, X500Name};
+use quorate_ledger::{Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::commit::{Checkpoint, FlowOutcome, StepCommit};
+use crate::commit::{FlowOutcome, StepCommit};
 use crate::ids::{ClientTag, SessionId};
 use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
-use crate::journal::{ENTRY_VERSION, FormatError, Reply, decode_journal, decode_versioned};
+use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
 use crate::trace::FlowTrace;
 
 /// The API version with which this release starts flows. See
@@ -47,29 +47,6 @@ pub(crate) struct FlowHeader {
 /// `None` if the flow belongs to a built-in application or the header is unreadable.
 pub fn pinned_package(header: &[u8]) -> Option<SecureHash> {
     FlowHeader::decode(header).ok()?.package
-}
-
-impl Checkpoint {
-    /// Returns the transactions in doubt for which the flow has received the signature of `notary`.
-    /// The result is empty if the checkpoint is unreadable, because such a flow cannot run.
-    pub fn notarised_in_doubt(&self, notary: &PublicKey) -> Vec<TxId> {
-        let header = FlowHeader::decode(&self.header);
-        let mut ids = header.map(|it| it.commitments().in_doubt).unwrap_or_default();
-        if ids.is_empty() {
-            return ids;
-        }
-        let mut signatures = Vec::new();
-        for entry in decode_journal(&self.entries).unwrap_or_default() {
-            if let Reply::Payload(bytes) = entry.reply
-                && let Ok(NotarisationResponse::Signed(found)) =
-                    NotarisationResponse::decode(&bytes)
-            {
-                signatures.extend(found.into_iter().find(|it| it.by == *notary));
-            }
-        }
-        ids.retain(|id| signatures.iter().any(|it| it.verify(id).is_ok()));
-        ids
-    }
 }
 
 impl FlowHeader {

@@ -60,6 +60,8 @@ mod network;
 #[cfg(not(target_family = "wasm"))]
 mod quota;
 #[cfg(not(target_family = "wasm"))]
+mod received_signatures;
+#[cfg(not(target_family = "wasm"))]
 mod session;
 #[cfg(not(target_family = "wasm"))]
 mod state;
@@ -102,6 +104,7 @@ pub use {
     },
     message::{Envelope, MessageError, Owner, SessionMessage},
     network::{FlowTimeout, NetworkView},
+    received_signatures::ReceivedSignatures,
     trace::{FlowTrace, TraceContext, TraceContextError},
     transfer::{
         AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId, TransferStatus,

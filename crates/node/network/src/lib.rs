@@ -13,6 +13,7 @@
 //! * [`peer_queries`] exchanges requests that bypass the queues. A query implements
 //!   [`PeerQuery`](peer_queries::PeerQuery), and `quorate-node` registers it in `lifecycle/startup`.
 //!   [`ledger_queries`] returns lost transactions to a member, and [`notary_evidence`] to a notary.
+//!   [`unrecorded_signatures`] adds what flows have received but not recorded.
 //!   With [`deposit_queries`], a notary's worker keeps encrypted copies for the members.
 //!
 //! Start reading at [`map`] and [`router`].
@@ -35,4 +36,5 @@ pub mod peer_queries;
 mod query_samples;
 pub mod router;
 pub mod services;
+pub mod unrecorded_signatures;
 pub mod witness;

@@ -12,17 +12,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::{Envelope, InboxId, PartitionSet, SessionMessage};
+use quorate_flow::{Envelope, InboxId, SessionMessage};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
     ComponentGroup, FilteredTransaction, NotarisationResponse, SignedTransaction, StateRef,
     TransactionSignature, TxId, canonical,
 };
-use quorate_storage::Store;
+use quorate_storage::{Store, Writer};
 use tokio::sync::watch;
 
 use crate::map::NetworkSnapshot;
 use crate::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
+use crate::unrecorded_signatures::UnrecordedSignatures;
 
 /// The maximum number of transactions that a member examines for one page.
 const MAX_PAGE_TRANSACTIONS: usize = 1_000;
@@ -34,7 +35,7 @@ const MAX_EXAMINED_BYTES: u64 = 8 * 1024 * 1024;
 /// The maximum size of a page. A tear-off with the most inputs has less than half of this size.
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
-/// The number of flows or inbox messages per database query.
+/// The number of inbox messages per database query.
 const SCAN_PAGE_SIZE: u32 = 1_000;
 
 /// A position among a member's transactions: the first half of a transaction id. A whole id would
@@ -51,7 +52,8 @@ pub struct EvidenceQuery {
     pub notary: Party,
     /// 0 for the first page.
     pub from: Cursor,
-    /// Makes the member refuse while it holds a decision of the notary that no page would show.
+    /// Makes the member first save the signatures that its flows have not recorded, and refuse
+    /// while a decision from one of the notary's workers waits in its inbox.
     pub require_recorded: bool,
 }
 
@@ -90,21 +92,24 @@ impl EvidencePage {
     }
 }
 
-/// Serves [`EvidenceQuery`] from `store`.
+/// Serves [`EvidenceQuery`] from `store`. Without a `writer`, it refuses instead of saving signatures.
 pub fn serve(
     router: &mut QueryRouter,
     store: &Store,
+    writer: Option<&Writer>,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
     let store = store.clone();
+    let writer = writer.cloned();
     let network = network.clone();
     router.register(move |peer, query: EvidenceQuery| {
-        respond(store.clone(), Arc::clone(&network.borrow()), peer, query)
+        respond(store.clone(), writer.clone(), Arc::clone(&network.borrow()), peer, query)
     });
 }
 
 async fn respond(
     store: Store,
+    writer: Option<Writer>,
     network: Arc<NetworkSnapshot>,
     peer: X500Name,
     query: EvidenceQuery,
@@ -115,15 +120,20 @@ async fn respond(
             "{peer} is not a worker of the notary {name} in the network map"
         )));
     }
-    // A decision moves from the inbox to a journal, and then to the ledger. Read in that order.
-    if query.require_recorded
-        && (has_decision_in_inbox(&store, network.serving_nodes(name)).await?
-            || has_signature_in_journal(&store, &query.notary).await?)
-    {
-        return Err(QueryFailure::refused(
-            "a flow has not recorded a decision of the notary; the member must let it \
-             continue, or kill it",
-        ));
+    if query.require_recorded {
+        // The decision may also be a cancellation, which only its flow can record.
+        let mut is_unrecorded = has_decision_in_inbox(&store, network.serving_nodes(name)).await?;
+        let signatures = UnrecordedSignatures::of_all_flows(&store, &network).await?;
+        match &writer {
+            Some(writer) => signatures.save::<QueryFailure>(&store, writer).await?,
+            None => is_unrecorded |= !signatures.is_empty(),
+        }
+        if is_unrecorded {
+            return Err(QueryFailure::refused(
+                "a flow has not recorded a decision of the notary; the member must let it \
+                 continue, or kill it",
+            ));
+        }
     }
     let message_limit = usize::try_from(network.parameters().max_message_size);
     let page = read_page(&store, &query, message_limit.unwrap_or(usize::MAX)).await?;
@@ -161,29 +171,6 @@ fn is_decision(envelope: &[u8]) -> bool {
         Ok(NotarisationResponse::Signed(signatures)) => !signatures.is_empty(),
         Ok(NotarisationResponse::SignedRefusal(_)) => true,
         Ok(NotarisationResponse::Refused(_)) | Err(_) => false,
-    }
-}
-
-/// Returns whether a flow holds a signature of `notary` that its stored transaction lacks.
-async fn has_signature_in_journal(
-    store: &Store,
-    notary: &Party,
-) -> Result<bool, quorate_storage::Error> {
-    let mut after = None;
-    loop {
-        let page = store.unfinished_flows(PartitionSet::ALL, after, SCAN_PAGE_SIZE).await?;
-        for flow in &page.flows {
-            for id in flow.notarised_in_doubt(&notary.owning_key) {
-                let stored = store.transactions(&[id]).await?.remove(&id);
-                if stored.is_none_or(|it| evidence(&it.transaction).is_none()) {
-                    return Ok(true);
-                }
-            }
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(false);
-        }
     }
 }
 

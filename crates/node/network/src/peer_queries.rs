@@ -80,6 +80,12 @@ impl From<quorate_storage::Error> for QueryFailure {
     }
 }
 
+impl From<quorate_storage::CommitError> for QueryFailure {
+    fn from(error: quorate_storage::CommitError) -> Self {
+        Self::internal(error)
+    }
+}
+
 /// The reason why [`PeerClient::ask`] returns no response. The text does not name the peer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

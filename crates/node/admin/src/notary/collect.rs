@@ -115,7 +115,7 @@ impl<'a> Collector<'a> {
                         cancelled: page.cancelled,
                     }));
                 }
-                // A hostile payer can cause this refusal, which must not hide the recorded spends.
+                // The refusal must not hide the recorded spends.
                 Err(error @ PageError::Query(QueryError::Refused(_))) if require_recorded => {
                     refusal = Some(error_chain(&error));
                     continue;

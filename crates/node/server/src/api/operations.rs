@@ -13,6 +13,7 @@ use quorate_node_flow_runner::driver::{DriverHandle, StartError, is_owner, rpc_o
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_node_flow_runner::node_flows::{FoundFlow, NodeFlows, NodeFlowsError, Request};
 use quorate_node_network::agreement::ParametersAcceptor;
+use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
@@ -461,7 +462,17 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn force_kill_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
-        Ok(self.control(Request::ForceKill(flow_id(&flow)?)).await? > 0)
+        let flow = flow_id(&flow)?;
+        // The kill deletes the flow's messages and journal.
+        let network = Arc::clone(&self.queries.network.borrow());
+        let store = &self.queries.store;
+        let signatures = UnrecordedSignatures::of_flow(store, &network, flow).await;
+        signatures
+            .map_err(store_error)?
+            .save(store, &self.writer)
+            .await
+            .map_err(node_flows_error)?;
+        Ok(self.control(Request::ForceKill(flow)).await? > 0)
     }
 
     async fn pause_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {

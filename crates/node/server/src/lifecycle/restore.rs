@@ -10,6 +10,7 @@
 //! unfinished flows, so no flow resumes from a state that it may already have left.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{
@@ -18,6 +19,7 @@ use quorate_flow::{
 use quorate_identity::X500Name;
 use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use quorate_node_flow_runner::dispatch::is_notarisation;
+use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
 use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
@@ -320,6 +322,9 @@ where
     fail::fail_point!("recovery::before_reset");
     writer.commit(unit).await?;
     fail::fail_point!("recovery::after_reset");
+    let network = Arc::clone(&prepared.network.borrow());
+    let signatures = Box::pin(UnrecordedSignatures::of_all_flows(store, &network)).await?;
+    Box::pin(signatures.save::<E>(store, writer)).await?;
     let ended = end_flows::<E>(store, writer).await?;
     reject_initiations::<E>(store, writer).await?;
     let unit = UnitOfWork::setting(RESET_SETTING, Some("done".to_owned()));

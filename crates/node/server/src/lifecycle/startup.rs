@@ -410,7 +410,7 @@ impl<'a> Startup<'a> {
         let network = &self.prepared.network;
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
         transfer::serve(&mut queries, &self.prepared.applications, store);
-        notary_evidence::serve(&mut queries, store, network);
+        notary_evidence::serve(&mut queries, store, Some(&self.writer), network);
         if let Some(server) = self.deposit_server() {
             server.register(&mut queries);
         }

@@ -18,10 +18,11 @@ use quorate_storage::lease::{self, Candidate, Holder, Policy};
 use quorate_storage::{NotaryRepair, Received, Relevance, SignedSpends, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
+use rstest::rstest;
 use serde_json::json;
 
 use crate::backup::{OVERWRITE, backup_of, restore};
-use crate::ledger_recovery::edit_database;
+use crate::ledger_recovery::{edit_database, pause_accepted_payment, wait_until_delivered};
 use crate::world::*;
 
 /// Runs a command with the options of a node, and then stops the node's tasks.
@@ -378,7 +379,7 @@ impl LostPayment {
     fn serve_honestly(&self) {
         let mut router = QueryRouter::new();
         let prepared = &self.member.prepared;
-        notary_evidence::serve(&mut router, &prepared.store, &prepared.network);
+        notary_evidence::serve(&mut router, &prepared.store, None, &prepared.network);
         self.member.serve(router);
     }
 
@@ -467,6 +468,83 @@ async fn signature_that_is_not_final_is_not_missed() {
     let report = recover(&lost.world, "Notary", false).await;
     let member = report.members.iter().find(|it| it.name == name("PartyB")).unwrap();
     assert_eq!((member.is_complete(), member.transactions), (true, 1));
+}
+
+/// What happens to a payee's paused flow, and to the signature that the payer forwards to it.
+#[derive(PartialEq)]
+enum Forwarded {
+    Waits,
+    FlowKilled,
+    NodeRestored,
+    Forged,
+}
+
+#[rstest]
+#[case::waits(Forwarded::Waits)]
+#[case::flow_killed(Forwarded::FlowKilled)]
+#[case::node_restored(Forwarded::NodeRestored)]
+#[case::forged(Forwarded::Forged)]
+#[tokio::test(flavor = "multi_thread")]
+async fn payee_returns_a_signature_that_its_flow_has_not_read(#[case] case: Forwarded) {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let payer = a.client().await;
+    let coin = StateRef::new(issue(&payer, "10").await, 0);
+    let (paying, b) = pause_accepted_payment(&world, &payer).await;
+    let payee = b.client().await;
+    let responder = payee.flows().await.unwrap().remove(0).flow_id;
+    assert!(payee.pause_flow(responder.clone()).await.unwrap());
+    // A running payee would get the signature from the notary.
+    b.stop().await;
+    assert!(payer.retry_flow(paying.id().clone()).await.unwrap());
+    paying.result(TIMEOUT).await.unwrap();
+    stop_all([a, notary]).await;
+    delete(&world.directory("Notary"), "persistence.db");
+    if case == Forwarded::Forged {
+        forge_queued_signature(&world, coin.tx).await;
+    }
+
+    let [a, mut b] = world.start_all(["PartyA", "PartyB"]).await;
+    wait_until_delivered(&a.client().await).await;
+    a.stop().await;
+    if case == Forwarded::FlowKilled {
+        assert!(b.client().await.force_kill_flow(responder).await.unwrap());
+    } else if case == Forwarded::NodeRestored {
+        b.stop().await;
+        quorate_node::mark_restored(world.node_options("PartyB")).await.unwrap();
+        b = world.start("PartyB").await;
+    }
+    let report = recover(&world, "Notary", false).await;
+    let member = report.members.iter().find(|it| it.name == name("PartyB")).unwrap();
+    assert!(member.is_complete(), "{report}");
+    let store = connect_store(&world.directory("Notary")).await;
+    let is_spent = store.spent_state(&coin).await.unwrap().is_some();
+    assert_eq!(is_spent, case != Forwarded::Forged, "{report}");
+    if is_spent {
+        resume_without_some_members(&world).await;
+        let notary = world.start("Notary").await;
+        let payee = b.client().await;
+        until("the money has arrived", async || balance(&payee).await == 1000).await;
+        notary.stop().await;
+    }
+    b.stop().await;
+}
+
+/// Replaces the signature in PartyA's last message for PartyB with one that only names the notary.
+async fn forge_queued_signature(world: &TestNetwork, signed: TxId) {
+    let store = connect_store(&world.directory("PartyA")).await;
+    let queued = store.outbox(&name("PartyB"), 0, 10).await.unwrap().messages;
+    let (sequence, bytes) = queued.last().unwrap();
+    let mut envelope = Envelope::decode(bytes).unwrap();
+    let SessionMessage::Data { payload, .. } = &mut envelope.body else {
+        panic!("the last message has no payload");
+    };
+    let genuine: Vec<TransactionSignature> = borsh::from_slice(payload).unwrap();
+    let mut forged = sign_transaction(&KeyPair::ed25519_from_seed(&[1; 32]), &signed);
+    forged.by = genuine[0].by.clone();
+    *payload = borsh::to_vec(&vec![forged]).unwrap();
+    commit(&store, UnitOfWork { replaced: vec![(*sequence, envelope)], ..UnitOfWork::new() }).await;
+    store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

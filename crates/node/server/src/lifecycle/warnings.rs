@@ -1,0 +1,54 @@
+//! The warnings that an instance's background tasks raise. `/healthz` lists their codes, and the
+//! overview and `quorate node health` show them in full.
+//!
+//! A warning fails no check, because the node works and a restart would not help.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use quorate_runtime::operations::Health;
+use quorate_runtime::tasks::lock;
+
+/// A condition on which the operator should act.
+#[derive(Clone)]
+pub(super) struct Warning {
+    pub(super) message: String,
+    pub(super) remedy: &'static str,
+    /// The sentence for the overview's health line, if the node counts as degraded.
+    pub(super) problem: Option<&'static str>,
+    /// A continuation of `message` that only the control socket shows, such as amounts of money.
+    pub(super) private_details: Option<String>,
+}
+
+impl Warning {
+    pub(super) fn new(message: impl Into<String>, remedy: &'static str) -> Self {
+        Self { message: message.into(), remedy, problem: None, private_details: None }
+    }
+}
+
+/// The current warnings, by code. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Warnings {
+    health: Health,
+    raised: Arc<Mutex<BTreeMap<&'static str, Warning>>>,
+}
+
+impl Warnings {
+    pub(super) fn new(health: &Health) -> Self {
+        Self { health: health.clone(), raised: Arc::default() }
+    }
+
+    /// Raises, replaces or clears the warning with this code.
+    pub(super) fn set(&self, code: &'static str, warning: Option<Warning>) {
+        let mut raised = lock(&self.raised);
+        self.health.set_warning(code, warning.is_some());
+        match warning {
+            Some(warning) => raised.insert(code, warning),
+            None => raised.remove(code),
+        };
+    }
+
+    pub(super) fn current(&self) -> BTreeMap<&'static str, Warning> {
+        lock(&self.raised).clone()
+    }
+}
