@@ -77,6 +77,8 @@ enum Command {
         /// Only respond to the recovery on another worker of this validating notary, until it resumes
         #[arg(long, conflicts_with = "dry_run")]
         serve: bool,
+        #[command(flatten)]
+        timeout: MemberTimeout,
     },
     /// Ask the members once more, show the result of the recovery and let the notary sign again
     Resume {
@@ -87,7 +89,22 @@ enum Command {
         /// Resume although the notary has signed two spends of a state
         #[arg(long)]
         accept_double_spends: bool,
+        #[command(flatten)]
+        timeout: MemberTimeout,
     },
+}
+
+#[derive(Args)]
+struct MemberTimeout {
+    /// Maximum time to spend on one member. What it has returned until then is kept
+    #[arg(long, value_name = "SECONDS", default_value_t = notary::DEFAULT_MEMBER_TIMEOUT.as_secs())]
+    member_timeout: u64,
+}
+
+impl MemberTimeout {
+    fn duration(&self) -> Duration {
+        Duration::from_secs(self.member_timeout)
+    }
 }
 
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
@@ -128,16 +145,19 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             notary::serve(node).await?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Recover { dry_run, .. } => recover(node, dry_run).await,
+        Command::Recover { dry_run, timeout, .. } => {
+            recover(node, dry_run, timeout.duration()).await
+        }
         Command::Resume {
             accept_missing_members: missing_members,
             accept_double_spends: double_spends,
+            timeout,
         } => {
             let accepted = Acceptance { missing_members, double_spends };
             let resumed = {
                 let bar = Progress::new();
                 let on_progress = |fraction| show_collected(&bar, fraction);
-                notary::resume(node, accepted, &on_progress).await
+                notary::resume(node, accepted, timeout.duration(), &on_progress).await
             };
             if let Err(NotaryCommandError::NotAccepted(report, _)) = &resumed {
                 show!("{report}");
@@ -176,12 +196,16 @@ fn show_collected(bar: &Progress, fraction: f64) {
     bar.update("Collecting signed transactions (%)", percent, 100);
 }
 
-async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitCode> {
+async fn recover(
+    node: quorate_node::NodeOptions,
+    dry_run: bool,
+    member_timeout: Duration,
+) -> Result<ExitCode> {
     let report = {
         let bar = Progress::new();
         let on_progress = |fraction| show_collected(&bar, fraction);
         let pending = PendingQueries::default();
-        let recovering = notary::recover(node, dry_run, &on_progress, &pending);
+        let recovering = notary::recover(node, dry_run, member_timeout, &on_progress, &pending);
         bar.report_waiting(&pending, recovering).await?
     };
     show!("{report}");

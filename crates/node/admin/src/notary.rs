@@ -42,6 +42,10 @@ const COMMAND_LEASE: &str = "notary command";
 /// The poll interval of [`serve`]. It is short, because a waiting instance needs the P2P port.
 const RESUME_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The default time for which one run pages through one member. A hostile member could send slow or
+/// empty pages without end.
+pub const DEFAULT_MEMBER_TIMEOUT: Duration = Duration::from_secs(600);
+
 const QUARANTINE_REASON: &str = "the notary is being recovered, and signs again only after \
      `quorate notary resume`";
 
@@ -136,7 +140,7 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
         if spent.is_bound().await? {
             return Err(NotaryCommandError::AlreadyInitialised);
         }
-        let collector = Collector::new(node, spent, None, &|_| {});
+        let collector = Collector::new(node, spent, None, DEFAULT_MEMBER_TIMEOUT, &|_| {});
         let asked = without_other_workers(node, spent).into_iter().chain(former_members(node));
         let asked = asked.filter(|_| !is_new_key);
         let asked = futures::stream::iter(asked).map(MemberReport::new);
@@ -166,7 +170,8 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
 /// Quarantines the notary, resets its sessions, and records as spent the inputs of every
 /// transaction that a member holds with the notary's signature. A `dry_run` writes nothing.
 /// `on_progress` receives the estimated share of the work that is done, from 0 to 1, and `pending`
-/// shows which members the recovery is waiting for.
+/// shows which members the recovery is waiting for. A member is asked for no further page after
+/// `member_timeout`.
 ///
 /// A repeated call continues with the members that have not returned everything, and asks the
 /// others again for signatures that arrived late. The notary stays quarantined until [`resume`].
@@ -177,6 +182,7 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
 pub async fn recover(
     mut options: NodeOptions,
     dry_run: bool,
+    member_timeout: Duration,
     on_progress: &dyn Fn(f64),
     pending: &PendingQueries,
 ) -> Result<RecoveryReport> {
@@ -192,7 +198,7 @@ pub async fn recover(
         let names = members(node, spent);
         if dry_run {
             let members = names.into_iter().map(MemberReport::new).collect();
-            let collector = Collector::new(node, spent, None, on_progress);
+            let collector = Collector::new(node, spent, None, member_timeout, on_progress);
             let members = collector.collect(members).await?;
             return Ok(RecoveryReport::new(spent.store, members, unasked).await?);
         }
@@ -219,7 +225,8 @@ pub async fn recover(
                 let mut members = MemberReport::load(spent.store, names).await?;
                 let complete = members.iter_mut().filter(|member| member.is_complete());
                 complete.for_each(MemberReport::restart);
-                let collector = Collector::new(node, spent, Some(&writer), on_progress);
+                let collector =
+                    Collector::new(node, spent, Some(&writer), member_timeout, on_progress);
                 let members = collector.collect(members).await?;
                 Ok(RecoveryReport::new(spent.store, members, unasked).await?)
             })
@@ -253,7 +260,7 @@ pub async fn serve(options: NodeOptions) -> Result<()> {
 
 /// Asks all members again from the start, ends the recovery that [`recover`] started on this node,
 /// and lifts the quarantine. Waiting instances and workers then take over by themselves. Returns
-/// the result of the recovery. `on_progress` is as for [`recover`].
+/// the result of the recovery. `member_timeout` and `on_progress` are as for [`recover`].
 ///
 /// # Errors
 /// Returns [`NotaryCommandError::NotAccepted`] if the recovery has a flaw that `accepted` does not
@@ -261,6 +268,7 @@ pub async fn serve(options: NodeOptions) -> Result<()> {
 pub async fn resume(
     options: NodeOptions,
     accepted: Acceptance,
+    member_timeout: Duration,
     on_progress: &dyn Fn(f64),
 ) -> Result<RecoveryReport> {
     with_notary(options, async |node, spent| {
@@ -277,7 +285,8 @@ pub async fn resume(
                 let mut members = MemberReport::load(spent.store, members(node, spent)).await?;
                 // The database may be a copy from an earlier recovery, so its progress proves nothing.
                 members.iter_mut().for_each(MemberReport::restart);
-                let collector = Collector::new(node, spent, Some(&writer), on_progress);
+                let collector =
+                    Collector::new(node, spent, Some(&writer), member_timeout, on_progress);
                 let members = collector.collect(members).await?;
                 let report = RecoveryReport::new(spent.store, members, unasked).await?;
                 if !report.objections(&accepted).is_empty() {

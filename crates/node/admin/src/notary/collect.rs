@@ -19,11 +19,6 @@ use super::report::MemberReport;
 /// The number of members that are asked at once. One page of each is in memory.
 pub(super) const MAX_CONCURRENT_MEMBERS: usize = 16;
 
-/// How long one run pages through one member. A hostile member could send slow or empty pages
-/// without end. Each run that times out adds as much for later runs, because resuming has to read
-/// all pages in one run.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(600);
-
 /// The number of new cancellations at which one run stops paging through a member. They have no
 /// proof, so a hostile member could otherwise fill the database.
 const MAX_NEW_CANCELLATIONS: u64 = 10_000;
@@ -53,6 +48,7 @@ pub(super) struct Collector<'a> {
     spent: &'a SpentStates<'a>,
     /// The writer for the spent states, or `None` if nothing is to be written.
     writer: Option<&'a Writer>,
+    member_timeout: Duration,
     on_progress: &'a dyn Fn(f64),
     /// The estimated share of the work that is done, from 0 to 1.
     progress: Cell<f64>,
@@ -63,9 +59,10 @@ impl<'a> Collector<'a> {
         node: &'a OfflineNode,
         spent: &'a SpentStates<'a>,
         writer: Option<&'a Writer>,
+        member_timeout: Duration,
         on_progress: &'a dyn Fn(f64),
     ) -> Self {
-        Self { node, spent, writer, on_progress, progress: Cell::default() }
+        Self { node, spent, writer, member_timeout, on_progress, progress: Cell::default() }
     }
 
     /// Fetches the remaining pages of all members, and returns the members' new reports.
@@ -92,7 +89,6 @@ impl<'a> Collector<'a> {
         let mut done = 0.0;
         let started = Instant::now();
         let cancellation_limit = member.missing_cancellations + MAX_NEW_CANCELLATIONS;
-        let time_limit = MEMBER_TIMEOUT * member.timeouts.saturating_add(1);
         if member.next == Some(0) {
             member.restart();
         }
@@ -126,8 +122,7 @@ impl<'a> Collector<'a> {
                 member.next = Some(0);
                 member.failure = refusal.take();
             }
-            let is_late = started.elapsed() >= time_limit;
-            member.timeouts += u32::from(is_late);
+            let is_late = started.elapsed() >= self.member_timeout;
             if let Some(writer) = self.writer {
                 unit.settings.push(member.setting());
                 fail::fail_point!("notary_recovery::before_import");

@@ -45,8 +45,6 @@ pub struct MemberReport {
     pub failure: Option<String>,
     /// The start of the next page, or `None` after the last.
     pub(super) next: Option<Cursor>,
-    /// The number of runs that have reached their time limit with this member.
-    pub(super) timeouts: u32,
 }
 
 impl MemberReport {
@@ -61,7 +59,6 @@ impl MemberReport {
             contradicted_cancellations: 0,
             failure: None,
             next: Some(0),
-            timeouts: 0,
         }
     }
 
@@ -114,7 +111,10 @@ impl fmt::Display for MemberReport {
         match &self.failure {
             _ if self.is_complete() => Ok(()),
             Some(failure) => write!(f, "; DID NOT RESPOND: {failure}"),
-            None => write!(f, "; INCOMPLETE: the recovery was interrupted or reached a limit"),
+            None => write!(
+                f,
+                "; INCOMPLETE: the recovery was interrupted, or reached --member-timeout or a limit"
+            ),
         }
     }
 }

@@ -288,8 +288,8 @@ async fn worker_explains_what_it_cannot_use() {
     let pending = PendingQueries::default();
     for refused in [
         notary::initialise(options(), false).await.err(),
-        notary::recover(options(), false, &|_| {}, &pending).await.err(),
-        notary::resume(options(), Acceptance::default(), &|_| {}).await.err(),
+        notary::recover(options(), false, TIMEOUT, &|_| {}, &pending).await.err(),
+        notary::resume(options(), Acceptance::default(), TIMEOUT, &|_| {}).await.err(),
     ] {
         assert!(matches!(refused, Some(NotaryCommandError::ClusterWorker)));
     }

@@ -284,7 +284,7 @@ async fn failed_checks_seal_nothing_and_an_earlier_copy_stays_stopped() {
     assert!(matches!(refused, Some(NodeError::NotarySealed)));
     assert_contains(&refusal("again").await, "not the sealed one");
     let pending = Default::default();
-    let recover = async |node| notary::recover(node, false, &|_| {}, &pending).await;
+    let recover = async |node| notary::recover(node, false, TIMEOUT, &|_| {}, &pending).await;
     let refused = command(&world, "Notary", recover).await.unwrap_err();
     assert_contains(&refused, "permanently sealed");
 }

@@ -1,6 +1,7 @@
 //! Tests the initialisation and the recovery of a notary's database of spent states.
 
 use std::path::Path;
+use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::{Envelope, SessionMessage};
@@ -45,7 +46,7 @@ pub(crate) async fn initialise(world: &TestNetwork) -> Result<usize, NotaryComma
 
 pub(crate) async fn recover(world: &TestNetwork, worker: &str, dry_run: bool) -> RecoveryReport {
     let pending = Default::default();
-    let run = async |node| notary::recover(node, dry_run, &|_| {}, &pending).await;
+    let run = async |node| notary::recover(node, dry_run, TIMEOUT, &|_| {}, &pending).await;
     command(world, worker, run).await.unwrap()
 }
 
@@ -53,13 +54,13 @@ pub(crate) async fn resume(
     world: &TestNetwork,
     worker: &str,
 ) -> Result<RecoveryReport, NotaryCommandError> {
-    let run = async |node| notary::resume(node, Acceptance::default(), &|_| {}).await;
+    let run = async |node| notary::resume(node, Acceptance::default(), TIMEOUT, &|_| {}).await;
     command(world, worker, run).await
 }
 
 pub(crate) async fn resume_without_some_members(world: &TestNetwork) {
     let accepted = Acceptance { missing_members: true, ..Acceptance::default() };
-    let run = async |node| notary::resume(node, accepted, &|_| {}).await;
+    let run = async |node| notary::resume(node, accepted, TIMEOUT, &|_| {}).await;
     command(world, "Notary", run).await.unwrap();
 }
 
@@ -572,6 +573,25 @@ async fn cancellations_are_limited_and_reported() {
     assert_eq!(report.contradicted_cancellations, [paid]);
     assert!(report.double_spends.is_empty() && report.overridden == 0, "{report}");
     assert!(lost.is_spent(lost.coin).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_timeout_ends_endless_pages() {
+    let lost = LostPayment::new().await;
+    let mut router = QueryRouter::new();
+    router.register(|_, query: EvidenceQuery| {
+        std::future::ready(Ok((Vec::new(), Vec::new(), Some(query.1 + 1))))
+    });
+    lost.member.serve(router);
+    let limit = Duration::from_millis(200);
+    let pending = Default::default();
+    let recover = async |node| notary::recover(node, false, limit, &|_| {}, &pending).await;
+    let accepted = Acceptance { missing_members: true, ..Acceptance::default() };
+    let resume = async |node| notary::resume(node, accepted, limit, &|_| {}).await;
+    let recovered = tokio::time::timeout(TIMEOUT, command(&lost.world, "Notary", recover)).await;
+    assert_contains(&recovered.unwrap().unwrap(), "--member-timeout");
+    let resumed = tokio::time::timeout(TIMEOUT, command(&lost.world, "Notary", resume)).await;
+    assert_contains(&resumed.unwrap().unwrap(), "--member-timeout");
 }
 
 /// The missing member may hold the overridden transaction with the notary's signature.
