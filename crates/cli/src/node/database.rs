@@ -324,7 +324,8 @@ async fn mark_restored(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result
     show!(
         "Sessions with all peers have been reset, {ended} unfinished flow(s) have been ended with \
          an unknown outcome, and the node can run again. Its vault lacks all transactions since \
-         the backup. To fetch them, run `quorate node recover --fetch-only`."
+         the backup. To fetch them, run `quorate node recover --fetch-only`. Until then, or \
+         until `quorate node acknowledge recovery`, a node with deposits refuses new client ids."
     );
     Ok(ExitCode::SUCCESS)
 }

@@ -153,7 +153,9 @@ impl RecoveryReport {
             problems.push(format!("deposits could not be recorded, such as: {first}"));
         }
         if let Some((worker, _)) = self.deposits.failures.first() {
-            problems.push(format!("the deposits with {worker} were not read"));
+            problems.push(format!(
+                "the deposits with {worker} were not read, so the node refuses new client ids"
+            ));
         }
         if let Some(time) = self.deposits.expired_before {
             problems.push(format!("the deposits before {time} have expired"));

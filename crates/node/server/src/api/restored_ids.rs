@@ -2,7 +2,11 @@
 //!
 //! There are two kinds of evidence of such a flow. Ledger recovery brings back the tag of its
 //! client id from its deposits and from its peers. A client's automatic retry names the
-//! incarnation of the database that received the first attempt.
+//! incarnation of the database that received the first attempt. While the node's deposits are
+//! unread, the first kind is incomplete, so every unknown client id is refused.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_flow::{ClientId, ClientTag};
 use quorate_identity::HmacKey;
@@ -10,6 +14,9 @@ use quorate_ledger::TxId;
 use quorate_node_api::store_error;
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_storage::Store;
+
+/// The setting that holds the time since which a restored database has not read all its deposits.
+pub(crate) const UNREAD_SETTING: &str = "recoveryUnreadSince";
 
 /// Detects the client ids that may belong to lost flows. Cheap to clone.
 #[derive(Clone)]
@@ -19,13 +26,17 @@ pub(crate) struct RestoredIds {
     /// The key of the client tags, or `None` if no tag was recovered, which saves a query for each
     /// flow start. Recovery never runs while an instance is active.
     key: Option<HmacKey>,
+    /// Whether [`UNREAD_SETTING`] was set when it was last read. Only its removal can happen while
+    /// an instance is active.
+    was_unread: Arc<AtomicBool>,
 }
 
 impl RestoredIds {
     /// Reads the state of the database. Call it each time the instance becomes active.
     pub(crate) async fn load(store: &Store, key: HmacKey) -> Result<Self, quorate_storage::Error> {
         let key = store.has_recovered_client_tags().await?.then_some(key);
-        Ok(Self { store: store.clone(), incarnation: store.incarnation().await?, key })
+        let was_unread = Arc::new(AtomicBool::new(store.setting(UNREAD_SETTING).await?.is_some()));
+        Ok(Self { store: store.clone(), incarnation: store.incarnation().await?, key, was_unread })
     }
 
     pub(super) fn incarnation(&self) -> u64 {
@@ -64,6 +75,26 @@ impl RestoredIds {
                 "check the vault and the counterparty before you repeat the request",
             ));
         }
+        if self.has_unread_deposits().await? {
+            let message = format!(
+                "outcome unknown: the database was restored and its deposits with the notary have \
+                 not all been read, so client id '{id}' may belong to a lost flow"
+            );
+            return Err(RpcError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
+                "repeat the request after the operator has run `quorate node recover \
+                 --fetch-only` with all notary workers running, or has accepted the loss with \
+                 `quorate node acknowledge recovery`",
+            ));
+        }
         Ok(())
+    }
+
+    async fn has_unread_deposits(&self) -> RpcResult<bool> {
+        if !self.was_unread.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let is_unread = self.store.setting(UNREAD_SETTING).await.map_err(store_error)?.is_some();
+        self.was_unread.fetch_and(is_unread, Ordering::Relaxed);
+        Ok(is_unread)
     }
 }

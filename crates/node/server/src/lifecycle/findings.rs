@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::control::NodeControl;
 use super::prepared::PreparedNode;
+use crate::api::restored_ids::UNREAD_SETTING;
 
 /// The code of the warning in `/healthz` and in the node's overview.
 pub(super) const WARNING_CODE: &str = "recovery-unacknowledged";
@@ -52,7 +53,8 @@ pub struct Findings {
     pub unrepaired: BTreeSet<X500Name>,
     /// The workers' databases when `unrepaired` last grew. Only a later change is a new finding.
     pub reported_marks: Vec<RepairMark>,
-    /// Since when recoveries have failed to read all deposits.
+    /// Since when some deposits have been unread. The node refuses unknown client ids meanwhile.
+    #[serde(skip)]
     pub unread_since: Option<Timestamp>,
     /// The retired notaries whose states the last recovery has reported as unchecked.
     pub retired_notaries: BTreeSet<X500Name>,
@@ -65,7 +67,10 @@ impl Findings {
     pub async fn load(store: &Store) -> Result<Self, Error> {
         let stored = store.setting(FINDINGS_SETTING).await?;
         let stored = stored.and_then(|text| serde_json::from_str(&text).ok());
-        Ok(Self { warning: store.setting(WARNING_SETTING).await?, ..stored.unwrap_or_default() })
+        let warning = store.setting(WARNING_SETTING).await?;
+        let unread = store.setting(UNREAD_SETTING).await?;
+        let unread_since = unread.map(|text| Timestamp::from_micros(text.parse().unwrap_or(0)));
+        Ok(Self { warning, unread_since, ..stored.unwrap_or_default() })
     }
 
     /// Returns the unit that stores the findings.
@@ -89,11 +94,12 @@ impl Findings {
         Ok(warning)
     }
 
-    fn into_settings(mut self) -> [(&'static str, Option<String>); 2] {
+    fn into_settings(mut self) -> [(&'static str, Option<String>); 3] {
         self.held.truncate(MAX_TRANSACTIONS);
         self.declined.truncate(MAX_TRANSACTIONS);
         let text = serde_json::to_string(&self).expect("numbers and ids serialise to JSON");
-        [(FINDINGS_SETTING, Some(text)), (WARNING_SETTING, self.warning)]
+        let unread = self.unread_since.map(|since| since.as_micros().to_string());
+        [(FINDINGS_SETTING, Some(text)), (WARNING_SETTING, self.warning), (UNREAD_SETTING, unread)]
     }
 }
 

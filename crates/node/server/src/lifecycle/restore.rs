@@ -18,6 +18,7 @@ use quorate_flow::{
 };
 use quorate_identity::X500Name;
 use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
+use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_flow_runner::dispatch::is_notarisation;
 use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_runtime::tasks::error_chain;
@@ -109,6 +110,10 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
             Some(earlier) if earlier.starts_with(NOT_FETCHED) => earlier,
             Some(earlier) => format!("{NOT_FETCHED}; {earlier}"),
         });
+        let has_workers = !all_workers(&node.prepared.network.borrow()).is_empty();
+        if has_workers && node.prepared.configuration.notary.is_none() {
+            findings.unread_since.get_or_insert(node.prepared.store.recording_time().await?);
+        }
         finish_with(&node, &writer, findings.into_unit()).await?;
         Ok(ended)
     });

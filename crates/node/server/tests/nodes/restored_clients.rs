@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
+use quorate_node::acknowledge;
+use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_rpc::api::{ClientId, VaultCursor};
 use quorate_rpc::{Client, ErrorCode, Options, Password, TrackFrom};
 use quorate_testkit::proxy::Proxy;
 use quorate_testkit::{assert_contains, directory};
+use rstest::rstest;
 use serde_json::json;
 use tempfile::TempDir;
 
+use crate::ledger_recovery::recover;
 use crate::world::*;
 
 /// Copies the directory of PartyA, which must be stopped.
@@ -120,4 +124,57 @@ async fn retry_across_a_restore_does_not_run_the_flow_again() {
     assert_eq!(world.performed("PartyA").len(), 2);
     start(&client, "new").await.unwrap();
     a.stop().await;
+}
+
+#[rstest]
+#[case::recovered_then_fetched(true, true)]
+#[case::recovered_then_acknowledged(true, false)]
+#[case::marked_then_fetched(false, true)]
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_client_ids_are_refused_while_deposits_are_unread(
+    #[case] is_recovered: bool,
+    #[case] is_fetched: bool,
+) {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let issue_as = async |node: &ActiveNode, id: &str| {
+        let arguments = json!({ "amount": "5", "currency": "GBP" });
+        let id = ClientId::new(id).unwrap();
+        let client = node.client().await;
+        client.start_flow_with_client_id(id, "cash.Issue", arguments).await?.result(TIMEOUT).await
+    };
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let kept = issue_as(&a, "kept").await.unwrap();
+    a.stop().await;
+    let backup = back_up(&world);
+    let a = world.start("PartyA").await;
+    let lost = issue_as(&a, "lost").await.unwrap();
+    stop_all([a, notary]).await;
+    put_back(&world, &backup);
+    if is_recovered {
+        assert!(!recover(&world, "PartyA", RecoveryOptions::default()).await.is_complete());
+    } else {
+        quorate_node::mark_restored(world.node_options("PartyA")).await.unwrap();
+    }
+
+    let [mut a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    assert_eq!(issue_as(&a, "kept").await.unwrap(), kept);
+    let repeated = issue_as(&a, "lost").await.unwrap_err();
+    let client = a.client().await;
+    let reattached = client.reattach_flow_with_client_id(ClientId::new("lost").unwrap()).await;
+    for error in [repeated, reattached.unwrap_err()] {
+        assert_eq!(error.code(), Some(ErrorCode::OutcomeUnknown));
+        assert_contains(&error, "have not all been read");
+    }
+
+    if is_fetched {
+        a.stop().await;
+        let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+        recover(&world, "PartyA", options).await;
+        a = world.start("PartyA").await;
+        assert_contains(&issue_as(&a, "lost").await.unwrap_err(), lost["tx"].as_str().unwrap());
+    } else {
+        acknowledge::recovery(world.node_options("PartyA")).await.unwrap();
+    }
+    issue_as(&a, "new").await.unwrap();
+    stop_all([a, notary]).await;
 }

@@ -246,6 +246,7 @@ async fn restore_stops_retries_and_feeds(project: &Project, node: &mut LocalNode
     node.start().await?;
     ensure_error(client.reply().await, "OutcomeUnknownError", "restored")?;
     ensure_error(client.get("next").await, "RejectedError", "STALE_CURSOR")?;
+    node.run(&["acknowledge", "recovery"])?;
     let repeated = client.call("startFlow", issue("lost", "1")).await?;
     assert_eq!(repeated["reattached"], false);
     Ok(())
