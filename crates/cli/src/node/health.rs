@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_node::control;
-use quorate_rpc::api::HealthCheck;
+use quorate_rpc::api::{HealthCheck, NodeWarning};
 use quorate_rpc::control::{ControlClient, ControlError};
 use quorate_runtime::config::OnUnknownKeys;
 
@@ -83,43 +83,39 @@ pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitC
     let response = response.and_then(|outcome| Ok(outcome?));
     let name = display_name(location, &base, response.as_ref().ok());
     let (code, level, text) = match response {
-        Ok(response) => {
-            let role = response.role.clone();
-            let mut message = response.message.clone();
-            let recovery = response.report.get(control::RECOVERY_WARNING_KEY);
-            let recovery = recovery.and_then(|it| it.as_str()).filter(|_| !ignore_recovery);
-            if let Some(warning) = recovery {
-                message += &format!(
-                    "; a recovery is unacknowledged: {warning}; review this, and run `quorate node \
-                     acknowledge recovery`"
-                );
-            }
-            // The next two warnings leave the exit code alone, because container probes use it.
-            let deposits = response.report.get(control::DEPOSIT_WARNING_KEY);
-            if let Some(warning) = deposits.and_then(|it| it.as_str()) {
-                message += &format!("; warning: {warning}");
-            }
-            let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
-            if has_flag(control::NOTARY_CLOSED_KEY) {
-                message += "; warning: notary.closed is set, so no new transaction is notarised";
-            }
-            // A node that is draining or has handed over is healthy but accepts no new work.
-            let idle = has_flag("draining") || has_flag("handedOver");
-            let warns = idle || recovery.is_some();
-            match NodeHealth::from(response) {
-                NodeHealth::Healthy if warns => (WARNING, "WARNING", message),
-                NodeHealth::Healthy => (0, "OK", format!("{role}, {message}")),
-                NodeHealth::Transitioning => (WARNING, "WARNING", message),
-                NodeHealth::Blocked(cause) => (CRITICAL, "CRITICAL", format!("{role}, {cause}")),
-                NodeHealth::Failed(cause) => (CRITICAL, "CRITICAL", cause),
-            }
-        }
+        Ok(response) => interpret(response, ignore_recovery),
         // Lacking permission to open the control socket does not mean that the node is unhealthy.
         Err(error) if is_permission_denied(&error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
         Err(error) => (CRITICAL, "CRITICAL", error.to_string()),
     };
     show!("QUORATE {level} - {name}: {text}");
     ExitCode::from(code)
+}
+
+/// Returns the exit code, the level and the text of the report for a node's response.
+fn interpret(mut response: HealthCheck, ignore_recovery: bool) -> (u8, &'static str, String) {
+    let is_recovery = |warning: &NodeWarning| warning.code == control::RECOVERY_WARNING;
+    let mut warnings = std::mem::take(&mut response.warnings);
+    warnings.retain(|warning| !(ignore_recovery && is_recovery(warning)));
+    let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
+    // A node that is draining or has handed over is healthy but accepts no new work.
+    let idle = has_flag("draining") || has_flag("handedOver");
+    // Other warnings leave the exit code alone, because container probes use it.
+    let warns = idle || warnings.iter().any(is_recovery);
+    let role = response.role.clone();
+    let message = response.message.clone();
+    let (code, level, text) = match NodeHealth::from(response) {
+        NodeHealth::Healthy if warns => (WARNING, "WARNING", message),
+        NodeHealth::Healthy => (0, "OK", format!("{role}, {message}")),
+        NodeHealth::Transitioning => (WARNING, "WARNING", message),
+        NodeHealth::Blocked(cause) => (CRITICAL, "CRITICAL", format!("{role}, {cause}")),
+        NodeHealth::Failed(cause) => (CRITICAL, "CRITICAL", cause),
+    };
+    let mut parts = vec![text];
+    for NodeWarning { code, message, remedy, .. } in warnings {
+        parts.push(format!("warning {code}: {message} {remedy}"));
+    }
+    (code, level, parts.join("; "))
 }
 
 /// Returns the node's name for the health report. Uses the organisation reported by the node, then
@@ -149,6 +145,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn every_warning_is_printed_and_only_a_recovery_changes_the_exit_code() {
+        let warnings = ["stored-forgeries", control::RECOVERY_WARNING].map(
+            |code| json!({ "code": code, "critical": false, "message": "Bad.", "remedy": "Act." }),
+        );
+        let report = |ok: bool, ignore_recovery| {
+            let response = json!({
+                "ok": ok, "message": "why", "role": "active", "report": {}, "warnings": warnings,
+            });
+            let (code, _, text) =
+                interpret(serde_json::from_value(response).unwrap(), ignore_recovery);
+            (code, text)
+        };
+        let forgeries = "warning stored-forgeries: Bad. Act.";
+        let both = format!("why; {forgeries}; warning recovery-unacknowledged: Bad. Act.");
+        assert_eq!(report(true, true), (0, format!("active, why; {forgeries}")));
+        assert_eq!(report(true, false), (WARNING, both.clone()));
+        assert_eq!(report(false, false), (CRITICAL, both));
+    }
 
     #[test]
     fn notary_worker_that_does_not_sign_is_not_restarted() {

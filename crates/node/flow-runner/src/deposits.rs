@@ -27,6 +27,7 @@ use quorate_storage::{Store, Writer};
 use tokio::sync::{Semaphore, watch};
 
 use self::parcel::{Item, Packer};
+pub use self::sender::DepositFailures;
 use self::sender::SenderHandle;
 pub use self::witnesses::CheckedWorkers;
 
@@ -76,6 +77,7 @@ pub struct DepositContext {
     pub peers: PeerClient,
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub checked: Arc<CheckedWorkers>,
+    pub failures: DepositFailures,
 }
 
 impl DepositContext {

@@ -3,7 +3,7 @@
 //! One request is outstanding at a time, so requests grow with the load, as group commits do.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -12,7 +12,7 @@ use prometheus::IntGauge;
 use quorate_identity::X500Name;
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::peer_queries::{Ping, QueryError};
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -40,6 +40,24 @@ const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Encoded pieces that fit in one parcel, and where to report the result.
 type Submission = (Vec<u8>, oneshot::Sender<Result<(), DepositError>>);
+
+/// Why this instance's last deposit with each notary has failed. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct DepositFailures(Arc<Mutex<BTreeMap<X500Name, DepositError>>>);
+
+impl DepositFailures {
+    /// Returns one sentence for each notary that stores no deposits, if there is any.
+    pub fn describe(&self) -> Option<String> {
+        let failures = lock(&self.0);
+        let sentences = Vec::from_iter(failures.iter().map(|(notary, error)| {
+            format!(
+                "Flows wait until the notary {} stores deposits: {error}.",
+                notary.organisation()
+            )
+        }));
+        (!sentences.is_empty()).then(|| sentences.join(" "))
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct SenderHandle {
@@ -90,9 +108,14 @@ struct Sender {
     shares: Arc<Shares>,
 }
 
+impl Drop for Sender {
+    fn drop(&mut self) {
+        lock(&self.context.failures.0).remove(&self.notary);
+    }
+}
+
 impl Sender {
     async fn run(mut self, mut submissions: mpsc::Receiver<Submission>, failing: IntGauge) {
-        let mut is_failing = false;
         while let Some((pieces, reply)) = submissions.recv().await {
             let mut packer = Packer::default();
             packer.add_pieces(pieces);
@@ -105,26 +128,33 @@ impl Sender {
             }
             let request = self.context.seal(&packer.0);
             let result = self.store(&request).await;
-            let notary = &self.notary;
-            match (&result, is_failing) {
-                (Err(error), false) => {
-                    failing.inc();
-                    tracing::warn!(%notary, %error, "flows wait until the notary stores deposits");
-                }
-                (Ok(()), true) => {
-                    failing.dec();
-                    tracing::info!(%notary, "the notary stores deposits again");
-                }
-                _ => {}
+            // A worker accepts an empty request even if the quota is used up.
+            if result.is_err() || !request.0.is_empty() || !self.shares.is_full() {
+                self.report(&result, &failing);
             }
-            is_failing = result.is_err();
             // During an outage, flows sleep durably instead of waiting in this queue.
-            while is_failing && let Ok((_, reply)) = submissions.try_recv() {
+            while result.is_err()
+                && let Ok((_, reply)) = submissions.try_recv()
+            {
                 replies.push(reply);
             }
             for reply in replies {
                 let _ = reply.send(result.clone());
             }
+        }
+    }
+
+    fn report(&self, result: &Result<(), DepositError>, failing: &IntGauge) {
+        let notary = &self.notary;
+        let mut failures = lock(&self.context.failures.0);
+        if let Err(error) = result {
+            if failures.insert(notary.clone(), error.clone()).is_none() {
+                failing.inc();
+                tracing::warn!(%notary, %error, "flows wait until the notary stores deposits");
+            }
+        } else if failures.remove(notary).is_some() {
+            failing.dec();
+            tracing::info!(%notary, "the notary stores deposits again");
         }
     }
 

@@ -107,6 +107,11 @@ impl Shares {
             best.map(|it| Receipt { used: it.used.saturating_add(cost(parcels)), ..it });
     }
 
+    /// Returns whether the latest receipt shows that the quota is used up.
+    pub(super) fn is_full(&self) -> bool {
+        self.receipt().is_some_and(|it| it.used >= it.quota)
+    }
+
     /// Counts `parcels` as in progress. Call it before deciding whether they fit.
     pub(super) fn begin(&self, parcels: &[Vec<u8>]) -> Pending<'_> {
         let bytes = cost(parcels);

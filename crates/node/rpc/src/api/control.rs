@@ -8,6 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::overview::NodeWarning;
+
 /// The role of an instance, and its readiness report.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceReport {
@@ -64,6 +66,9 @@ pub struct HealthCheck {
     /// restart would not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary_worker: Option<NotaryWorkerStatus>,
+    /// All warnings of the node's overview, with details that only a local operator may see.
+    #[serde(default)]
+    pub warnings: Vec<NodeWarning>,
 }
 
 /// The data that the operations endpoint serves, which may be disabled.

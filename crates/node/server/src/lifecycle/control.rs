@@ -5,10 +5,10 @@
 //! methods, on the control socket and to the console.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures::future::{BoxFuture, OptionFuture};
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_node_config::Mode;
@@ -18,7 +18,8 @@ use quorate_node_flow_runner::system::{SystemFlowError, run_flow};
 use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::cluster::WorkerStatus;
 use quorate_rpc::api::{
-    HealthCheck, InstalledApps, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
+    HealthCheck, InstalledApps, InstanceReport, MonitoringSnapshot, NodeWarning,
+    NotaryWorkerStatus, PingResult,
 };
 use quorate_rpc::control::{CONTROL_SOCKET, STARTUP_TIMEOUT, still_starting};
 use quorate_runtime::operations::{FAILURE_KEY, Health, ReadinessReport, describe_check};
@@ -49,17 +50,11 @@ pub(crate) const READ_ONLY: &str = "read-only";
 /// The role of an instance whose database is quarantined.
 pub const QUARANTINED: &str = "quarantined";
 
-/// The field of a health check's report that describes an unacknowledged recovery.
-pub const RECOVERY_WARNING_KEY: &str = "recoveryWarning";
+/// The code of the warning about an unacknowledged recovery.
+pub const RECOVERY_WARNING: &str = "recovery-unacknowledged";
 
-/// The field of a health check's report that says why some transactions may have no deposit.
-pub const DEPOSIT_WARNING_KEY: &str = "depositWarning";
-
-/// The field of a health check's report that is true if the instance runs with `notary.closed`.
-pub const NOTARY_CLOSED_KEY: &str = "notaryClosed";
-
-/// The code of the same warning in `/healthz` and in the overview.
-pub(super) const NOTARY_CLOSED_CODE: &str = "notary-closed";
+/// Collects the instance's current warnings.
+type WarningSource = Box<dyn Fn() -> BoxFuture<'static, Vec<NodeWarning>> + Send + Sync>;
 
 /// An operator's permission for this standby instance to become the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,9 +133,7 @@ struct Inner {
     pinger: Mutex<Option<Pinger>>,
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
     self_checks: Mutex<Option<SelfChecks>>,
-    recovery_warning: Mutex<Option<String>>,
-    deposit_warning: Mutex<Option<&'static str>>,
-    is_notary_closed: AtomicBool,
+    warnings: OnceLock<WarningSource>,
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
     apps: OnceLock<Arc<AppLoader>>,
@@ -159,9 +152,7 @@ impl NodeControl {
                 pinger: Mutex::new(None),
                 notary_worker: Mutex::new(None),
                 self_checks: Mutex::new(None),
-                recovery_warning: Mutex::new(None),
-                deposit_warning: Mutex::new(None),
-                is_notary_closed: AtomicBool::new(false),
+                warnings: OnceLock::new(),
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
                 apps: OnceLock::new(),
@@ -225,26 +216,8 @@ impl NodeControl {
         checks.iter().flat_map(|it| it.failures().into_values()).collect()
     }
 
-    pub(super) fn set_deposit_warning(&self, warning: Option<&'static str>) {
-        *lock(&self.inner.deposit_warning) = warning;
-    }
-
-    pub(super) fn set_notary_closed(&self, health: &Health, is_closed: bool) {
-        self.inner.is_notary_closed.store(is_closed, Ordering::Relaxed);
-        health.set_warning(NOTARY_CLOSED_CODE, is_closed);
-    }
-
-    pub(super) fn is_notary_closed(&self) -> bool {
-        self.inner.is_notary_closed.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_recovery_warning(&self, warning: Option<String>) {
-        *lock(&self.inner.recovery_warning) = warning;
-    }
-
-    /// Returns the summary of an unacknowledged recovery. It has amounts, so it is not public.
-    pub(super) fn recovery_warning(&self) -> Option<String> {
-        lock(&self.inner.recovery_warning).clone()
+    pub(super) fn set_warning_source(&self, source: WarningSource) {
+        let _ = self.inner.warnings.set(source);
     }
 
     pub(crate) fn set_monitoring(&self, health: &Health, metrics: &Metrics) {
@@ -322,7 +295,9 @@ impl NodeControl {
     /// Runs the instance's self-check and the checks of `/healthz`, for at most
     /// [`SELF_CHECK_TIMEOUT`]. The message lists every failure.
     pub async fn check_health(&self, clock: &Clock) -> HealthCheck {
-        let (outcome, failed) = tokio::join!(self.check(clock), self.failed_checks());
+        let warnings = OptionFuture::from(self.inner.warnings.get().map(|source| source()));
+        let (outcome, failed, warnings) =
+            tokio::join!(self.check(clock), self.failed_checks(), warnings);
         let mut problems = Vec::from_iter(outcome.as_ref().err().map(ToString::to_string));
         for (component, reason) in failed {
             if !problems.iter().any(|known| known.contains(&reason)) {
@@ -337,17 +312,15 @@ impl NodeControl {
             report[FAILURE_KEY] = problems.join("; ").into();
             notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
         }
-        if let Some(warning) = self.recovery_warning() {
-            report[RECOVERY_WARNING_KEY] = warning.into();
-        }
-        if let Some(warning) = *lock(&self.inner.deposit_warning) {
-            report[DEPOSIT_WARNING_KEY] = warning.into();
-        }
-        if self.is_notary_closed() {
-            report[NOTARY_CLOSED_KEY] = true.into();
-        }
         let message = outcome.ok().filter(|_| ok).unwrap_or_else(|| problems.join("; "));
-        HealthCheck { ok, message, role, report, notary_worker }
+        HealthCheck {
+            ok,
+            message,
+            role,
+            report,
+            notary_worker,
+            warnings: warnings.unwrap_or_default(),
+        }
     }
 
     pub(super) fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {

@@ -1,46 +1,44 @@
-//! Warns while some of the node's transactions may have no copy outside its database.
-//!
-//! The warning fails no check, because the node works and a restart would not help.
+//! Warns while the node's deposits fail, or some of its transactions may have no copy outside its
+//! database.
 
 use std::time::Duration;
 
 use quorate_node_flow_runner::deposits::repair;
 use quorate_runtime::Tasks;
-use quorate_runtime::operations::Health;
 use tokio::time::{sleep, timeout};
 
-use super::control::NodeControl;
 use super::prepared::PreparedNode;
+use super::warnings::{Warning, Warnings};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Spawns the task that publishes the warning, in every role.
-pub(super) fn monitor(
-    prepared: &PreparedNode,
-    control: &NodeControl,
-    health: &Health,
-    tasks: &Tasks,
-) {
+const FAILURE_REMEDY: &str = "Ask the notary's operator to correct the cause. Waiting flows continue \
+    by themselves, and the next successful deposit clears this warning.";
+
+/// Spawns the task that publishes the warnings, in every role.
+pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Tasks) {
     let is_notary = prepared.configuration.notary.is_some();
-    let (code, text) = match is_notary {
+    let (code, message, remedy) = match is_notary {
         true => (
             "vault-not-deposited",
-            "a notary's node makes no deposits, so a restore can lose the states in its vault; \
-             move them to another node",
+            "A notary's node makes no deposits, so a restore can lose the states in its vault.",
+            "Move them to another node.",
         ),
         false => (
             "deposit-repair-pending",
-            "a repair of the deposits is pending; if this lasts, check the notary's workers and \
-             make a backup",
+            "A repair of the deposits is pending.",
+            "If this lasts, check the notary's workers and make a backup.",
         ),
     };
+    let failures = prepared.deposit_failures.clone();
     let store = prepared.store.clone();
     let network = prepared.network.clone();
-    let control = control.clone();
-    let health = health.clone();
+    let warnings = warnings.clone();
     let poll = async move {
         loop {
+            let failing = failures.describe().map(|it| Warning::new(it, FAILURE_REMEDY));
+            warnings.set("deposits-failing", failing);
             let workers = repair::all_workers(&network.borrow());
             let check = async {
                 match is_notary {
@@ -50,8 +48,7 @@ pub(super) fn monitor(
             };
             // The last value stays during a database outage, which other checks report.
             if let Ok(Ok(is_raised)) = timeout(POLL_TIMEOUT, check).await {
-                health.set_warning(code, is_raised);
-                control.set_deposit_warning(is_raised.then_some(text));
+                warnings.set(code, is_raised.then(|| Warning::new(message, remedy)));
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -10,17 +10,14 @@ use quorate_identity::X500Name;
 use quorate_ledger::{Timestamp, TxId};
 use quorate_node_flow_runner::deposits::parcel::RepairMark;
 use quorate_runtime::Tasks;
-use quorate_runtime::operations::Health;
 use quorate_storage::{Error, Store, UnitOfWork};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::control::NodeControl;
+use super::control::RECOVERY_WARNING;
 use super::prepared::PreparedNode;
+use super::warnings::{Warning, Warnings};
 use crate::api::restored_ids::UNREAD_SETTING;
-
-/// The code of the warning in `/healthz` and in the node's overview.
-pub(super) const WARNING_CODE: &str = "recovery-unacknowledged";
 
 /// The warning has its own setting, so that polling does not read the lists.
 const WARNING_SETTING: &str = "recoveryWarning";
@@ -104,26 +101,19 @@ impl Findings {
 }
 
 /// Spawns the task that publishes the stored warning, in every role.
-pub(super) fn monitor(
-    prepared: &PreparedNode,
-    control: &NodeControl,
-    health: &Health,
-    tasks: &Tasks,
-) {
+pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Tasks) {
     let gauge = prepared.metrics.gauge(
         "quorate_recovery_unacknowledged",
         "1 if the operator has yet to acknowledge the result of a ledger recovery.",
     );
     let store = prepared.store.clone();
-    let control = control.clone();
-    let health = health.clone();
+    let warnings = warnings.clone();
     let poll = async move {
         loop {
             // The last value stays during a database outage, which other checks report.
             if let Ok(Ok(warning)) = timeout(POLL_TIMEOUT, store.setting(WARNING_SETTING)).await {
                 gauge.set(warning.is_some().into());
-                health.set_warning(WARNING_CODE, warning.is_some());
-                control.set_recovery_warning(warning);
+                warnings.set(RECOVERY_WARNING, warning.as_deref().map(describe));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -132,4 +122,16 @@ pub(super) fn monitor(
     tasks.spawn("recovery warning", async move {
         let _: Option<()> = shutdown.run(poll).await;
     });
+}
+
+fn describe(summary: &str) -> Warning {
+    let message = "A recovery is unacknowledged, and the vault may lack states.";
+    Warning {
+        message: message.to_owned(),
+        remedy: "Review its result with `quorate node health`, and then run `quorate node \
+                 acknowledge recovery`.",
+        problem: Some(message),
+        // The summary has amounts, and the overview needs no permission to read the vault.
+        private_details: Some(format!("Its result: {summary}.")),
+    }
 }

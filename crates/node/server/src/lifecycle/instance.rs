@@ -14,6 +14,7 @@ use quorate_ledger::Timestamp;
 use quorate_messaging::Broker;
 use quorate_node_api::{ConsoleHost, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration};
+use quorate_node_flow_runner::deposits::DepositFailures;
 use quorate_node_flow_runner::http::HttpEffect;
 use quorate_node_keys::{deposit_key, load_or_create};
 use quorate_node_network::agreement::AgreementFollower;
@@ -262,6 +263,7 @@ impl Node {
                 instance_info: Arc::new(instance_info),
                 instance_operations: None,
                 forgeries: std::sync::OnceLock::new(),
+                deposit_failures: DepositFailures::default(),
                 serving: Arc::default(),
                 console: None,
                 login_key,

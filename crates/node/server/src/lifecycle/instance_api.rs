@@ -21,6 +21,7 @@ use super::instance::Node;
 use super::instances::{Instances, InstancesError};
 use super::overview::Overview;
 use super::prepared::ServingOperations;
+use super::warnings::Warnings;
 use crate::error::NodeError;
 
 /// The maximum length of a Unix socket path on Linux, in bytes.
@@ -28,7 +29,7 @@ const MAX_SOCKET_PATH_BYTES: usize = 107;
 
 /// Implements the methods that need no lease. It lives as long as the process.
 pub(crate) struct InstanceOperations {
-    overview: Overview,
+    overview: Arc<Overview>,
     /// Whether the configuration requires calls to be recorded in the database.
     is_audited: bool,
     serving: Arc<ServingOperations>,
@@ -36,15 +37,10 @@ pub(crate) struct InstanceOperations {
 }
 
 impl InstanceOperations {
-    pub(super) fn new(node: &Node, tasks: &Tasks) -> Self {
+    pub(super) fn new(node: &Node, warnings: Warnings, tasks: &Tasks) -> Self {
+        let holder = node.holder.clone();
         Self {
-            overview: Overview::start(
-                &node.prepared,
-                &node.control,
-                &node.health,
-                node.holder.clone(),
-                tasks,
-            ),
+            overview: Overview::start(&node.prepared, &node.control, warnings, holder, tasks),
             is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
             serving: Arc::clone(&node.prepared.serving),
             control: ControlOperations::new(node.control.clone()),

@@ -5,10 +5,10 @@
 //! services with the steps in `startup`. `membership` reads the leases of all instances, `placement`
 //! decides what this one does, `ownership` adopts and releases its partitions, and `takeover`
 //! restores their flows. `compatibility` compares instances, and `apps` switches to new packages
-//! between lease terms. `overview` computes the node's health and warnings. `cluster_worker` runs a
-//! notary cluster's worker. `offline` opens a node in a command's process, and `restore` has the
-//! steps that all recoveries share. `findings` and `departures` keep what the operator must
-//! `acknowledge`.
+//! between lease terms. `overview` computes the node's health, and adds the `warnings` of
+//! background tasks. `cluster_worker` runs a notary cluster's worker. `offline` opens a node in a
+//! command's process, and `restore` has the steps that all recoveries share. `findings` and
+//! `departures` keep what the operator must `acknowledge`.
 //!
 //! Start reading at [`Node::run`].
 
@@ -53,6 +53,7 @@ mod standby;
 mod startup;
 mod takeover;
 mod vault_role;
+mod warnings;
 
 pub use database::wait_for_databases;
 pub use departures::Departures;

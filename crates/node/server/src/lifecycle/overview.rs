@@ -19,7 +19,6 @@ use quorate_ledger::Timestamp;
 use quorate_node_flow_runner::system::notary_workers;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_rpc::api;
-use quorate_runtime::operations::Health;
 use quorate_runtime::{Clock, Tasks};
 use quorate_storage::lease::Holder;
 use tokio::sync::watch;
@@ -29,8 +28,9 @@ use self::assessment::{Assessor, add_problem};
 use self::probes::Prober;
 pub(super) use self::probes::ReportServer;
 use self::stored::{Stored, StoredReader};
-use super::control::{NOTARY_CLOSED_CODE, NodeControl};
+use super::control::NodeControl;
 use super::prepared::PreparedNode;
+use super::warnings::Warnings;
 use crate::api::queries::InstanceInfo;
 
 /// The maximum number of peers that are listed and probed.
@@ -55,18 +55,19 @@ pub(super) struct Overview {
     assessor: Assessor,
     prober: Arc<Prober>,
     activity: Arc<Activity>,
-    retirement_warnings: watch::Receiver<Vec<api::NodeWarning>>,
+    warnings: Warnings,
 }
 
 impl Overview {
-    /// Spawns the background sources in `tasks`, and exports the certificates' expiry times.
+    /// Spawns the background sources in `tasks`, and exports the certificates' expiry times. The
+    /// health checks of `control` include the overview's warnings from then on.
     pub(super) fn start(
         prepared: &PreparedNode,
         control: &NodeControl,
-        health: &Health,
+        warnings: Warnings,
         holder: Holder,
         tasks: &Tasks,
-    ) -> Self {
+    ) -> Arc<Self> {
         let configuration = &prepared.configuration;
         let kind = match &configuration.notary {
             Some(notary) if notary.ordering.is_some() => api::NotaryKind::Cluster,
@@ -78,7 +79,8 @@ impl Overview {
         for (purpose, expires) in assessor.expiry_times() {
             prepared.metrics.set_certificate_expiry(purpose, expires.0);
         }
-        Self {
+        super::retired_notaries::monitor(prepared, &warnings, tasks);
+        let overview = Arc::new(Self {
             control: control.clone(),
             info: Arc::clone(&prepared.instance_info),
             network: prepared.network.clone(),
@@ -91,15 +93,26 @@ impl Overview {
             assessor,
             prober: Prober::start(control.clone(), prepared.network.clone(), notary.clone(), tasks),
             activity: Activity::start(prepared, control.clone(), tasks),
-            retirement_warnings: super::retired_notaries::monitor(prepared, health, tasks),
+            warnings,
             notary: notary.map(|name| (name, kind)),
-        }
+        });
+        // The overview holds the control, so a strong reference would form a cycle.
+        let weak = Arc::downgrade(&overview);
+        control.set_warning_source(Box::new(move || {
+            let overview = weak.upgrade();
+            Box::pin(async move {
+                match overview {
+                    Some(overview) => overview.local_warnings().await,
+                    None => Vec::new(),
+                }
+            })
+        }));
+        overview
     }
 
     /// Returns the overview. A source that fails is reported in it. Cancellation-safe.
     pub(super) async fn node(&self) -> api::NodeOverview {
         let stored = self.stored.read().await;
-        let now = Timestamp::from_micros(self.clock.now_micros());
         let mut peers = self.peers(&stored);
         let peer_count = peers.len() as u64;
         peers.truncate(MAX_PEERS);
@@ -108,6 +121,26 @@ impl Overview {
         for peer in &mut peers {
             peer.reachability = self.prober.result(&peer.name).reachability;
         }
+        api::NodeOverview { peer_count, ..self.describe(&stored, peers) }
+    }
+
+    /// Returns the overview's warnings with their private details. It probes no peer.
+    async fn local_warnings(&self) -> Vec<api::NodeWarning> {
+        let stored = self.stored.read().await;
+        let mut warnings = self.describe(&stored, Vec::new()).warnings;
+        let raised = self.warnings.current();
+        for warning in &mut warnings {
+            let details =
+                raised.get(warning.code.as_str()).and_then(|it| it.private_details.as_ref());
+            if let Some(details) = details {
+                warning.message = format!("{} {details}", warning.message);
+            }
+        }
+        warnings
+    }
+
+    fn describe(&self, stored: &Stored, peers: Vec<api::PeerOverview>) -> api::NodeOverview {
+        let now = Timestamp::from_micros(self.clock.now_micros());
         let mut overview = api::NodeOverview {
             legal_name: self.info.legal_name.clone(),
             instance: self.info.instance.clone(),
@@ -115,11 +148,11 @@ impl Overview {
             health: api::NodeHealth::Healthy,
             summary: String::new(),
             warnings: Vec::new(),
-            instances: self.instances(&stored),
+            instances: self.instances(stored),
             databases: stored.databases.clone(),
             notaries: self.probed_notaries().notaries,
+            peer_count: peers.len() as u64,
             peers,
-            peer_count,
             activity: self.activity.samples(),
         };
         let failure = self.control.standby_failure().or_else(|| self.control.quarantine());
@@ -127,30 +160,15 @@ impl Overview {
         for failure in self.control.polled_failures() {
             add_problem(&mut overview, &format!("A health check fails: {failure}."));
         }
-        // The amounts are omitted, because this method needs no permission to read the vault.
-        if self.control.recovery_warning().is_some() {
-            let message = "A recovery is unacknowledged, and the vault may lack states.";
-            add_problem(&mut overview, message);
+        for (code, warning) in self.warnings.current() {
+            if let Some(problem) = warning.problem.filter(|it| !overview.summary.contains(it)) {
+                add_problem(&mut overview, problem);
+            }
             overview.warnings.push(api::NodeWarning {
-                code: super::findings::WARNING_CODE.to_owned(),
+                code: code.to_owned(),
                 critical: false,
-                message: message.to_owned(),
-                remedy: "Review its result with `quorate node health`, and then run `quorate node \
-                         acknowledge recovery`."
-                    .to_owned(),
-            });
-        }
-        let warnings = self.retirement_warnings.borrow().clone();
-        if !warnings.is_empty() {
-            add_problem(&mut overview, "Transactions of a retired notary are forged or unchecked.");
-        }
-        overview.warnings.extend(warnings);
-        if self.control.is_notary_closed() {
-            overview.warnings.push(api::NodeWarning {
-                code: NOTARY_CLOSED_CODE.to_owned(),
-                critical: false,
-                message: "The notary is closed, and commits no new transactions.".to_owned(),
-                remedy: "Retire or migrate it, or remove `notary.closed` and restart.".to_owned(),
+                message: warning.message,
+                remedy: warning.remedy.to_owned(),
             });
         }
         for package in self.control.apps().unwrap_or_default().rejected {

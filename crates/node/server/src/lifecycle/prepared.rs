@@ -12,6 +12,7 @@ use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::contracts::Contracts;
+use quorate_node_flow_runner::deposits::DepositFailures;
 use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::http::HttpEffect;
 use quorate_node_keys::describe_identity;
@@ -70,6 +71,7 @@ pub struct PreparedNode {
     /// The RPC methods that work in every role. They exist once the node runs.
     pub(super) instance_operations: Option<Arc<dyn Operations<Caller>>>,
     pub(super) forgeries: OnceLock<Arc<Forgeries>>,
+    pub(super) deposit_failures: DepositFailures,
     pub(super) serving: Arc<ServingOperations>,
     pub(super) console: Option<ConsoleHost>,
     /// The key of the console's login sessions. It is read at startup, so that users can log in

@@ -2,31 +2,25 @@
 
 use std::time::Duration;
 
-use quorate_rpc::api::NodeWarning;
 use quorate_runtime::Tasks;
-use quorate_runtime::operations::Health;
 use quorate_runtime::tasks::error_chain;
-use tokio::sync::watch;
 
 use super::prepared::PreparedNode;
+use super::warnings::{Warning, Warnings};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+const PROBLEM: &str = "Transactions of a retired notary are forged or unchecked.";
 const HISTORY_REMEDY: &str = "Copy `notary-histories/` from another node to this instance.";
 const AUDIT_REMEDY: &str = "Correct the cause. The instance retries the audit.";
 const FORGERY_REMEDY: &str =
     "Report the transactions to the network operator and the issuers. The log lists all of them.";
 
-/// Spawns the task that audits the stored transactions in every role, and returns its warnings.
-pub(super) fn monitor(
-    prepared: &PreparedNode,
-    health: &Health,
-    tasks: &Tasks,
-) -> watch::Receiver<Vec<NodeWarning>> {
-    let (sender, receiver) = watch::channel(Vec::new());
+/// Spawns the task that audits the stored transactions in every role.
+pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Tasks) {
     let forgeries = prepared.forgeries();
     let network = prepared.network.clone();
-    let health = health.clone();
+    let warnings = warnings.clone();
     let poll = async move {
         let mut found = None;
         loop {
@@ -44,21 +38,14 @@ pub(super) fn monitor(
                 let cause = snapshot.notary_histories().failure(notary)?;
                 Some(format!("Cannot verify backchains that use {}: {cause}.", notary.identity))
             });
-            let mut warnings = Vec::new();
             for (code, message, remedy) in [
                 ("notary-history", unreadable, HISTORY_REMEDY),
                 ("forgery-audit", failed, AUDIT_REMEDY),
                 ("stored-forgeries", found.clone(), FORGERY_REMEDY),
             ] {
-                health.set_warning(code, message.is_some());
-                warnings.extend(message.map(|message| NodeWarning {
-                    code: code.to_owned(),
-                    critical: false,
-                    message,
-                    remedy: remedy.to_owned(),
-                }));
+                let warning = |it| Warning { problem: Some(PROBLEM), ..Warning::new(it, remedy) };
+                warnings.set(code, message.map(warning));
             }
-            sender.send_replace(warnings);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -66,5 +53,4 @@ pub(super) fn monitor(
     tasks.spawn("retired notaries", async move {
         let _: Option<()> = shutdown.run(Box::pin(poll)).await;
     });
-    receiver
 }

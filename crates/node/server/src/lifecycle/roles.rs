@@ -35,6 +35,7 @@ use super::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
 use super::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
 use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
 use super::startup::STOP_TIMEOUT;
+use super::warnings::{Warning, Warnings};
 use crate::api::read_only::ReadOnlyOperations;
 use crate::error::NodeError;
 use crate::metrics::{RoleMetrics, reset_active_gauges};
@@ -104,11 +105,16 @@ impl Node {
         self.control.set_apps(&self.prepared.app_loader);
         let is_closed =
             self.prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
-        self.control.set_notary_closed(&self.health, is_closed);
+        let closed = Warning::new(
+            "The notary is closed, and commits no new transactions.",
+            "Retire or migrate it, or remove `notary.closed` and restart.",
+        );
+        let warnings = Warnings::new(&self.health);
+        warnings.set("notary-closed", is_closed.then_some(closed));
         self.control.register_quarantine_check(&self.health);
-        super::findings::monitor(&self.prepared, &self.control, &self.health, tasks);
-        super::deposit_warning::monitor(&self.prepared, &self.control, &self.health, tasks);
-        let operations = Arc::new(InstanceOperations::new(&self, tasks));
+        super::findings::monitor(&self.prepared, &warnings, tasks);
+        super::deposit_warning::monitor(&self.prepared, &warnings, tasks);
+        let operations = Arc::new(InstanceOperations::new(&self, warnings, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
         self.prepared.instance_operations = Some(operations);
         let result = if self.prepared.configuration.read_only {

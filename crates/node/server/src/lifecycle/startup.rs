@@ -384,6 +384,7 @@ impl<'a> Startup<'a> {
         prepared.configuration.notary.is_none().then(|| DepositContext {
             key: prepared.deposit_key.clone(),
             checked: Arc::clone(&self.checked_workers),
+            failures: prepared.deposit_failures.clone(),
             store: prepared.store.clone(),
             writer: self.writer.clone(),
             peers: self.peers.clone(),

@@ -540,10 +540,14 @@ async fn last_eighth_of_the_quota_is_reserved_for_own_transactions() {
     use_quota(8 << 17).await;
     let issuing = start_flow(&client_b, "cash.Issue", five_pounds()).await;
     wait_until_deposit_fails(&client_b).await;
+    wait_for_warning(&b, "deposits-failing", true).await;
+    let warnings = b.socket.check_health().await.unwrap().warnings;
+    assert_contains(&format!("{warnings:?}"), "the quota is used up");
 
     // This frees the space, as an expiry does.
     edit_notary(&world, "DELETE FROM deposits").await;
     issuing.result(TIMEOUT).await.unwrap();
+    wait_for_warning(&b, "deposits-failing", false).await;
     pay(&client_a, "1", "PartyB").await.unwrap();
     wait_until_idle([&client_a, &client_b]).await;
     assert_eq!((balance(&client_a).await, balance(&client_b).await), (500, 1_000));
@@ -728,7 +732,7 @@ async fn wait_for_warning(node: &ActiveNode, code: &str, is_raised: bool) {
     until("the warning is up to date", async || {
         let (status, body) = http(node.operations, "GET", "/healthz", None, "").await;
         let health = node.socket.check_health().await.unwrap();
-        let shown = [body.contains(code), health.report["depositWarning"].is_string()];
+        let shown = [body.contains(code), health.warnings.iter().any(|it| it.code == code)];
         status == 200 && health.ok && shown == [is_raised; 2]
     })
     .await;

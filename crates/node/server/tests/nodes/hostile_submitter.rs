@@ -410,7 +410,7 @@ async fn closed_notary_serves_its_last_transaction_and_commits_no_other() {
 
     wait_for_warning(&worker, "notary-closed").await;
     let health = notary.socket.check_health().await.unwrap();
-    assert!(health.ok && health.report["notaryClosed"] == true, "{health:?}");
+    assert!(health.ok && health.warnings.iter().any(|it| it.code == "notary-closed"), "{health:?}");
     let (status, body) = http(notary.operations, "GET", "/healthz", None, "").await;
     assert!(status == 200 && body.contains("notary-closed"), "{body}");
     assert_eq!(http(notary.operations, "GET", "/readyz", None, "").await.0, 200);

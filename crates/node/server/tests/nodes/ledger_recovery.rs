@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_ledger::StateRef;
 use quorate_ledger::vault::{PageRequest, VaultQuery};
-use quorate_node::control::RECOVERY_WARNING_KEY;
+use quorate_node::control::RECOVERY_WARNING;
 use quorate_node::{RecoveryError, acknowledge};
 use quorate_node_admin::recovery::{RecoveryOptions, RecoveryReport, recover_node};
 use quorate_rpc::api::ClientId;
@@ -224,7 +224,8 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup(
 async fn wait_for_recovery_warning(node: &ActiveNode, text: Option<&str>) {
     until("the health check is up to date", async || {
         let health = node.socket.check_health().await.unwrap();
-        let warning = health.report[RECOVERY_WARNING_KEY].as_str();
+        let warning = health.warnings.iter().find(|it| it.code == RECOVERY_WARNING);
+        let warning = warning.map(|it| it.message.as_str());
         let matches =
             text.map_or(warning.is_none(), |text| warning.is_some_and(|it| it.contains(text)));
         (health.ok && matches).then_some(()).ok_or(format!("{health:?}"))
@@ -233,6 +234,8 @@ async fn wait_for_recovery_warning(node: &ActiveNode, text: Option<&str>) {
     let (status, body) = http(node.operations, "GET", "/healthz", None, "").await;
     assert_eq!((status, body.contains("recovery-unacknowledged")), (200, text.is_some()));
     assert!(!body.contains("GBP"), "{body}");
+    let overview = format!("{:?}", node.client().await.node_overview().await.unwrap());
+    assert!(!overview.contains("GBP"), "{overview}");
     assert_eq!(http(node.operations, "GET", "/readyz", None, "").await.0, 200);
     let gauge = metric_value(node, "quorate_recovery_unacknowledged").await;
     assert_eq!(gauge, Some(text.is_some().into()));

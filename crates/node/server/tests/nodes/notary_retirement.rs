@@ -236,6 +236,8 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
     b.stop().await;
     let b = world.start("PartyB").await;
     wait_for_warning(&b.client().await, &forged_id.to_string()).await;
+    let health = b.socket.check_health().await.unwrap();
+    assert!(health.warnings.iter().any(|it| it.code == "stored-forgeries"), "{health:?}");
     let mut genuine = payment("100", "PartyB");
     genuine["notary"] = json!(name("Successor"));
     run_ok(&client, "cash.Payment", genuine).await;
