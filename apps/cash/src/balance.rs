@@ -13,7 +13,8 @@ use crate::coins::failed;
 use crate::currencies;
 
 /// Returns the unconsumed cash that this node owns, sorted by currency. Cash that the node only
-/// observes is not included, nor is cash under a removed notary, which can never be spent.
+/// observes is not included, nor is cash under a retired notary, which must first move to its
+/// successor.
 ///
 /// The name of the flow is `cash.Balance`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,8 +1,8 @@
-//! The index (`i`) or a page (`p`) of a retired notary's final history.
+//! The index (`i`), a page (`p`) or a page of spent states (`s`) of a retired notary's final history.
 
 use quorate_identity::{Party, SecureHash};
-use quorate_ledger::TxId;
-use quorate_ledger::notary_history::{Index, Page};
+use quorate_ledger::notary_history::{HashedStateRef, Index, Page, SpentPage};
+use quorate_ledger::{StateRef, TxId};
 
 use crate::support::{input, key, name};
 
@@ -19,6 +19,10 @@ pub(crate) fn run(bytes: &[u8]) -> Option<()> {
             Some(())
         }
         [b'p', rest @ ..] => Page::decode(rest).ok()?.signature(&id(0))?.verify(&id(0)).ok(),
+        [b's', rest @ ..] => {
+            let state = HashedStateRef::of(&StateRef::new(id(0), 0));
+            SpentPage::decode(rest).ok()?.consumer(&state).map(drop)
+        }
         _ => None,
     }
 }
@@ -28,5 +32,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ids.sort();
     let mut index = Index::new(Party::new(name("Notary"), key(4).public().clone()));
     let page = index.push(&key(4).into(), &ids).unwrap();
-    vec![input(b'i', &[index.encode()]), input(b'p', &[page])]
+    let spent = index.push_spent(&[(StateRef::new(id(0), 0), id(1))]);
+    vec![input(b'i', &[index.encode()]), input(b'p', &[page]), input(b's', &[spent])]
 }

@@ -37,7 +37,7 @@ enum Command {
     Propose {
         #[command(flatten)]
         values: Values,
-        /// Notary to remove, which needs --notary-history. Its states can no longer be spent
+        /// Notary to remove, which needs --notary-history. Its states must then move to its successor
         #[arg(long, value_name = "NAME")]
         remove_notary: Vec<X500Name>,
         /// Final history of a notary that is removed, as written by `quorate notary retire`
@@ -167,6 +167,9 @@ fn report(action: &str, parameters: &NetworkParameters) {
     let epoch = parameters.epoch;
     let hash = parameters.hash();
     show!("{action} the network parameters of epoch {epoch}, hash {hash}");
+    for notary in &parameters.former_notaries {
+        show!("former notary: {notary}");
+    }
     if parameters.notaries.is_empty() {
         eprintln!("warning: they list no notary");
     }

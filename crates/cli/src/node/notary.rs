@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use quorate_flow::App;
-use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError};
+use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, RetirementOptions};
 use quorate_node_bootstrap::BootstrapReport;
 use quorate_node_config::NodeConfiguration;
 use quorate_node_network::peer_queries::PendingQueries;
@@ -56,12 +56,19 @@ enum Command {
     Init,
     /// Permanently stop a database notary, and export its spent states for a notary cluster
     Migrate(migrate::Arguments),
-    /// Permanently stop a notary, and export its final history for the network operator. States
-    /// that are still assigned to it can never be spent
+    /// Permanently stop a notary, and export its final history for the network operator
     Retire {
         /// Retire although this node's own vault has unconsumed states, which are then lost
         #[arg(long)]
         abandon_vault: bool,
+        /// Retire although some members have not confirmed that the database has their
+        /// transactions. Any that it has lost become invalid
+        #[arg(long)]
+        accept_missing_members: bool,
+        /// Retire although members hold signed transactions that the database lacks. They become
+        /// invalid, so use this only if a thief has signed them
+        #[arg(long)]
+        stolen_key: bool,
         /// The directory to write the history to
         #[arg(value_name = "DIR")]
         output: PathBuf,
@@ -138,7 +145,10 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             Ok(ExitCode::SUCCESS)
         }
         Command::Migrate(arguments) => migrate::run(arguments, node).await,
-        Command::Retire { abandon_vault, output } => retire(node, &output, abandon_vault).await,
+        Command::Retire { abandon_vault, accept_missing_members, stolen_key, output } => {
+            let accepted = RetirementOptions { abandon_vault, accept_missing_members, stolen_key };
+            retire(node, &output, accepted).await
+        }
         Command::Snapshot(command) => snapshot::run(command, node).await,
         Command::Recover { serve: true, .. } => {
             show!("Responding to the recovery on another worker until the notary resumes.");
@@ -172,20 +182,19 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
 async fn retire(
     node: quorate_node::NodeOptions,
     output: &Path,
-    abandon_vault: bool,
+    accepted: RetirementOptions,
 ) -> Result<ExitCode> {
     let is_worker = node.configuration.notary_ordering().is_some();
     let export = {
         let progress = Progress::new();
         let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
-        notary::retire(node, output, abandon_vault, &on_progress).await?
+        notary::retire(node, output, accepted, &on_progress).await?
     };
     show!("{export}");
     show!("Give {} to the network operator, and confirm the digest separately.", output.display());
     if is_worker {
         show!(
-            "WARNING: run this command on EVERY worker, and hand over all histories. A transaction \
-             that is in none of them becomes invalid."
+            "Run this command on every other worker too. The network operator needs all histories."
         );
     }
     Ok(ExitCode::SUCCESS)

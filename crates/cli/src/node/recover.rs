@@ -191,7 +191,7 @@ fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
 fn print_notary_failures(notaries: &NotaryReport) {
     for (notary, totals) in &notaries.retired {
         show!(
-            "{notary}: has RETIRED, so its states in the vault are unchecked and cannot be spent:"
+            "{notary}: has RETIRED. Move these states to its successor with quorate.ChangeNotary:"
         );
         print_totals(totals);
     }
@@ -233,6 +233,19 @@ fn print_states(report: &RecoveryReport, dry_run: bool) {
         );
         print_totals(&notaries.lost);
         print_examples(&notaries.spent_elsewhere, ToString::to_string);
+    }
+    let forgeries = &notaries.forgeries;
+    if forgeries.forged > 0 {
+        show!("FORGED with a retired notary's key, so these states cannot be spent:");
+        print_totals(&forgeries.forged_totals);
+    }
+    if forgeries.movable.count > 0 {
+        show!(
+            "Forgeries have consumed these genuine states. To get them back, move them to their \
+             notary's successor with quorate.ChangeNotary:"
+        );
+        print_totals(&forgeries.movable_totals);
+        print_examples(&forgeries.movable, ToString::to_string);
     }
     if !report.held.is_empty() {
         show!(

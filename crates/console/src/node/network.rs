@@ -150,8 +150,14 @@ fn notaries(parameters: &NetworkParameters) -> Vec<(&Party, String)> {
         let default = if index == 0 { ", default" } else { "" };
         (&notary.identity, format!("{kind}{default}"))
     });
-    let former = parameters.former_notaries.iter().map(|former| &former.identity);
-    current.chain(former.map(|party| (party, "former notary".to_owned()))).collect()
+    let former = parameters.former_notaries.iter().map(|former| {
+        let status = match &former.successor {
+            Some(successor) => format!("former notary, succeeded by {}", successor.name),
+            None => "former notary without a successor".to_owned(),
+        };
+        (&former.identity, status)
+    });
+    current.chain(former).collect()
 }
 
 fn changes(current: &NetworkParameters, proposed: &NetworkParameters) -> Vec<Change> {

@@ -33,7 +33,7 @@ use self::collect::{Collector, MAX_CONCURRENT_MEMBERS};
 pub use self::migrate::{MigrationError, migrate};
 pub use self::report::{MemberReport, RecoveryReport};
 use self::report::{STARTED_SETTING, member_setting};
-pub use self::retire::{RetirementError, retire};
+pub use self::retire::{RetirementError, RetirementOptions, retire};
 
 /// The lease under which the commands write to spent states without being the node's active
 /// instance. A second command takes it from the first.

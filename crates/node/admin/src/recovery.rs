@@ -146,8 +146,12 @@ impl RecoveryReport {
         if let Some((notary, _)) = self.notaries.failures.first() {
             problems.push(format!("the notary {notary} did not check the vault"));
         }
-        if let Some(notary) = self.notaries.retired.keys().next() {
-            problems.push(format!("the states of the retired notary {notary} are unchecked"));
+        let forgeries = &self.notaries.forgeries;
+        if !forgeries.is_acknowledged && forgeries.forged > 0 {
+            problems.push(format!("the vault has forged states: {}", forgeries.forged_totals));
+        }
+        if !forgeries.is_acknowledged && forgeries.movable.count > 0 {
+            problems.push(format!("forgeries have consumed {}", forgeries.movable_totals));
         }
         if let Some((_, first)) = self.deposits.unrecovered.first.first() {
             problems.push(format!("deposits could not be recorded, such as: {first}"));
@@ -245,11 +249,33 @@ pub struct NotaryReport {
     pub lost: StateTotals,
     /// In a dry run, the vault states that were spent by transactions that will be recovered.
     pub recoverable: StateTotals,
-    /// The retired notaries of unconsumed states, unless the operator has acknowledged them. A lost
-    /// transaction may have spent such a state before the retirement. Each has its states' totals.
+    /// The unspent states under each retired notary, which have yet to move to its successor.
     pub retired: BTreeMap<X500Name, StateTotals>,
+    /// What the forgeries with a retired notary's key have done to the vault.
+    pub forgeries: ForgeryReport,
     /// The notaries that did not respond, each with the reason.
     pub failures: Vec<(X500Name, String)>,
+}
+
+/// The effects of stored forgeries on the vault.
+#[derive(Debug, Default)]
+pub struct ForgeryReport {
+    /// The number of unconsumed states that forgeries have produced. They cannot be spent.
+    pub forged: u64,
+    /// The types and amounts of those states.
+    pub forged_totals: StateTotals,
+    /// The genuine states that forgeries have consumed, and that can still move to a successor.
+    pub movable: Examples<StateRef>,
+    /// The types and amounts of the states in `movable`.
+    pub movable_totals: StateTotals,
+    /// True if the operator has acknowledged a recovery that reported at least as many states.
+    pub is_acknowledged: bool,
+}
+
+impl ForgeryReport {
+    fn count(&self) -> u64 {
+        self.forged + self.movable.count
+    }
 }
 
 /// The number of items of some kind, and the first [`MAX_EXAMPLES`] of them.
@@ -355,7 +381,7 @@ async fn recover(
         let now = store.recording_time().await?;
         let since = findings.unread_since.unwrap_or(now);
         findings.unread_since = (!report.deposits.failures.is_empty()).then_some(since);
-        findings.retired_notaries = report.notaries.retired.keys().cloned().collect();
+        findings.reported_forged_states = report.notaries.forgeries.count();
         findings.held = report.held.keys().copied().collect();
         let mut unit = findings.into_unit();
         // Deposits are recorded without verification, so they may include forgeries.

@@ -345,6 +345,9 @@ fn kit_applies_every_rule_of_the_verifier() {
         former_notaries: vec![FormerNotary {
             identity: party("FormerNotary"),
             history: SecureHash::ZERO,
+            transactions: 0,
+            validating: false,
+            successor: Some(party("Notary")),
         }],
         contracts: verdicts::contract_policy(),
         ..NetworkParameters::initial(notaries.to_vec(), Timestamp::EPOCH)

@@ -127,7 +127,7 @@ impl fmt::Display for BootstrapReport {
             writeln!(f, "notary: {} ({kind})", notary.identity)?;
         }
         for notary in &self.parameters.former_notaries {
-            writeln!(f, "former notary: {}, final history {}", notary.identity, notary.history)?;
+            writeln!(f, "former notary: {notary}")?;
         }
         for entry in self.parameters.contracts.describe() {
             writeln!(f, "{entry}")?;

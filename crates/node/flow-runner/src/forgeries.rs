@@ -1,5 +1,5 @@
-//! Finds the stored *forgeries*: the transactions that a former notary's key has signed and that
-//! its final history does not list, and their descendants. Decision 0053 explains the design.
+//! Finds the stored *forgeries*: the transactions that contradict a former notary's final history,
+//! and their descendants. Decisions 0053 and 0056 explain the design.
 //!
 //! Each instance makes its own audit, because it can record forgeries until it has the new
 //! parameters itself. An instance that finds new ones changes a setting, the *trigger*, which
@@ -15,7 +15,7 @@ use quorate_flow::{Finality, HostError, Recording};
 use quorate_identity::SecureHash;
 use quorate_ledger::network::FormerNotary;
 use quorate_ledger::notary_history::Page;
-use quorate_ledger::{SignedTransaction, Timestamp, TxId, canonical};
+use quorate_ledger::{SignedTransaction, Timestamp, TxId, WireTransaction, canonical};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
@@ -110,6 +110,14 @@ impl Forgeries {
         state.contains(id).await
     }
 
+    /// Returns the stored forgeries, or 10,000 of them if there are more.
+    pub async fn list(&self) -> Result<BTreeSet<TxId>> {
+        if !self.has_former_notaries() {
+            return Ok(BTreeSet::new());
+        }
+        Ok(self.current().boxed().await?.found.ids.clone())
+    }
+
     /// Follows the trigger, and describes the forgeries if there are any.
     pub async fn poll(&self) -> Result<Option<String>> {
         if !self.has_former_notaries() {
@@ -177,7 +185,7 @@ impl Forgeries {
             if *finality == Finality::Void || state.contains(transaction.id()).await? {
                 continue;
             }
-            let mut is_forged = is_unlisted(&network, transaction, &mut None).await?;
+            let mut is_forged = contradicts_history(&network, transaction, &mut None).await?;
             for parent in dependencies_of(transaction) {
                 is_forged |= state.contains(parent).await?;
             }
@@ -263,7 +271,8 @@ impl Forgeries {
             after = Some(*last);
             let page = self.store.transactions(&ids).await.map_err(transient)?;
             for (id, stored) in page {
-                let is_root = is_unlisted(network, &stored.transaction, &mut last_page).await?;
+                let is_root =
+                    contradicts_history(network, &stored.transaction, &mut last_page).await?;
                 if is_root {
                     tracing::warn!(transaction = %id, "a stored transaction is a forgery");
                     examples.push(id.to_string());
@@ -296,8 +305,32 @@ fn former_signer<'a>(
     former.filter(|it| transaction.is_signed_by(&it.identity.owning_key))
 }
 
-/// Returns whether a former notary's key has signed a transaction that its history does not list.
 /// `last_page` caches a page with its history's digest, which helps if the IDs ascend.
+async fn contradicts_history(
+    network: &NetworkSnapshot,
+    transaction: &SignedTransaction,
+    last_page: &mut Option<(SecureHash, Page)>,
+) -> Result<bool> {
+    Ok(is_unlisted(network, transaction, last_page).await?
+        || moves_spent_state(network, transaction.wire()).await?)
+}
+
+/// Returns whether a succession moves a state that a history lists as spent. The verifier has then
+/// used an earlier history, which the network operator has replaced.
+async fn moves_spent_state(network: &NetworkSnapshot, wire: &WireTransaction) -> Result<bool> {
+    let (Some(former), Some(notary)) = (wire.former_notary(), wire.notary()) else {
+        return Ok(false);
+    };
+    for predecessor in network.parameters().predecessors(&former, notary).unwrap_or_default() {
+        let spent = network.notary_histories().consumers(predecessor, wire.inputs());
+        if !spent.boxed().await.map_err(transient)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether a former notary's key has signed a transaction that its history does not list.
 async fn is_unlisted(
     network: &NetworkSnapshot,
     transaction: &SignedTransaction,

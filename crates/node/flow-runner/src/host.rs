@@ -838,6 +838,16 @@ impl<'a> verifier::Host for VerifierHost<'a> {
         Ok(page.map_err(|error| HostError::Transient(error_chain(&error)))?.is_some())
     }
 
+    async fn find_spent(
+        &self,
+        notary: &FormerNotary,
+        states: &[StateRef],
+    ) -> Result<Option<StateRef>, HostError> {
+        let network = Arc::clone(&self.0.network.borrow());
+        let spent = Box::pin(network.notary_histories().consumers(notary, states)).await;
+        Ok(spent.map_err(|error| HostError::Transient(error_chain(&error)))?.into_keys().next())
+    }
+
     async fn is_forged(&self, id: TxId) -> Result<bool, HostError> {
         self.0.forgeries.contains(id).await
     }

@@ -58,7 +58,7 @@ pub struct NotaryStatusError {
 /// to the notary may spend any other state at any time.
 ///
 /// A former notary is not asked, because its key proves nothing. Its final history gives the
-/// signatures, all other `transactions` count as cancelled, and `states` are not looked up.
+/// signatures and the spent states, and all other `transactions` count as cancelled.
 ///
 /// A caller that may record the result must pass its `database`, which keeps the worker's witness.
 pub async fn ask_notary(
@@ -70,7 +70,7 @@ pub async fn ask_notary(
     transactions: &[TxId],
 ) -> Result<NotaryStatus, NotaryStatusError> {
     if !network.parameters().is_notary(notary) {
-        return Box::pin(final_status(network, notary, transactions)).await;
+        return Box::pin(final_status(network, notary, states, transactions)).await;
     }
     let mut workers = network.serving_nodes(&notary.name);
     let mut status = NotaryStatus::default();
@@ -122,6 +122,7 @@ async fn ask_worker(
 async fn final_status(
     network: &NetworkSnapshot,
     notary: &Party,
+    states: &[StateRef],
     transactions: &[TxId],
 ) -> Result<NotaryStatus, NotaryStatusError> {
     let failure =
@@ -129,7 +130,9 @@ async fn final_status(
     let Some(former) = network.parameters().former_notary(notary) else {
         return Err(failure("it is not in the network parameters".to_owned()));
     };
-    let mut status = NotaryStatus::default();
+    let spent = network.notary_histories().consumers(former, states).await;
+    let spent = spent.map_err(|error| failure(error_chain(&error)))?;
+    let mut status = NotaryStatus { spent, ..NotaryStatus::default() };
     for &tx in transactions {
         let found = network.notary_histories().find(former, tx).await;
         if let Some(page) = found.map_err(|error| failure(error_chain(&error)))? {

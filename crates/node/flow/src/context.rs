@@ -560,8 +560,8 @@ impl Session {
     /// Returns a copy of this session that can fail over between the nodes that provide `service`.
     ///
     /// A receive fails with [`FlowError::TimedOut`] if the configured timeout expires or the
-    /// peer is unavailable, and the service has another node to try. `attempt` is the number of
-    /// previous timeouts. Late payloads from the `earlier` sessions are also accepted.
+    /// peer is unavailable, and the service has another node to try or has retired. `attempt` is the
+    /// number of previous timeouts. Late payloads from the `earlier` sessions are also accepted.
     pub(crate) fn with_failover(
         &self,
         service: &X500Name,
@@ -643,6 +643,10 @@ impl Session {
             };
             let nodes = self.ctx.nodes_of(&service.name).await?;
             if nodes.iter().any(|node| *node != self.peer) {
+                return received;
+            }
+            // A retired notary never responds.
+            if self.ctx.notaries().await?.iter().all(|it| it.identity.name != service.name) {
                 return received;
             }
             // There is no other node to fail over to. The request is durable, so keep waiting.

@@ -505,7 +505,7 @@ impl LedgerTransaction {
     /// Verifies that each output differs from its input only in the notary, and that the signers
     /// are exactly the participants.
     fn verify_notary_change(&self) -> Result<(), VerificationError> {
-        let signers = self.signers_of(Command::NOTARY_CHANGE);
+        let signers = BTreeSet::from_iter(self.commands().iter().flat_map(|it| &it.signers));
         let mut unneeded = signers.clone();
         for (index, (input, output)) in self.inputs.iter().zip(self.outputs()).enumerate() {
             let mut moved = input.state.clone();
@@ -531,7 +531,8 @@ impl LedgerTransaction {
     }
 
     fn check_notary(&self) -> Result<(), VerificationError> {
-        let Some(expected) = self.notary() else {
+        let former = self.wire.former_notary();
+        let Some(expected) = former.as_ref().or(self.notary()) else {
             return Ok(());
         };
         let mut states = self.inputs.iter().chain(&self.references);

@@ -1,10 +1,14 @@
-//! Notary change transactions, the only transactions whose outputs have a different notary from the
-//! transaction itself.
+//! Notary change transactions, the only transactions whose inputs and outputs have different notaries.
 //!
 //! A notary change is an ordinary transaction with exactly one command,
 //! [`Command::NOTARY_CHANGE`], whose data is the new notary. Each output equals the input at the
 //! same position except for its notary. Contracts are not run. Instead, every participant of every
 //! input must sign. The old notary notarises the transaction.
+//!
+//! A *succession* is a notary change for the states of a retired notary. Its command is
+//! [`Command::NOTARY_SUCCESSION`], whose data is the retired notary, and the new notary notarises it.
+//! The [verifier](crate::verifier) checks that the new notary is the successor, and that the retired
+//! notary's final history lists no input as spent.
 //!
 //! This module only builds such transactions. [`WireTransaction`] checks their structure, and
 //! [`LedgerTransaction::verify`](crate::LedgerTransaction::verify) checks the other rules.
@@ -28,18 +32,51 @@ pub fn build(
     submitter: PublicKey,
     salt: [u8; 32],
 ) -> Result<WireTransaction, BuildError> {
+    let from = common_notary(states)?;
+    let command = Command::new(Command::NOTARY_CHANGE, participants(states)).with_data(to);
+    let builder = TransactionBuilder::new(from.clone()).add_command(command);
+    add_moves(builder, states, to).submitter(submitter).build(salt)
+}
+
+/// Builds the transaction that moves the `states` of a retired notary to its `successor`.
+///
+/// # Errors
+/// Returns an error if `states` is empty, if the states have different notaries, if their notary
+/// is already `successor`, or if `successor` is a participant but not the `submitter`.
+pub fn build_succession(
+    states: &[StateAndRef],
+    successor: &Party,
+    submitter: PublicKey,
+    salt: [u8; 32],
+) -> Result<WireTransaction, BuildError> {
+    let from = common_notary(states)?;
+    let command = Command::new(Command::NOTARY_SUCCESSION, participants(states)).with_data(from);
+    let builder = TransactionBuilder::new(successor.clone()).add_command(command);
+    add_moves(builder, states, successor).submitter(submitter).build(salt)
+}
+
+fn common_notary(states: &[StateAndRef]) -> Result<&Party, BuildError> {
     let from = &states.first().ok_or(BuildError::Empty)?.state.notary;
     if let Some(other) = states.iter().find(|state| state.state.notary != *from) {
         let found = other.state.notary.clone();
         return Err(NotaryChangeError::MixedNotaries(other.reference, found, from.clone()).into());
     }
-    let signers = states.iter().flat_map(|state| state.state.participants.clone());
-    let mut builder = TransactionBuilder::new(from.clone())
-        .add_command(Command::new(Command::NOTARY_CHANGE, signers).with_data(to));
+    Ok(from)
+}
+
+fn participants(states: &[StateAndRef]) -> impl Iterator<Item = PublicKey> {
+    states.iter().flat_map(|state| state.state.participants.clone())
+}
+
+fn add_moves(
+    mut builder: TransactionBuilder,
+    states: &[StateAndRef],
+    to: &Party,
+) -> TransactionBuilder {
     for StateAndRef { state, reference } in states {
         let mut state = state.clone();
         state.notary = to.clone();
         builder = builder.add_input(*reference).add_output(state);
     }
-    builder.submitter(submitter).build(salt)
+    builder
 }

@@ -47,6 +47,10 @@ impl Command {
     /// [notary change](crate::notary_change).
     pub const NOTARY_CHANGE: &str = "quorate.NotaryChange";
 
+    /// The reserved command kind of a notary change that moves the states of a retired notary to
+    /// its successor.
+    pub const NOTARY_SUCCESSION: &str = "quorate.NotarySuccession";
+
     /// The reserved kind of the only command of a [contract upgrade](crate::contract_upgrade).
     pub const CONTRACT_UPGRADE: &str = "quorate.ContractUpgrade";
 
@@ -188,7 +192,7 @@ pub enum NotaryChangeError {
     /// The transaction has another command besides the notary change command.
     #[error("a notary change must have no other command")]
     OtherCommand,
-    /// The notary change command's data cannot be decoded as the new notary. Holds the error text.
+    /// The notary change command's data cannot be decoded as a notary. Holds the error text.
     #[error("{0}")]
     InvalidData(String),
     /// The new notary is the same as the old one.
@@ -207,7 +211,7 @@ pub enum NotaryChangeError {
     /// An output of the notary change lacks the new notary. Holds its index and the new notary.
     #[error("output {0} of a notary change does not name the new notary {1}")]
     OutputNotary(usize, Party),
-    /// The old notary is a participant, but is not the submitter.
+    /// The transaction's notary is a participant, but is not the submitter.
     #[error("the notary {0} is a participant of a state, so only it can start the notary change")]
     NotaryNotSubmitter(Party),
 }
@@ -360,6 +364,15 @@ impl WireTransaction {
         self.parts.is_notary_change()
     }
 
+    /// Returns the retired notary of the inputs, if the transaction is a
+    /// [succession](crate::notary_change).
+    pub fn former_notary(&self) -> Option<Party> {
+        match self.commands() {
+            [only] if only.kind == Command::NOTARY_SUCCESSION => only.read().ok(),
+            _ => None,
+        }
+    }
+
     /// Returns the keys that must sign: the signers of all commands, and the notary if notarisation
     /// is required.
     pub fn required_signers(&self) -> BTreeSet<PublicKey> {
@@ -491,7 +504,7 @@ impl TransactionParts {
 
     fn is_notary_change(&self) -> bool {
         let mut commands = self.commands.iter();
-        commands.any(|command| command.kind == Command::NOTARY_CHANGE)
+        commands.any(|it| [Command::NOTARY_CHANGE, Command::NOTARY_SUCCESSION].contains(&&*it.kind))
     }
 
     /// Checks the notary change rules that do not require the input states to be resolved.
@@ -499,11 +512,15 @@ impl TransactionParts {
         let [command] = self.commands.as_slice() else {
             return Err(NotaryChangeError::OtherCommand);
         };
-        let to = command.read::<Party>();
-        let to = to.map_err(|error| NotaryChangeError::InvalidData(error.to_string()))?;
-        if self.notary.as_ref() == Some(&to) {
-            return Err(NotaryChangeError::SameNotary(to));
+        let named = command.read::<Party>();
+        let named = named.map_err(|error| NotaryChangeError::InvalidData(error.to_string()))?;
+        if self.notary.as_ref() == Some(&named) {
+            return Err(NotaryChangeError::SameNotary(named));
         }
+        let to = match &self.notary {
+            Some(successor) if command.kind == Command::NOTARY_SUCCESSION => successor.clone(),
+            _ => named,
+        };
         if self.inputs.is_empty() || self.inputs.len() != self.outputs.len() {
             return Err(NotaryChangeError::StateCount);
         }

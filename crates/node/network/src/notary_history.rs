@@ -4,7 +4,7 @@
 //! that hash, so neither the files nor the network map service are trusted. Nodes use
 //! [`NotaryHistories`]. An [`Export`] takes a history from the notary to the network operator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -12,8 +12,8 @@ use std::{fmt, fs};
 
 use quorate_identity::SecureHash;
 use quorate_ledger::network::FormerNotary;
-use quorate_ledger::notary_history::{Index, MAX_PART_BYTES, Page};
-use quorate_ledger::{DecodeError, TxId};
+use quorate_ledger::notary_history::{HashedStateRef, Index, MAX_PART_BYTES, Page, SpentPage};
+use quorate_ledger::{DecodeError, HashedTxId, StateRef, TxId};
 use quorate_runtime::http_client::{HttpClient, HttpError, HttpUrl};
 use quorate_runtime::tasks::{TaskFailure, blocking, error_chain, lock};
 
@@ -106,7 +106,7 @@ impl Export {
     pub fn open(directory: &Path) -> Result<Self> {
         let index = Index::decode(&read_file(&directory.join(INDEX_FILE))?)?;
         for hash in index.pages() {
-            Page::decode(&read_part(directory, hash)?)?;
+            read_part(directory, hash)?;
         }
         Ok(Self { directory: directory.to_owned(), index })
     }
@@ -125,9 +125,12 @@ impl Export {
 
 impl fmt::Display for Export {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Index { notary, transactions, .. } = &self.index;
-        let digest = self.index.digest();
-        write!(f, "Final history of {notary}: {transactions} transaction(s), digest {digest}")
+        let Index { notary, transactions, cluster, .. } = &self.index;
+        write!(f, "Final history of {notary}")?;
+        if let Some(exporter) = cluster {
+            write!(f, " from the worker {}", exporter.worker)?;
+        }
+        write!(f, ": {transactions} transaction(s), digest {}", self.index.digest())
     }
 }
 
@@ -164,6 +167,35 @@ impl NotaryHistories {
     /// Returns the page that lists transaction `id`, or `None` if `notary` never committed it.
     pub async fn find(&self, notary: &FormerNotary, id: TxId) -> Result<Option<Page>> {
         self.find_page(notary, id).await.inspect_err(|error| self.note_failure(notary, error))
+    }
+
+    /// Returns those of `states` that `notary` has recorded as spent, each with its consumer.
+    pub async fn consumers(
+        &self,
+        notary: &FormerNotary,
+        states: &[StateRef],
+    ) -> Result<BTreeMap<StateRef, HashedTxId>> {
+        let found = self.find_consumers(notary, states).await;
+        found.inspect_err(|error| self.note_failure(notary, error))
+    }
+
+    /// Reads each page at most once, because a member can fill many with invented outputs of one
+    /// transaction.
+    async fn find_consumers(
+        &self,
+        notary: &FormerNotary,
+        states: &[StateRef],
+    ) -> Result<BTreeMap<StateRef, HashedTxId>> {
+        let index = self.index(notary.history).await?;
+        let producers = BTreeSet::from_iter(states.iter().map(|state| state.tx));
+        let pages = BTreeSet::from_iter(producers.iter().flat_map(|it| index.spent_pages_for(it)));
+        let wanted = Vec::from_iter(states.iter().map(|it| (*it, HashedStateRef::of(it))));
+        let mut found = BTreeMap::new();
+        for hash in pages {
+            let page = SpentPage::decode(&self.part(hash).await?)?;
+            found.extend(wanted.iter().filter_map(|(it, hash)| Some((*it, page.consumer(hash)?))));
+        }
+        Ok(found)
     }
 
     /// Returns why the history of `notary` is known to be incomplete, if it is.

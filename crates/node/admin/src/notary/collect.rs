@@ -174,7 +174,8 @@ impl<'a> Collector<'a> {
         for (tx, inputs) in spends {
             let is_taken = |input: &StateRef| consumers.get(input).is_some_and(|other| other != tx);
             member.transactions += 1;
-            member.missing += u64::from(!known.contains(tx));
+            let is_spent = |input: &StateRef| consumers.contains_key(input);
+            member.missing += u64::from(!known.contains(tx) || !inputs.iter().all(is_spent));
             member.contradicting += u64::from(inputs.iter().any(is_taken));
         }
         Ok(())

@@ -155,7 +155,11 @@ pub async fn migrate(
         let snapshot = SnapshotWriter::create(output, &keys)?;
         let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
         if !is_sealed(&spent).await? {
-            seal(&node, &spent, &seal_file, false).await?;
+            check_sealable(&node, &spent, &seal_file).await?;
+            if !node.prepared.store.vault_query(&VaultQuery::default()).await?.states.is_empty() {
+                return Err(MigrationError::VaultNotEmpty);
+            }
+            seal(&node, &spent).await?;
         }
         let exported = export(&spent, &seal_file, snapshot, progress).await;
         exported.map_err(|error| MigrationError::Export(Box::new(error)))
@@ -234,11 +238,11 @@ fn is_held(lease: &lease::Lease) -> bool {
     !lease.released && lease.age() < lease.wait_interval.max(DEFAULT_WAIT_INTERVAL)
 }
 
-pub(super) async fn seal(
+/// Fails unless this is the database of the active notary, and the seal file can be written.
+pub(super) async fn check_sealable(
     node: &OfflineNode,
     spent: &SpentStates<'_>,
     seal_file: &SealFile,
-    abandon_vault: bool,
 ) -> Result<()> {
     if seal_file.exists() {
         return Err(MigrationError::OtherDatabase);
@@ -248,17 +252,16 @@ pub(super) async fn seal(
         let notary = spent.notary.name().clone();
         return Err(NodeError::NotaryNotInitialised { notary }.into());
     }
-    let unconsumed = VaultQuery::default();
-    let vault = node.prepared.store.vault_query(&unconsumed).await?;
-    if !abandon_vault && !vault.states.is_empty() {
-        return Err(MigrationError::VaultNotEmpty);
-    }
     let directory = &node.prepared.configuration.base_directory;
     if !is_active(node).await? {
         return Err(MigrationError::NotActive(directory.clone()));
     }
     // The seal file must follow the seal, so only check that it can be written.
     tempfile::tempfile_in(directory).map_err(seal_file_error(seal_file))?;
+    Ok(())
+}
+
+pub(super) async fn seal(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
     let commit = with_command_writer(node, spent.store, async |writer| {
         let mut unit = UnitOfWork::new();
         unit.seal_notary = true;

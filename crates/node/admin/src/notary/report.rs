@@ -111,10 +111,9 @@ impl fmt::Display for MemberReport {
         match &self.failure {
             _ if self.is_complete() => Ok(()),
             Some(failure) => write!(f, "; DID NOT RESPOND: {failure}"),
-            None => write!(
-                f,
-                "; INCOMPLETE: the recovery was interrupted, or reached --member-timeout or a limit"
-            ),
+            None => {
+                write!(f, "; INCOMPLETE: the run was interrupted, or reached a time or size limit")
+            }
         }
     }
 }

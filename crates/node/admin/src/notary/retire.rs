@@ -1,22 +1,44 @@
-//! `quorate notary retire`: stops a notary for ever, and then exports its final history.
+//! `quorate notary retire`: compares a notary's database with the members, stops the notary for ever,
+//! and then exports its final history.
 //!
-//! The order matters. A transaction that the notary signed after the export would become invalid.
+//! The order matters. A transaction that the database has lost, or that the notary signed after the
+//! export, would become invalid.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use quorate_identity::SigningError;
-use quorate_ledger::notary_history::{Index, PAGE_TRANSACTIONS};
+use quorate_identity::{SigningError, X500Name};
+use quorate_ledger::notary_history::{Exporter, Index, PAGE_ENTRIES};
 use quorate_ledger::vault::VaultQuery;
-use quorate_node::restore::with_lease;
+use quorate_node::restore::{unasked_members, with_lease};
 use quorate_node::seal::{RETIRED_FILE, SealFile};
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
 use quorate_node_network::notary_history::{Export, HistoryError, write_part};
+use quorate_node_network::notary_queries::IsOpen;
 use quorate_notary::cluster::snapshot::{OnProgress, SnapshotError, complete_checkpoint};
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use quorate_storage::Error as StoreError;
 
-use super::migrate::{MigrationError, check_closed, is_sealed, seal};
+use super::collect::Collector;
+use super::migrate::{MigrationError, check_closed, check_sealable, is_sealed, seal};
+use super::{
+    DEFAULT_MEMBER_TIMEOUT, MemberReport, NotaryCommandError, members, without_other_workers,
+};
+
+/// How long another worker of a cluster has to respond that it is open.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The risks with which the operator lets a notary retire.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RetirementOptions {
+    /// The notary's own node has states, which are lost.
+    pub abandon_vault: bool,
+    /// Some members have not confirmed that the database has all their transactions.
+    pub accept_missing_members: bool,
+    /// Members hold signed transactions that the database lacks, and these become invalid.
+    pub stolen_key: bool,
+}
 
 /// The reason why a notary's final history was not exported.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +56,33 @@ pub enum RetirementError {
          transfer them to another node first, or pass --abandon-vault"
     )]
     VaultNotEmpty,
+    /// The database has lost commits, or the key is stolen. Holds the members' reports.
+    #[error(
+        "members hold transactions with this notary's signature that its database lacks, and a \
+         retirement would invalidate them. If a thief has signed them, pass --stolen-key. \
+         Otherwise {remedy}:\n{members}"
+    )]
+    MissingTransactions {
+        /// One line for each such member.
+        members: String,
+        /// How to complete the database.
+        remedy: &'static str,
+    },
+    /// Members did not return all their transactions. Holds one line for each.
+    #[error(
+        "members have not confirmed that the database has all their transactions, and a retirement \
+         would invalidate any that it has lost; try again when they are running, or pass \
+         --accept-missing-members:\n{0}"
+    )]
+    MissingMembers(String),
+    /// Another worker of the cluster may still sign.
+    #[error(
+        "the worker {0} is still open, and what it signs would become invalid; stop all workers first"
+    )]
+    OpenWorker(Box<X500Name>),
+    /// The members cannot be compared with the database.
+    #[error(transparent)]
+    Comparison(#[from] NotaryCommandError),
     /// A file or directory cannot be written.
     #[error("cannot write {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
@@ -66,35 +115,34 @@ type Result<T> = std::result::Result<T, RetirementError>;
 /// final history to the directory `output`. A repeated call exports the same transactions.
 ///
 /// # Errors
-/// Returns an error if the database may lack commits, or if the node owns states and
-/// `abandon_vault` is false. After an I/O error, the notary may be stopped without an export.
+/// Returns an error if the database may lack commits, or for a risk that is not `accepted`. The
+/// notary is then unchanged. After an I/O error, the notary may be stopped without an export.
 pub async fn retire(
     options: NodeOptions,
     output: &Path,
-    abandon_vault: bool,
+    accepted: RetirementOptions,
     progress: OnProgress<'_>,
 ) -> Result<Export> {
     let node = Box::pin(OfflineNode::open(options)).await.map_err(RecoveryError::from)?;
-    // This process responds to no queries.
-    node.close().await;
     let spent = node.prepared.spent_states().ok_or(RetirementError::NotANotary)?;
     let result = Box::pin(async {
         check_closed(&node, &spent).await?;
         let unconsumed = VaultQuery::default();
         let vault = node.prepared.store.vault_query(&unconsumed).await?;
-        if !abandon_vault && !vault.states.is_empty() {
+        if !accepted.abandon_vault && !vault.states.is_empty() {
             return Err(RetirementError::VaultNotEmpty);
         }
         std::fs::create_dir_all(output)
             .and_then(|()| tempfile::tempfile_in(output))
             .map_err(|error| RetirementError::Write(output.to_owned(), error))?;
         let index = match node.prepared.configuration.notary_ordering() {
-            Some(_) => retire_worker(&node, &spent, output, progress).await?,
-            None => retire_database(&node, &spent, output, progress).await?,
+            Some(_) => retire_worker(&node, &spent, output, accepted, progress).await?,
+            None => retire_database(&node, &spent, output, accepted, progress).await?,
         };
         Export::finish(output, &index).map_err(RetirementError::from)
     })
     .await;
+    node.close().await;
     spent.store.close().await;
     node.prepared.store.close().await;
     result
@@ -104,6 +152,7 @@ async fn retire_database(
     node: &OfflineNode,
     spent: &SpentStates<'_>,
     output: &Path,
+    accepted: RetirementOptions,
     progress: OnProgress<'_>,
 ) -> Result<Index> {
     let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
@@ -111,8 +160,10 @@ async fn retire_database(
         return Err(RetirementError::Migrated);
     }
     if !is_sealed(spent).await? {
-        // The caller has checked the vault.
-        seal(node, spent, &seal_file, true).await?;
+        check_sealable(node, spent, &seal_file).await?;
+        let remedy = "stop the notary, run `quorate notary recover` and `quorate notary resume`, and start it again";
+        compare_with_members(node, spent, members(node, spent), accepted, remedy, progress).await?;
+        seal(node, spent).await?;
     }
     seal_file
         .create()
@@ -130,6 +181,7 @@ async fn retire_worker(
     node: &OfflineNode,
     spent: &SpentStates<'_>,
     output: &Path,
+    accepted: RetirementOptions,
     progress: OnProgress<'_>,
 ) -> Result<Index> {
     let configuration = &node.prepared.configuration;
@@ -137,13 +189,61 @@ async fn retire_worker(
         spent.store.verify().await?;
         complete_checkpoint(&spent.store.notary_replica().await?, &configuration.my_legal_name)?;
         let marker = configuration.base_directory.join(RETIRED_FILE);
+        if !marker.exists() {
+            check_no_open_worker(node, spent).await?;
+            let members = without_other_workers(node, spent);
+            let remedy = "start the workers until they have the same digest, and stop them again";
+            compare_with_members(node, spent, members, accepted, remedy, progress).await?;
+        }
         let written = quorate_node_network::map::files::write_public(&marker, &[]);
         written.map_err(|error| RetirementError::Write(marker, error))?;
-        let index = write_pages(spent, output, progress).await?;
+        let mut index = write_pages(spent, output, progress).await?;
+        let workers = node.prepared.network.borrow().serving_nodes(spent.notary.name());
+        index.cluster = Some(Exporter { worker: configuration.my_legal_name.clone(), workers });
         spent.store.verify().await?;
         Ok::<_, RetirementError>(index)
     })
     .await
+}
+
+async fn check_no_open_worker(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
+    let mut workers = node.prepared.network.borrow().serving_nodes(spent.notary.name());
+    workers.retain(|worker| *worker != node.prepared.configuration.my_legal_name);
+    let asking = workers.iter().map(|worker| node.peers().ask(worker, IsOpen, WORKER_TIMEOUT));
+    let responses = futures::future::join_all(asking).await;
+    match workers.into_iter().zip(responses).find(|(_, is_open)| matches!(is_open, Ok(true))) {
+        Some((worker, _)) => Err(RetirementError::OpenWorker(Box::new(worker))),
+        None => Ok(()),
+    }
+}
+
+/// Fails if the database may have lost a transaction without detecting it.
+async fn compare_with_members(
+    node: &OfflineNode,
+    spent: &SpentStates<'_>,
+    names: Vec<X500Name>,
+    accepted: RetirementOptions,
+    remedy: &'static str,
+    progress: OnProgress<'_>,
+) -> Result<()> {
+    let on_progress = |done: f64| progress("Asking the members (%)", (done * 100.0) as u64, 100);
+    let collector = Collector::new(node, spent, None, DEFAULT_MEMBER_TIMEOUT, &on_progress);
+    let mut reports = collector.collect(names.into_iter().map(MemberReport::new).collect()).await?;
+    reports.sort_by(|a, b| a.name.cmp(&b.name));
+    let describe = |is_listed: fn(&MemberReport) -> bool| {
+        Vec::from_iter(reports.iter().filter(|it| is_listed(it)).map(|it| format!("  {it}")))
+    };
+    let ahead = describe(|member| member.missing > 0);
+    if !ahead.is_empty() && !accepted.stolen_key {
+        return Err(RetirementError::MissingTransactions { members: ahead.join("\n"), remedy });
+    }
+    let mut silent = describe(|member| !member.is_complete());
+    let unasked = unasked_members(node, spent.store).await?;
+    silent.extend(unasked.iter().map(|members| format!("  NOT ASKED: {members}")));
+    if !silent.is_empty() && !accepted.accept_missing_members {
+        return Err(RetirementError::MissingMembers(silent.join("\n")));
+    }
+    Ok(())
 }
 
 async fn write_pages(
@@ -155,17 +255,35 @@ async fn write_pages(
     let mut after = None;
     loop {
         progress("Exporting the final history (transactions)", index.transactions, 0);
-        let ids = spent.store.notarised_after(after, PAGE_TRANSACTIONS).await?;
-        if ids.is_empty() {
-            return Ok(index);
-        }
-        after = ids.last().copied();
+        let ids = spent.store.notarised_after(after, PAGE_ENTRIES).await?;
+        let Some(last) = ids.last() else { break };
+        after = Some(*last);
         let key = spent.notary.key().clone();
-        let output = output.to_owned();
-        let append = move || -> Result<Index> {
-            write_part(&output, &index.push(&key, &ids)?)?;
-            Ok(index)
-        };
-        index = blocking("export a notary history", append).await??;
+        index = write_page(index, output, move |index| Ok(index.push(&key, &ids)?)).await?;
     }
+    let mut after = None;
+    let mut done = 0;
+    loop {
+        progress("Exporting the final history (spent states)", done, 0);
+        let states = spent.store.spent_states(after, PAGE_ENTRIES).await?;
+        let Some(last) = states.last() else { return Ok(index) };
+        after = Some(last.state);
+        done += states.len() as u64;
+        let spends = Vec::from_iter(states.iter().map(|it| (it.state, it.consumed_by)));
+        index = write_page(index, output, move |index| Ok(index.push_spent(&spends))).await?;
+    }
+}
+
+/// Writes the page that `push` adds to the index.
+async fn write_page(
+    mut index: Index,
+    output: &Path,
+    push: impl FnOnce(&mut Index) -> Result<Vec<u8>> + Send + 'static,
+) -> Result<Index> {
+    let output = output.to_owned();
+    let append = move || -> Result<Index> {
+        write_part(&output, &push(&mut index)?)?;
+        Ok(index)
+    };
+    blocking("export a notary history", append).await?
 }

@@ -8,9 +8,11 @@ use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::vault::Cursor;
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TxId};
-use quorate_node::restore::RecoveryError;
+use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, OfflineNode};
+use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::notary_status::{NotaryStatus, ask_notary, missing_signatures};
+use quorate_node_network::map::NetworkSnapshot;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, UnitOfWork};
 
@@ -31,24 +33,29 @@ pub(super) async fn compare(
     on_progress: OnProgress<'_>,
 ) -> Result<NotaryReport, RecoveryError> {
     let node = ledger.node;
-    let mut comparison = Comparison { node, ledger, report: NotaryReport::default() };
+    let mut comparison =
+        Comparison { node, ledger, forged: BTreeSet::new(), report: NotaryReport::default() };
     // In this order, a state is not reported as lost if an in-flight transaction has spent it.
     for store in ledger.stores() {
         comparison.settle_in_flight(store, on_progress).await?;
     }
+    Box::pin(comparison.check_forgeries()).await?;
     // This precedes `check_vault`, so that the states which that marks are not counted twice.
     comparison.check_consumed(findings.acknowledged_position, on_progress).await?;
     comparison.check_vault(None, on_progress).await?;
     if let Some(temporary) = ledger.temporary() {
         comparison.check_vault(Some(temporary), on_progress).await?;
     }
-    comparison.report.retired.retain(|name, _| !findings.acknowledged_notaries.contains(name));
+    let forgeries = &mut comparison.report.forgeries;
+    forgeries.is_acknowledged = forgeries.count() <= findings.acknowledged_forged_states;
     Ok(comparison.report)
 }
 
 struct Comparison<'a> {
     node: &'a OfflineNode,
     ledger: &'a Ledger<'a>,
+    /// The stored forgeries.
+    forged: BTreeSet<TxId>,
     report: NotaryReport,
 }
 
@@ -84,7 +91,7 @@ impl Comparison<'_> {
                 let states: Vec<StateRef> = transactions.iter().flat_map(used_states).collect();
                 let ids: Vec<TxId> = transactions.iter().map(SignedTransaction::id).collect();
                 let status = match notary {
-                    Some(notary) => self.ask(&notary.name, Some(&notary), &states, &ids).await,
+                    Some(notary) => self.ask(&notary, &states, &ids).await,
                     None => NotaryStatus::default(),
                 };
                 for transaction in transactions {
@@ -114,6 +121,41 @@ impl Comparison<'_> {
             return None;
         };
         Some(Recording { transaction, states: StatesToRecord::OnlyRelevant, finality })
+    }
+
+    /// Finds the stored forgeries, and reports the genuine states that they have consumed in the
+    /// vault and that can still move to a successor.
+    async fn check_forgeries(&mut self) -> Result<(), RecoveryError> {
+        let store = &self.node.prepared.store;
+        let network = &self.node.prepared.network;
+        let Some(first) = network.borrow().parameters().former_notaries.first().cloned() else {
+            return Ok(());
+        };
+        // A new audit, because deposits have been recorded without verification since the last one.
+        match Forgeries::new(store.clone(), network.clone(), None).list().await {
+            Ok(forged) => self.forged = forged,
+            Err(error) => self.report.failures.push((first.identity.name, error_chain(&error))),
+        }
+        let relevance = restore::relevance(self.node);
+        for id in self.forged.clone() {
+            let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { continue };
+            let mut inputs = stored.transaction.wire().inputs().to_vec();
+            inputs.retain(|input| stored.is_final && !self.forged.contains(&input.tx));
+            for page in inputs.chunks(TRANSACTIONS_PER_PAGE as usize) {
+                for (input, state) in store.states(page).await? {
+                    let is_retired =
+                        network.borrow().parameters().former_notary(&state.notary).is_some();
+                    if is_retired
+                        && relevance.is_relevant(&state.participants)
+                        && self.consumers(&state.notary, &[input]).await.is_empty()
+                    {
+                        self.report.forgeries.movable.add(input);
+                        self.report.forgeries.movable_totals.add(self.node, &state);
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reports the states that an earlier recovery or a notary conflict has marked as consumed, and
@@ -190,19 +232,26 @@ impl Comparison<'_> {
                 None => self.report_recoverable(&states).await?,
                 Some(_) => own.consumed_among(&states).await?,
             };
+            let mut forged = Vec::new();
             for (state, notary) in page.into_iter().filter(|(it, _)| !explained.contains(it)) {
-                by_notary.entry(notary).or_default().push(state);
-            }
-            let mut consumed = Vec::new();
-            for (notary, states) in by_notary {
-                let status = self.ask(&notary, None, &states, &[]).await;
-                if let Some(totals) = self.report.retired.get_mut(&notary) {
-                    sum(self.node, store, &states, totals).await?;
+                match self.forged.contains(&state.tx) {
+                    true => forged.push(state),
+                    false => by_notary.entry(notary).or_default().push(state),
                 }
-                // Ignore any state in the response that this notary was not asked about.
-                for state in states {
-                    if let Some(consumer) = status.spent.get(&state) {
-                        consumed.push((state, consumer.placeholder()));
+            }
+            self.report.forgeries.forged += forged.len() as u64;
+            sum(self.node, store, &forged, &mut self.report.forgeries.forged_totals).await?;
+            let mut consumed = Vec::new();
+            for (name, states) in by_notary {
+                for (notary, mut states) in self.identify(store, &name, states).await? {
+                    let consumers = self.consumers(&notary, &states).await;
+                    states.retain(|state| !consumers.contains_key(state));
+                    consumed
+                        .extend(consumers.into_iter().map(|(state, by)| (state, by.placeholder())));
+                    let is_retired = self.network().parameters().former_notary(&notary).is_some();
+                    if is_retired && !states.is_empty() {
+                        let totals = self.report.retired.entry(name.clone()).or_default();
+                        sum(self.node, store, &states, totals).await?;
                     }
                 }
             }
@@ -212,38 +261,77 @@ impl Comparison<'_> {
         }
     }
 
-    /// Asks a notary. If it fails, the status is empty, and the notary is not asked again. Without an
-    /// `identity`, it must be a current notary, because a final history lists no spent states.
-    async fn ask(
+    fn network(&self) -> Arc<NetworkSnapshot> {
+        Arc::clone(&self.node.prepared.network.borrow())
+    }
+
+    /// Groups `states` by their notary, of which the vault's index has only the `name`.
+    async fn identify(
         &mut self,
+        store: &Store,
         name: &X500Name,
-        identity: Option<&Party>,
-        states: &[StateRef],
-        ids: &[TxId],
-    ) -> NotaryStatus {
-        if self.report.failures.iter().any(|(it, _)| it == name) {
-            return NotaryStatus::default();
-        }
-        let network = Arc::clone(&self.node.prepared.network.borrow());
-        let current = network.party(name).filter(|it| network.parameters().is_notary(it));
-        let has_retired = network.parameters().notary(name).is_none()
-            && network.parameters().former_notaries.iter().any(|it| it.identity.name == *name);
-        let reason = match identity.or(current) {
-            None if has_retired => {
-                self.report.retired.entry(name.clone()).or_default();
-                return NotaryStatus::default();
-            }
-            None => "it is not in the network map, or is distrusted".to_owned(),
-            Some(notary) => {
-                let database = Some((&self.node.prepared.store, self.ledger.writer));
-                match ask_notary(self.node.peers(), database, &network, notary, states, ids).await {
-                    Ok(status) => return status,
-                    Err(error) => error_chain(&error),
+        states: Vec<StateRef>,
+    ) -> Result<BTreeMap<Party, Vec<StateRef>>, RecoveryError> {
+        let network = self.network();
+        let mut groups: BTreeMap<Party, Vec<StateRef>> = BTreeMap::new();
+        if network.parameters().former_notaries.iter().any(|it| it.identity.name == *name) {
+            // A later notary may have the same name.
+            for page in states.chunks(TRANSACTIONS_PER_PAGE as usize) {
+                for (reference, state) in store.states(page).await? {
+                    groups.entry(state.notary).or_default().push(reference);
                 }
             }
-        };
-        self.report.failures.push((name.clone(), reason));
-        NotaryStatus::default()
+        } else if let Some(notary) =
+            network.party(name).filter(|it| network.parameters().is_notary(it))
+        {
+            groups.insert(notary.clone(), states);
+        } else if !self.has_failed(name) {
+            let reason = "it is not in the network map, or is distrusted".to_owned();
+            self.report.failures.push((name.clone(), reason));
+        }
+        Ok(groups)
+    }
+
+    /// Returns those of `states` that `notary` or one of its successors has recorded as spent.
+    async fn consumers(
+        &mut self,
+        notary: &Party,
+        states: &[StateRef],
+    ) -> BTreeMap<StateRef, HashedTxId> {
+        let network = self.network();
+        let parameters = network.parameters();
+        let retired_successors = parameters.succession(notary).skip(1).map(|it| &it.identity);
+        let successors =
+            Vec::from_iter(retired_successors.chain(parameters.current_successor(notary)));
+        let mut consumers = BTreeMap::new();
+        for notary in std::iter::once(notary).chain(successors) {
+            let status = self.ask(notary, states, &[]).await;
+            // Ignore any state in the response that this notary was not asked about.
+            for state in states {
+                if let Some(consumer) = status.spent.get(state) {
+                    consumers.entry(*state).or_insert(*consumer);
+                }
+            }
+        }
+        consumers
+    }
+
+    fn has_failed(&self, notary: &X500Name) -> bool {
+        self.report.failures.iter().any(|(name, _)| name == notary)
+    }
+
+    /// Asks a notary. If it fails, the status is empty, and the notary is not asked again.
+    async fn ask(&mut self, notary: &Party, states: &[StateRef], ids: &[TxId]) -> NotaryStatus {
+        if self.has_failed(&notary.name) {
+            return NotaryStatus::default();
+        }
+        let database = Some((&self.node.prepared.store, self.ledger.writer));
+        let network = self.network();
+        let status = ask_notary(self.node.peers(), database, &network, notary, states, ids).await;
+        status.unwrap_or_else(|error| {
+            self.report.failures.push((notary.name.clone(), error_chain(&error)));
+            NotaryStatus::default()
+        })
     }
 
     async fn commit(&self, unit: UnitOfWork) -> Result<(), RecoveryError> {

@@ -11,7 +11,9 @@ use quorate_flow::{
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::network::FormerNotary;
 use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
-use quorate_ledger::{Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, TxId};
+use quorate_ledger::{
+    Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, StateRef, TxId,
+};
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_network::map::NetworkSnapshot;
@@ -288,6 +290,16 @@ impl verifier::Host for VerifierHost<'_> {
         let network = Arc::clone(&self.store.node.prepared.network.borrow());
         let page = network.notary_histories().find(notary, id).await;
         Ok(page.map_err(|error| HostError::Transient(error_chain(&error)))?.is_some())
+    }
+
+    async fn find_spent(
+        &self,
+        notary: &FormerNotary,
+        states: &[StateRef],
+    ) -> Result<Option<StateRef>, Failure> {
+        let network = Arc::clone(&self.store.node.prepared.network.borrow());
+        let spent = network.notary_histories().consumers(notary, states).await;
+        Ok(spent.map_err(|error| HostError::Transient(error_chain(&error)))?.into_keys().next())
     }
 
     async fn is_forged(&self, id: TxId) -> Result<bool, Failure> {

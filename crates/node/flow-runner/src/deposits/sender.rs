@@ -10,6 +10,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use prometheus::IntGauge;
 use quorate_identity::X500Name;
+use quorate_ledger::network::NetworkParameters;
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::peer_queries::{Ping, QueryError};
 use quorate_runtime::tasks::{error_chain, lock};
@@ -46,10 +47,11 @@ type Submission = (Vec<u8>, oneshot::Sender<Result<(), DepositError>>);
 pub struct DepositFailures(Arc<Mutex<BTreeMap<X500Name, DepositError>>>);
 
 impl DepositFailures {
-    /// Returns one sentence for each notary that stores no deposits, if there is any.
-    pub fn describe(&self) -> Option<String> {
+    /// Returns one sentence for each current notary that stores no deposits, if there is any.
+    pub fn describe(&self, parameters: &NetworkParameters) -> Option<String> {
         let failures = lock(&self.0);
-        let sentences = Vec::from_iter(failures.iter().map(|(notary, error)| {
+        let current = failures.iter().filter(|(notary, _)| parameters.notary(notary).is_some());
+        let sentences = Vec::from_iter(current.map(|(notary, error)| {
             format!(
                 "Flows wait until the notary {} stores deposits: {error}.",
                 notary.organisation()

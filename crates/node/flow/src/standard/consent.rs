@@ -65,7 +65,12 @@ pub(super) async fn check_offer(
         // Each output has the participants of the input at its position.
         let own = wire.inputs().iter().zip(wire.outputs()).filter(|(_, output)| is_own(output));
         let inputs = Vec::from_iter(own.map(|(input, _)| *input));
-        check_accepted_before(ctx, inputs).await?;
+        // A forgery may have consumed a state that its retired notary has not recorded as spent.
+        let status = match wire.former_notary() {
+            Some(_) => StateStatus::All,
+            None => StateStatus::Unconsumed,
+        };
+        check_accepted_before(ctx, inputs, status).await?;
     }
     Ok(())
 }
@@ -133,15 +138,19 @@ async fn check_no_downgrade(ctx: &Context, old: &Party, new: &Party) -> Result<(
     Ok(())
 }
 
-/// Checks that an application of this node has accepted each of `states`.
-async fn check_accepted_before(ctx: &Context, mut states: Vec<StateRef>) -> Result<(), FlowError> {
+/// Checks that an application of this node has accepted each of `states`, and that they have `status`.
+async fn check_accepted_before(
+    ctx: &Context,
+    mut states: Vec<StateRef>,
+    status: StateStatus,
+) -> Result<(), FlowError> {
     states.sort();
     let by_producer = Vec::from_iter(states.chunk_by(|one, other| one.tx == other.tx));
     for outputs in by_producer {
         let producer = outputs[0].tx;
         // The peer may have learnt first that the producer is final. It can become final here at any
         // time, so the vault must be read second.
-        if !is_in_flight(ctx, producer).await? && !are_in_vault(ctx, outputs).await? {
+        if !is_in_flight(ctx, producer).await? && !are_in_vault(ctx, outputs, status).await? {
             return Err(FlowError::failed(format!(
                 "an output of transaction {producer} is not an unconsumed state in the vault of \
                  '{}'; share the state through its application first",
@@ -157,9 +166,12 @@ async fn is_in_flight(ctx: &Context, tx: TxId) -> Result<bool, FlowError> {
     Ok(!ctx.in_flight_transactions(Some(tx), now).await?.is_empty())
 }
 
-async fn are_in_vault(ctx: &Context, states: &[StateRef]) -> Result<bool, FlowError> {
-    let unconsumed = Criteria::Status(StateStatus::Unconsumed);
-    Ok(count_in_vault(ctx, states, unconsumed).await? == states.len())
+async fn are_in_vault(
+    ctx: &Context,
+    states: &[StateRef],
+    status: StateStatus,
+) -> Result<bool, FlowError> {
+    Ok(count_in_vault(ctx, states, Criteria::Status(status)).await? == states.len())
 }
 
 /// Counts the states instead of loading them, which would copy them into the flow's journal.

@@ -140,6 +140,7 @@ async fn request_until_decided(
                 return Err(error);
             }
             Err(FlowError::TimedOut { .. }) => {
+                check_not_retired(ctx, transaction).await?;
                 // The node may be down permanently, so fail over. A late response still counts,
                 // except from a validating notary, whose protocol has several rounds.
                 attempt = attempt.saturating_add(1);

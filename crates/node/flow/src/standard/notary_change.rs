@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use quorate_identity::PublicKey;
-use quorate_ledger::vault::Criteria;
-use quorate_ledger::{SignedTransaction, TransactionState, TxId, notary_change};
+use quorate_ledger::network::NotaryInfo;
+use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
+use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, notary_change};
 
 use crate::api::{Flow, Responder};
 use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
-use crate::journal::LockTarget;
+use crate::journal::{LockTarget, SignaturePolicy};
 use crate::standard::ChangeNotary;
 use crate::standard::contract_upgrade::SIGNER_TIMEOUT;
 use crate::standard::finality::{finalise, receive_finality};
@@ -33,15 +34,22 @@ impl Flow for ChangeNotary {
         }
         let notaries = ctx.notaries().await?;
         let new_notary = notaries
-            .into_iter()
+            .iter()
             .find(|notary| notary.identity.name == self.notary)
             .ok_or_else(|| FlowError::unknown(format_args!("notary '{}'", self.notary)))?;
-        let count = self.states.len() as u32;
-        let states =
-            ctx.lock_states(Criteria::All, LockTarget::References(self.states), count).await?;
-        let salt = ctx.entropy().await?;
-        let wire = notary_change::build(&states, &new_notary.identity, ctx.me().owning_key, salt)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+        let to = &new_notary.identity;
+        let submitter = ctx.me().owning_key;
+        let wire = if has_retired_notary(&ctx, self.states[0], &notaries).await? {
+            // The vault cannot decide this, because a forgery may have consumed the states there.
+            let states = ctx.states(self.states).await?;
+            notary_change::build_succession(&states, to, submitter, ctx.entropy().await?)
+        } else {
+            let count = self.states.len() as u32;
+            let target = LockTarget::References(self.states);
+            let states = ctx.lock_states(Criteria::All, target, count).await?;
+            notary_change::build(&states, to, submitter, ctx.entropy().await?)
+        };
+        let wire = wire.map_err(|error| FlowError::failed(error.to_string()))?;
         let me = ctx.me();
         let is_notary = wire.notary().is_some_and(|old| old.owning_key == me.owning_key);
         let mut transaction = SignedTransaction::unsigned(wire);
@@ -50,6 +58,11 @@ impl Flow for ChangeNotary {
         if !is_notary {
             let signatures = ctx.sign(transaction.id(), vec![me.owning_key.clone()]).await?;
             transaction = add_signatures(&transaction, signatures)?;
+        }
+        if transaction.wire().former_notary().is_some() {
+            // Report a wrong successor or a spent state before other parties are asked.
+            let missing = transaction.missing_signers().into_iter().collect();
+            ctx.verify(&transaction, SignaturePolicy::AllBut(missing)).await?;
         }
         let commands = transaction.wire().commands().iter();
         let others: BTreeSet<PublicKey> = commands
@@ -65,6 +78,17 @@ impl Flow for ChangeNotary {
         let transaction = finalise(&ctx, &transaction, &sessions).await?;
         Ok(transaction.id())
     }
+}
+
+/// Returns whether the vault has ever held `state`, and its notary is not among the `current` ones.
+async fn has_retired_notary(
+    ctx: &Context,
+    state: StateRef,
+    current: &[NotaryInfo],
+) -> Result<bool, FlowError> {
+    let criteria = Criteria::Refs(vec![state]).and(Criteria::Status(StateStatus::All));
+    let found = ctx.query(VaultQuery::new(criteria)).await?.states.pop();
+    Ok(found.is_some_and(|found| current.iter().all(|it| it.identity != found.state.state.notary)))
 }
 
 /// The responder that a participant runs for [`ChangeNotary`].

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 pub struct ChangeNotary {
     /// The states to move. They must all have the same current notary.
     pub states: Vec<StateRef>,
-    /// The legal name of the new notary.
+    /// The legal name of the new notary. The states of a retired notary can move only to its
+    /// successor.
     pub notary: X500Name,
 }
 

@@ -1,5 +1,7 @@
 //! The notaries that have left a network, and the rules for changing the list of notaries.
 
+use std::fmt;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, SecureHash, X500Name};
 use schemars::JsonSchema;
@@ -26,9 +28,52 @@ pub struct FormerNotary {
     pub identity: Party,
     /// The digest of its final history.
     pub history: SecureHash,
+    /// The number of transactions in that history, including cancellations.
+    pub transactions: u64,
+    /// True if it was a validating notary, whose successor must be one too.
+    pub validating: bool,
+    /// The only notary to which its unspent states can move. It is absent until the network has a
+    /// suitable notary, and never changes afterwards.
+    pub successor: Option<Party>,
 }
 
-/// The reason why the notaries of a network cannot be changed. Each variant holds a notary's name.
+impl FormerNotary {
+    /// Describes a notary that retires with `history`, and has no successor yet.
+    pub fn new(history: &Index, validating: bool) -> Self {
+        Self {
+            identity: history.notary.clone(),
+            history: history.digest(),
+            transactions: history.transactions,
+            validating,
+            successor: None,
+        }
+    }
+
+    /// Chooses the oldest notary of the same kind, or else the oldest validating one. Under a
+    /// non-validating successor, any member could destroy the states of a validating notary.
+    fn choose_successor(&mut self, notaries: &[NotaryInfo]) {
+        let oldest = |validating| notaries.iter().find(|it| it.validating == validating);
+        if self.successor.is_none() {
+            let chosen = oldest(self.validating).or_else(|| oldest(true));
+            self.successor = chosen.map(|it| it.identity.clone());
+        }
+    }
+}
+
+impl fmt::Display for FormerNotary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, final history {}, ", self.identity, self.history)?;
+        match &self.successor {
+            Some(successor) => write!(f, "successor {successor}"),
+            None if self.validating => {
+                f.write_str("NO SUCCESSOR until a validating notary is added")
+            }
+            None => f.write_str("NO SUCCESSOR until a notary is added"),
+        }
+    }
+}
+
+/// The reason why the notaries of a network cannot be changed. Each variant holds a legal name.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotaryListError {
@@ -45,6 +90,19 @@ pub enum NotaryListError {
          notary, and check that the history is from this network"
     )]
     NotLeaving(Box<X500Name>),
+    /// A worker of a cluster has not stopped for ever, so the histories may lack its transactions.
+    #[error(
+        "the worker {0} has no history, so it could still sign transactions that become invalid; \
+         run `quorate notary retire` on it, and pass that history too. If it is lost, remove it \
+         from the network first, and export from the other workers again"
+    )]
+    WorkerNotRetired(Box<X500Name>),
+    /// A history would replace a longer one.
+    #[error(
+        "the history of {0} is shorter than the one in the network parameters, so it would \
+         invalidate final transactions; leave it out"
+    )]
+    ShorterHistory(Box<X500Name>),
     /// A notary has the key of a former notary.
     #[error("the key of the notary {0} is retired for ever; remove it, and create a new notary")]
     RetiredKey(Box<X500Name>),
@@ -56,9 +114,33 @@ impl NetworkParameters {
         self.former_notaries.iter().find(|former| former.identity == *party)
     }
 
+    /// Returns the former notary `party`, followed by each successor that has retired too. A state
+    /// under `party` is unspent only if none of their histories lists it.
+    pub fn succession<'a>(
+        &'a self,
+        party: &Party,
+    ) -> impl Iterator<Item = &'a FormerNotary> + use<'a> {
+        let next = |former: &&FormerNotary| self.former_notary(former.successor.as_ref()?);
+        // The limit ends a cycle in malformed parameters.
+        std::iter::successors(self.former_notary(party), next).take(self.former_notaries.len())
+    }
+
+    /// Returns the part of the [succession](Self::succession) of `party` that precedes `successor`,
+    /// or `None` if the states of `party` have never been able to move to `successor`.
+    pub fn predecessors(&self, party: &Party, successor: &Party) -> Option<Vec<&FormerNotary>> {
+        let last =
+            self.succession(party).position(|it| it.successor.as_ref() == Some(successor))?;
+        Some(self.succession(party).take(last + 1).collect())
+    }
+
+    /// Returns the current notary to which the states of the former notary `party` can move.
+    pub fn current_successor(&self, party: &Party) -> Option<&Party> {
+        self.succession(party).last()?.successor.as_ref().filter(|it| self.is_notary(it))
+    }
+
     /// Makes `notaries` the current notaries. A removed or former notary is dropped if its name is
     /// `distrusted`. Otherwise it gets the longest of its `histories`, because the workers of a
-    /// cluster may have stopped at different blocks.
+    /// cluster may have stopped at different blocks. It also gets a successor, if it has none.
     ///
     /// # Errors
     /// Returns a [`NotaryListError`], and then changes nothing.
@@ -69,10 +151,12 @@ impl NetworkParameters {
         distrusted: &[X500Name],
     ) -> Result<(), NotaryListError> {
         let name = |party: &Party| Box::new(party.name.clone());
-        let removed = self.notaries.iter().map(|notary| &notary.identity);
-        let removed = removed.filter(|party| notaries.iter().all(|it| it.identity != **party));
+        let removed = self.notaries.iter();
+        let removed = removed.filter(|old| notaries.iter().all(|it| it.identity != old.identity));
+        let removed = removed.map(|it| (&it.identity, it.validating));
+        let retired = self.former_notaries.iter().map(|it| (&it.identity, it.validating));
         let mut former = Vec::new();
-        for party in self.former_notaries.iter().map(|it| &it.identity).chain(removed) {
+        for (party, validating) in retired.chain(removed) {
             if let Some(it) = notaries.iter().find(|it| it.identity.owning_key == party.owning_key)
             {
                 return Err(NotaryListError::RetiredKey(name(&it.identity)));
@@ -80,11 +164,23 @@ impl NetworkParameters {
             if distrusted.contains(&party.name) {
                 continue;
             }
-            let given = histories.iter().filter(|index| index.notary == *party);
-            let given = given.max_by_key(|index| index.transactions).map(Index::digest);
-            let history = given.or_else(|| self.former_notary(party).map(|it| it.history));
-            let history = history.ok_or_else(|| NotaryListError::NoHistory(name(party)))?;
-            former.push(FormerNotary { identity: party.clone(), history });
+            let given = Vec::from_iter(histories.iter().filter(|index| index.notary == *party));
+            let longest = given.iter().max_by_key(|index| index.transactions);
+            former.push(match (self.former_notary(party), longest) {
+                (None, None) => return Err(NotaryListError::NoHistory(name(party))),
+                (None, Some(index)) => {
+                    check_all_workers_retired(&given)?;
+                    FormerNotary::new(index, validating)
+                }
+                (Some(earlier), None) => earlier.clone(),
+                (Some(earlier), Some(index)) if index.transactions < earlier.transactions => {
+                    return Err(NotaryListError::ShorterHistory(name(party)));
+                }
+                (Some(earlier), Some(index)) => {
+                    let successor = earlier.successor.clone();
+                    FormerNotary { successor, ..FormerNotary::new(index, validating) }
+                }
+            });
         }
         for index in histories {
             if former.iter().all(|it| it.identity != index.notary) {
@@ -97,8 +193,20 @@ impl NetworkParameters {
             let position = existing.position(|known| known.identity.name == notary.identity.name);
             position.unwrap_or(usize::MAX)
         });
+        for notary in &mut former {
+            notary.choose_successor(&notaries);
+        }
         self.notaries = notaries;
         self.former_notaries = former;
         Ok(())
+    }
+}
+
+fn check_all_workers_retired(histories: &[&Index]) -> Result<(), NotaryListError> {
+    let exporters = Vec::from_iter(histories.iter().filter_map(|index| index.cluster.as_ref()));
+    let mut workers = exporters.iter().flat_map(|exporter| &exporter.workers);
+    match workers.find(|worker| exporters.iter().all(|it| it.worker != **worker)) {
+        Some(worker) => Err(NotaryListError::WorkerNotRetired(Box::new(worker.clone()))),
+        None => Ok(()),
     }
 }

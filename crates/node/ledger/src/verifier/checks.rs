@@ -113,6 +113,7 @@ pub async fn verify<H: Host>(
     for &(transaction, policy, _) in &items {
         check_signatures(transaction, policy, rules.parameters)?;
         check_final_history(transaction.wire(), rules.parameters, host).await?;
+        check_succession(transaction.wire(), rules.parameters, host).await?;
         if !rules.parameters.former_notaries.is_empty() {
             check_parents_not_forged(transaction.wire(), host).await?;
         }
@@ -169,7 +170,12 @@ fn check_current_parameters(
     if size > max {
         return Err(Rejection::new(transaction.id(), InvalidTransaction::TooLarge { size, max }));
     }
-    check_notaries(transaction.wire(), |party| parameters.is_notary(party))
+    // A delivery of a final transaction can arrive after its notary has retired. The later checks
+    // verify its signatures, and look it up in the final history.
+    let is_late = || request.source != Source::Local && transaction.missing_signers().is_empty();
+    check_notaries(transaction.wire(), |party| {
+        parameters.is_notary(party) || (parameters.is_or_was_notary(party) && is_late())
+    })
 }
 
 /// Checks the notaries and signatures of a transaction, which needs no other data.
@@ -209,6 +215,30 @@ async fn check_final_history<H: Host>(
     }
     let reason = InvalidTransaction::NotInFinalHistory(Box::new(former.identity.clone()));
     Err(Rejection::new(wire.id(), reason).into())
+}
+
+/// Checks that a succession moves only unspent states, and that only its notary can move them.
+async fn check_succession<H: Host>(
+    wire: &WireTransaction,
+    parameters: &NetworkParameters,
+    host: &H,
+) -> Result<(), H::Error> {
+    let (Some(former), Some(notary)) = (wire.former_notary(), wire.notary()) else {
+        return Ok(());
+    };
+    let Some(predecessors) = parameters.predecessors(&former, notary) else {
+        let notary = Box::new(notary.clone());
+        let reason = InvalidTransaction::NotSuccessor { notary, former: Box::new(former) };
+        return Err(Rejection::new(wire.id(), reason).into());
+    };
+    for predecessor in predecessors {
+        if let Some(state) = host.find_spent(predecessor, wire.inputs()).await? {
+            let notary = Box::new(predecessor.identity.clone());
+            let reason = InvalidTransaction::SpentInFinalHistory(state, notary);
+            return Err(Rejection::new(wire.id(), reason).into());
+        }
+    }
+    Ok(())
 }
 
 /// Checks the parents that the node may have stored while it still trusted a former notary's key.

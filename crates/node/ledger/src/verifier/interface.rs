@@ -10,7 +10,7 @@ use super::rejection::Rejection;
 use crate::contract_policy::Retirement;
 use crate::ledger_transaction::{Attachment, Contract};
 use crate::network::{FormerNotary, NetworkParameters};
-use crate::reference::{AttachmentId, TxId};
+use crate::reference::{AttachmentId, StateRef, TxId};
 use crate::signed_transaction::{SignaturePolicy, SignedTransaction};
 use crate::state::ContractRef;
 
@@ -118,8 +118,15 @@ pub trait Host: Sync {
         id: TxId,
     ) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
-    /// Returns whether a stored transaction, or one of its ancestors, has the signature of a former
-    /// notary whose final history does not list it.
+    /// Returns one of `states` that the final history of `notary` lists as spent, if there is one.
+    fn find_spent(
+        &self,
+        notary: &FormerNotary,
+        states: &[StateRef],
+    ) -> impl Future<Output = Result<Option<StateRef>, Self::Error>> + Send;
+
+    /// Returns whether a stored transaction, or one of its ancestors, contradicts the final history
+    /// of a former notary.
     fn is_forged(&self, id: TxId) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
     /// Returns whether `key` belongs to one of the node's identities.

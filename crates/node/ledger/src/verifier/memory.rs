@@ -13,7 +13,7 @@ use super::interface::{Host, Request, Rules, StoredStatus};
 use super::rejection::Rejection;
 use crate::ledger_transaction::{Attachment, Contract};
 use crate::network::FormerNotary;
-use crate::reference::{AttachmentId, TxId};
+use crate::reference::{AttachmentId, StateRef, TxId};
 use crate::signed_transaction::SignedTransaction;
 use crate::state::ContractRef;
 
@@ -91,6 +91,14 @@ impl Host for MemoryHost<'_> {
 
     async fn is_in_history(&self, _: &FormerNotary, _: TxId) -> Result<bool, Rejection> {
         Ok(false)
+    }
+
+    async fn find_spent(
+        &self,
+        _: &FormerNotary,
+        _: &[StateRef],
+    ) -> Result<Option<StateRef>, Rejection> {
+        Ok(None)
     }
 
     async fn is_forged(&self, _: TxId) -> Result<bool, Rejection> {

@@ -7,7 +7,7 @@ use quorate_identity::Party;
 use crate::contract_policy::RetirementError;
 use crate::ledger_transaction::{ResolutionError, VerificationError};
 use crate::limits::MAX_LOAD_BYTES;
-use crate::reference::TxId;
+use crate::reference::{StateRef, TxId};
 use crate::signed_transaction::SignaturesError;
 use crate::state::ContractRef;
 
@@ -71,10 +71,26 @@ pub enum InvalidTransaction {
          notary's signature, report a misuse of the retired key to the network operator"
     )]
     NotInFinalHistory(Box<Party>),
+    /// A succession names a notary that has not retired, or moves its states to another notary than
+    /// its successor.
+    #[error(
+        "{notary} is not the successor of a retired notary {former} according to this node's \
+         network parameters; use the successor that the parameters name, or give this node the \
+         latest parameters"
+    )]
+    NotSuccessor {
+        /// The transaction's notary.
+        notary: Box<Party>,
+        /// The notary of the inputs.
+        former: Box<Party>,
+    },
+    /// A succession moves a state that a former notary has recorded as spent.
+    #[error("state {0} was spent before the notary {1} retired; leave it out")]
+    SpentInFinalHistory(StateRef, Box<Party>),
     /// The transaction uses an output of a forgery that was stored before the notary retired.
     #[error(
-        "it descends from a forgery: transaction {0} or one of its ancestors is not in the final \
-         history of its retired notary; use other states, and report it to the network operator"
+        "it descends from a forgery: transaction {0} or one of its ancestors contradicts the final \
+         history of a retired notary; use other states, and report it to the network operator"
     )]
     ForgedParent(TxId),
     /// A signature is missing or invalid.

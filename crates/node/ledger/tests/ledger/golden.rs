@@ -5,15 +5,15 @@ use quorate_identity::{
     CertificatePath, Identity, Party, PublicKey, SecureHash, Signature, X500Name,
 };
 use quorate_ledger::{
-    Component, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotarisationRequest,
-    NotarisationResponse, NotaryError, SignatureMetadata, SignedTransaction, Timestamp,
-    TransactionSignature, TxId, WireTransaction,
+    Component, FilteredTransaction, HashedTxId, NotarisationMessage, NotarisationPayload,
+    NotarisationRequest, NotarisationResponse, NotaryError, SignatureMetadata, SignedTransaction,
+    StateRef, Timestamp, TransactionSignature, TxId, WireTransaction,
     network::{
         FormerNotary, NetworkMapContent, NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate,
         SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo, SignedParametersAck,
         SignedParametersUpdate,
     },
-    notary_history::{Index, Page},
+    notary_history::{HashedStateRef, Index, Page, SpentPage},
     sign_batch, sign_transaction, signable,
 };
 
@@ -175,8 +175,13 @@ fn network_parameters() {
 
     // The former notaries precede the two lists of the contract policy.
     let empty = parameters.encode();
-    parameters.former_notaries =
-        vec![FormerNotary { identity: party("Alice"), history: SecureHash::ZERO }];
+    parameters.former_notaries = vec![FormerNotary {
+        identity: party("Alice"),
+        history: SecureHash::ZERO,
+        transactions: 1,
+        validating: true,
+        successor: Some(party("Bob")),
+    }];
     let former = borsh::to_vec(&parameters.former_notaries).unwrap();
     let expected = [&empty[..empty.len() - 12], &former[..], &[0; 8]].concat();
     assert_eq!(parameters.encode(), expected);
@@ -189,6 +194,11 @@ fn notary_history() {
     let mut index = Index::new(party("Notary"));
     let page = index.push(&key("Notary").into(), &ids).unwrap();
     insta::assert_snapshot!("notary_history_page", dump(&page));
+    let state = StateRef::new(ids[0], 1);
+    let spent = index.push_spent(&[(state, ids[1])]);
+    insta::assert_snapshot!("notary_history_spent_page", dump(&spent));
+    let consumer = SpentPage::decode(&spent).unwrap().consumer(&HashedStateRef::of(&state));
+    assert_eq!(consumer, Some(HashedTxId::of(&ids[1])));
     insta::assert_snapshot!("notary_history_index", dump(&index.encode()));
     let index = Index::decode(&index.encode()).unwrap();
     assert_eq!(index.pages_for(&ids[1]), [SecureHash::sha256(&page)]);

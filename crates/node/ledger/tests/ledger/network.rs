@@ -4,6 +4,8 @@
 use quorate_identity::{
     CertificateAuthority, Identity, NodeKeys, SecureHash, SignatureScheme, UnixTime, X500Name,
 };
+use quorate_ledger::network::NotaryListError;
+use quorate_ledger::notary_history::{Exporter, Index};
 use quorate_ledger::{
     Timestamp,
     limits::{MAX_MAP_CRLS, MAX_MESSAGE_BYTES, MIN_MESSAGE_BYTES},
@@ -133,7 +135,13 @@ fn parameters_are_signed_by_the_network() {
     assert_json_round_trip(&parameters());
 
     let later = NetworkParameters {
-        former_notaries: vec![FormerNotary { identity: party("Alice"), history: SecureHash::ZERO }],
+        former_notaries: vec![FormerNotary {
+            identity: party("Alice"),
+            history: SecureHash::ZERO,
+            transactions: 1,
+            validating: true,
+            successor: Some(party("Bob")),
+        }],
         ..parameters()
     };
     assert!(!later.is_notary(&party("Alice")) && later.is_or_was_notary(&party("Alice")));
@@ -207,8 +215,13 @@ fn invalid_parameters_are_rejected() {
         |bad| bad.epoch = 0,
         |bad| bad.notaries.extend(parameters().notaries),
         |bad| {
-            bad.former_notaries =
-                vec![FormerNotary { identity: party("Notary"), history: SecureHash::ZERO }]
+            bad.former_notaries = vec![FormerNotary {
+                identity: party("Notary"),
+                history: SecureHash::ZERO,
+                transactions: 1,
+                validating: true,
+                successor: Some(party("Bob")),
+            }]
         },
     ];
     for change in changes {
@@ -301,4 +314,46 @@ fn acknowledgement_binds_a_legal_identity_to_a_hash() {
     bytes[8] ^= 1;
     assert!(matches!(verify(&bytes), Err(NetworkError::Signature { .. })));
     assert_untrusted(verify(&sign(member.tls())));
+}
+
+#[test]
+fn retired_notary_gets_one_suitable_successor_and_all_workers_histories() {
+    let listed = |name, validating| NotaryInfo { identity: party(name), validating };
+    let history = |name, transactions| {
+        let mut index = Index::new(party(name));
+        index.transactions = transactions;
+        index
+    };
+    let plain = listed("Plain", false);
+    let mut network = parameters();
+    network.notaries = vec![listed("Old", true), plain.clone()];
+
+    let workers = Vec::from(["One", "Two"].map(|it| party(it).name));
+    let exports = [0, 1].map(|n| {
+        let mut index = history("Old", 5 + n as u64);
+        index.cluster = Some(Exporter { worker: workers[n].clone(), workers: workers.clone() });
+        index
+    });
+    let refused = network.replace_notaries(vec![plain.clone()], &exports[1..], &[]);
+    assert!(matches!(refused, Err(NotaryListError::WorkerNotRetired(it)) if *it == workers[0]));
+    network.replace_notaries(vec![plain.clone()], &exports, &[]).unwrap();
+    assert_eq!(network.former_notaries[0].history, exports[1].digest());
+    let refused = network.replace_notaries(vec![plain.clone()], &exports[..1], &[]);
+    assert!(matches!(refused, Err(NotaryListError::ShorterHistory(_))));
+
+    // A validating notary waits for a validating successor, and keeps it with a longer history.
+    assert_eq!(network.current_successor(&party("Old")), None);
+    let [second, third] = ["Second", "Third"].map(|name| listed(name, true));
+    network.replace_notaries(vec![plain.clone(), second, third.clone()], &[], &[]).unwrap();
+    assert_eq!(network.current_successor(&party("Old")), Some(&party("Second")));
+    let mut distrusted = network.clone();
+    let histories = [history("Old", 7), history("Second", 0)];
+    network.replace_notaries(vec![plain.clone(), third.clone()], &histories, &[]).unwrap();
+    assert_eq!(network.current_successor(&party("Old")), Some(&party("Third")));
+    let predecessors = |name| network.predecessors(&party("Old"), &party(name)).map(|it| it.len());
+    assert_eq!(["Second", "Third", "Plain"].map(predecessors), [Some(1), Some(2), None]);
+
+    // Nothing shows which states a distrusted successor has moved.
+    distrusted.replace_notaries(vec![plain, third], &[], &[party("Second").name]).unwrap();
+    assert_eq!(distrusted.current_successor(&party("Old")), None);
 }

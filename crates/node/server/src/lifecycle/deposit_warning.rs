@@ -37,8 +37,8 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
     let warnings = warnings.clone();
     let poll = async move {
         loop {
-            let failing = failures.describe().map(|it| Warning::new(it, FAILURE_REMEDY));
-            warnings.set("deposits-failing", failing);
+            let failing = failures.describe(network.borrow().parameters());
+            warnings.set("deposits-failing", failing.map(|it| Warning::new(it, FAILURE_REMEDY)));
             let workers = repair::all_workers(&network.borrow());
             let check = async {
                 match is_notary {

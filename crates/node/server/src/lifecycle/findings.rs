@@ -53,10 +53,10 @@ pub struct Findings {
     /// Since when some deposits have been unread. The node refuses unknown client ids meanwhile.
     #[serde(skip)]
     pub unread_since: Option<Timestamp>,
-    /// The retired notaries whose states the last recovery has reported as unchecked.
-    pub retired_notaries: BTreeSet<X500Name>,
-    /// The retired notaries whose unchecked states the operator has acknowledged.
-    pub acknowledged_notaries: BTreeSet<X500Name>,
+    /// The number of states that the last recovery has reported as produced or consumed by forgeries.
+    pub reported_forged_states: u64,
+    /// That number when the operator last acknowledged a recovery.
+    pub acknowledged_forged_states: u64,
 }
 
 impl Findings {
@@ -84,7 +84,7 @@ impl Findings {
         findings.expired_before = None;
         findings.unrepaired.clear();
         findings.unread_since = None;
-        findings.acknowledged_notaries.append(&mut findings.retired_notaries);
+        findings.acknowledged_forged_states = findings.reported_forged_states;
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         store.acknowledge(&findings.into_settings()).await?;

@@ -16,6 +16,7 @@ use rstest::rstest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::notary_retirement::retire;
 use crate::world::*;
 
 /// Gives a coin of 10.00 GBP to PartyB, as an auction refunds a bidder. PartyC is an observer.
@@ -119,4 +120,26 @@ async fn absent_and_refusing_parties_block_nothing_and_are_informed_later(
     assert!(c.client().await.transaction(tx).await.unwrap().is_final);
     store.close().await;
     stop_all([a, b, c, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn party_is_informed_after_the_notary_has_retired() {
+    let mut specs = two_parties_and_notary();
+    specs.extend([node_spec("PartyC"), node_spec("Successor").notary()]);
+    let world = TestNetwork::new(specs).await;
+    let [notary, successor] = world.start_all(["Notary", "Successor"]).await;
+    let a = start_with_app(&world, "PartyA").await;
+    let client = a.client().await;
+    let arguments = json!({ "coin": StateRef::new(issue(&client, "10").await, 0) });
+    run_ok(&client, Refund::NAME, arguments).await;
+    a.stop().await;
+    let history = retire(&world, "Notary", false).await.unwrap();
+    notary.stopped().await;
+    world.remove_notary("Notary", history).await;
+
+    let b = world.start("PartyB").await;
+    let a = start_with_app(&world, "PartyA").await;
+    let payee = b.client().await;
+    until("the refund has arrived", async || balance(&payee).await == 1_000).await;
+    stop_all([a, b, successor]).await;
 }

@@ -55,6 +55,7 @@ mod notary_failover;
 mod notary_migration;
 mod notary_recovery;
 mod notary_retirement;
+mod notary_succession;
 mod operators;
 mod payments;
 mod peer_queries;

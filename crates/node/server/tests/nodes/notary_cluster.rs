@@ -142,9 +142,14 @@ async fn stopped_worker_retires_with_its_history_and_never_starts_again() {
     pay(&client, "1", "PartyA").await.unwrap();
     wait_until_agreed(&[&one, &two, &three], 1).await;
     retire(world, "One", false).await.expect_err("the worker is running");
-    stop_all(members.into_iter().chain([one, two, three])).await;
+    one.stop().await;
+    assert_contains(&retire(world, "One", false).await.unwrap_err(), "is still open");
+    stop_all([two, three]).await;
 
-    assert_eq!(retire(world, "One", false).await.unwrap().index().transactions, 1);
+    let history = retire(world, "One", false).await.unwrap();
+    assert_eq!(history.index().transactions, 1);
+    assert_eq!(history.index().cluster.as_ref().unwrap().workers.len(), 3);
+    stop_all(members).await;
     let configuration = load_configuration(&world.directory("One"));
     let refused = quorate_node::seal::check_not_migrated(&configuration);
     assert!(matches!(refused, Err(NodeError::NotarySealed)));

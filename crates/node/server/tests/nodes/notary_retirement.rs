@@ -13,8 +13,8 @@ use quorate_ledger::{
     NotaryStatus, SignedTransaction, StateRef, TransactionBuilder, TxId, WireTransaction,
     notary_change, try_sign_transaction,
 };
-use quorate_node::{OfflineNode, acknowledge};
-use quorate_node_admin::notary::{self, RetirementError};
+use quorate_node::OfflineNode;
+use quorate_node_admin::notary::{self, RetirementError, RetirementOptions};
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::forgeries::{Forgeries, TRIGGER_SETTING};
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
@@ -23,24 +23,38 @@ use quorate_runtime::Shutdown;
 use quorate_storage::UnitOfWork;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use rstest::rstest;
 use serde_json::json;
 
-use crate::ledger_recovery::recover;
+use crate::ledger_recovery::{edit_database, recover};
 use crate::map_server::{Fault, MapServer};
 use crate::map_service::{keys_in, wait_for_warning};
 use crate::notary_recovery::{command, commit};
 use crate::world::*;
+
+/// Most tests leave some members stopped.
+const WITHOUT_MEMBERS: RetirementOptions =
+    RetirementOptions { abandon_vault: false, accept_missing_members: true, stolen_key: false };
 
 pub(crate) async fn retire(
     world: &TestNetwork,
     organisation: &str,
     abandon_vault: bool,
 ) -> Result<Export, RetirementError> {
+    retire_accepting(world, organisation, RetirementOptions { abandon_vault, ..WITHOUT_MEMBERS })
+        .await
+}
+
+async fn retire_accepting(
+    world: &TestNetwork,
+    organisation: &str,
+    accepted: RetirementOptions,
+) -> Result<Export, RetirementError> {
     let output = world.directory("history");
     let run = async |mut node: quorate_node::NodeOptions| {
         // The command runs in the node's process, so it needs another name not to be the lease holder.
         node.configuration.mutual_exclusion.machine_name = "command".to_owned();
-        notary::retire(node, &output, abandon_vault, &|_, _, _| {}).await
+        notary::retire(node, &output, accepted, &|_, _, _| {}).await
     };
     command(world, organisation, run).await
 }
@@ -54,7 +68,7 @@ pub(crate) async fn retire_as_closed(
     let run = async |mut node: quorate_node::NodeOptions| {
         node.configuration.mutual_exclusion.machine_name = "command".to_owned();
         node.configuration.notary.as_mut().unwrap().service.closed = true;
-        notary::retire(node, &output, false, &|_, _, _| {}).await
+        notary::retire(node, &output, WITHOUT_MEMBERS, &|_, _, _| {}).await
     };
     command(world, organisation, run).await
 }
@@ -76,7 +90,7 @@ async fn status(
     .await
 }
 
-fn signed(wire: WireTransaction, keys: &[&SigningKey]) -> SignedTransaction {
+pub(crate) fn signed(wire: WireTransaction, keys: &[&SigningKey]) -> SignedTransaction {
     let id = wire.id();
     let signatures = keys.iter().map(|key| try_sign_transaction(key, &id).unwrap());
     SignedTransaction::unsigned(wire).with_signatures(signatures).unwrap()
@@ -181,8 +195,7 @@ async fn node_downloads_checks_and_keeps_a_history() {
     {
         let mut served = server.state();
         let mut parameters = served.map.parameters.unverified().unwrap();
-        let former = FormerNotary { identity: notary.clone(), history: index.digest() };
-        parameters.former_notaries.push(former);
+        parameters.former_notaries.push(FormerNotary::new(&index, false));
         served.map.parameters = SignedNetworkParameters::sign(&parameters, &served.signer).unwrap();
     }
     let serve = |part: &[u8], response: Fault| {
@@ -303,7 +316,7 @@ async fn assert_late_recording_is_found(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledged() {
+async fn recovery_skips_a_retired_notary_and_checks_its_states_against_the_history() {
     let notaries = ["Notary", "Successor"].map(|it| node_spec(it).notary());
     let world = TestNetwork::new([node_spec("PartyA")].into_iter().chain(notaries).collect()).await;
     let [a, old, new] = world.start_all(["PartyA", "Notary", "Successor"]).await;
@@ -327,9 +340,6 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
     let asked = Vec::from_iter(report.members.iter().map(|it| it.name.clone()));
     assert_eq!(asked, [name("Successor")]);
     assert_contains(&report.notaries.retired[&name("Notary")].to_string(), "100.00 GBP");
-    assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
-    command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
-    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.is_complete(), "{report:?}");
     let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", dry_run).await;
@@ -343,4 +353,34 @@ async fn recovery_skips_a_retired_notary_and_reports_its_states_until_acknowledg
     run_ok(&client, "cash.Issue", cash).await;
     assert_eq!(run_ok(&client, "cash.Balance", json!({})).await[0]["available"], "1.00");
     stop_all([a, new]).await;
+}
+
+#[rstest]
+#[case::transaction("DELETE FROM notary_states; DELETE FROM notary_transactions")]
+#[case::spend("DELETE FROM notary_states")]
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_does_not_retire_without_a_payment_that_it_has_lost(#[case] loss: &str) {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    issue(&client, "10").await;
+    pay(&client, "10", "PartyB").await.unwrap();
+    b.stop().await;
+    edit_database(&world, "Notary", loss).await;
+
+    let refused = retire(&world, "Notary", false).await.unwrap_err();
+    assert_contains(&refused, "quorate notary recover");
+    assert_contains(&refused, "O=PartyA");
+    let stolen = RetirementOptions { stolen_key: true, ..RetirementOptions::default() };
+    let refused = retire_accepting(&world, "Notary", stolen).await.unwrap_err();
+    assert_contains(&refused, "--accept-missing-members");
+    assert_contains(&refused, "O=PartyB");
+    // The notary still signs.
+    pay(&client, "10", "PartyA").await.unwrap();
+
+    let b = world.start("PartyB").await;
+    retire_accepting(&world, "Notary", stolen).await.unwrap();
+    notary.stopped().await.unwrap();
+    stop_all([a, b]).await;
 }
