@@ -9,10 +9,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use quorate_identity::{CertRole, CertificatePath, key_file};
+use quorate_ledger::Timestamp;
+use quorate_node::NewKeyRecord;
 use quorate_node_config::NodeConfiguration;
 use quorate_node_keys::BACKUP_SUFFIX;
 use quorate_node_keys::registration::{Mode, Registration, Request};
 use quorate_node_network::doorman::{DoormanClient, DoormanError, RequestStatus};
+use quorate_runtime::Clock;
 use quorate_runtime::backoff::Backoff;
 use quorate_runtime::tasks::error_chain;
 
@@ -94,6 +97,16 @@ pub(super) async fn run(
     let options = configuration.key_options();
     let mut registration =
         Registration::open(&options, mode, roots, notary_key.transpose()?, crate::now())?;
+    if let Some(key) = registration.generated_notary_key()
+        && let Some(record) = NewKeyRecord::of(&configuration, key)
+    {
+        let path = record.path().display();
+        let now = Timestamp::from_micros(Clock::system().now_micros());
+        record.write(now).with_context(|| format!("cannot write {path}"))?;
+        show!(
+            "The notary's key is new. Copy {path} to its other workers after their registration."
+        );
+    }
 
     for file in &arguments.certificates {
         accept_file(&mut registration, file)

@@ -20,6 +20,7 @@ use quorate_identity::{Identity, NodeKeys, PublicKey, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::contract_policy::ContractPolicy;
 use quorate_ledger::network::{NotaryInfo, SignedNodeInfo};
+use quorate_node::NewKeyRecord;
 use quorate_node::cordapps::{CORDAPPS_DIRECTORY, list_packages};
 use quorate_node_config::{FILE_NAME, LoadOptions};
 use quorate_node_keys::{CertificatesDirectory, DirectoryContents, NodeKeysError, open_lock};
@@ -160,7 +161,8 @@ pub fn bootstrap(
         ));
     }
     let mut nodes = Vec::with_capacity(plan.nodes.len());
-    let missing_digests = migration::missing_digests(&plan, &services);
+    let with_new_keys = migration::workers_with_new_keys(&plan, &services);
+    let missing_digests = migration::missing_digests(&plan, &with_new_keys);
     let mut generator =
         KeyGenerator { plan: &plan, ca: &ca, services, identities: BTreeMap::new(), now };
     for node in &plan.nodes {
@@ -174,6 +176,12 @@ pub fn bootstrap(
         let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;
         let info = publish_node_info(node, &keys, now)?;
         let notary = node.notary_info(&keys);
+        if with_new_keys.contains(node.name())
+            && let Some(notary) = &notary
+            && let Some(record) = NewKeyRecord::of(&node.configuration, &notary.identity.owning_key)
+        {
+            record.write(now).map_err(BootstrapError::io(record.path(), "write"))?;
+        }
         let is_new_notary = notary
             .as_ref()
             .is_some_and(|notary| parameters.notary(&notary.identity.name).is_none());

@@ -5,7 +5,7 @@
 //! the `initialDigest` in a retired node's seal file, which makes them wait for those states. Workers
 //! with a new key get the digest of no spent states, which is zero.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use quorate_identity::{Identity, SecureHash, UnixTime, X500Name};
@@ -15,23 +15,32 @@ use super::authority::NetworkCa;
 use super::plan::{NetworkPlan, PlannedNode};
 use super::{BootstrapError, ExistingKeys};
 
-/// Returns the initial digest of each worker that lacks one, as far as it is known. `services` has
-/// the notary keys that existed before this run.
-pub(crate) fn missing_digests(
-    plan: &NetworkPlan,
+/// Returns the workers whose notary's key this run generates. `services` has the notary keys that
+/// existed before this run.
+pub(crate) fn workers_with_new_keys<'a>(
+    plan: &'a NetworkPlan,
     services: &BTreeMap<X500Name, Identity>,
-) -> BTreeMap<X500Name, SecureHash> {
+) -> BTreeSet<&'a X500Name> {
     let is_new_key = |service: &X500Name| {
         let mut workers = plan.nodes.iter().filter(|node| node.service_name() == Some(service));
         // An HSM may have held the key before this run.
         !services.contains_key(service)
             && workers.all(|node| node.configuration.crypto_services.identity.is_none())
     };
+    let workers = plan.nodes.iter().filter(|node| node.service_name().is_some_and(is_new_key));
+    workers.map(PlannedNode::name).collect()
+}
+
+/// Returns the initial digest of each worker that lacks one, as far as it is known.
+pub(crate) fn missing_digests(
+    plan: &NetworkPlan,
+    with_new_keys: &BTreeSet<&X500Name>,
+) -> BTreeMap<X500Name, SecureHash> {
     let mut digests = plan.missing_digests.clone();
     for node in &plan.nodes {
         let ordering = node.configuration.notary_ordering();
         if ordering.is_some_and(|it| it.initial_digest.is_none())
-            && node.service_name().is_some_and(is_new_key)
+            && with_new_keys.contains(node.name())
         {
             digests.entry(node.name().clone()).or_insert(SecureHash::ZERO);
         }

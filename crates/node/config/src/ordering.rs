@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quorate_identity::{Party, SealingKey, SecureHash};
+use quorate_identity::{Party, SealingKey, SecureHash, X500Name};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_notary::cluster::{NoRecordKey, RecordKeys};
 use quorate_runtime::config::Section;
@@ -37,6 +37,8 @@ pub struct OrderingConfiguration {
     /// The digest of the spent states that were migrated from the database provider, or zero if
     /// the notary's key is new. A worker does not start without it.
     pub initial_digest: Option<SecureHash>,
+    /// The members without whose response the worker assumes that the notary's key is new.
+    pub skip_silent_members: BTreeSet<X500Name>,
     /// The blocks whose unreadable records the worker skips instead of halting.
     pub skip_unreadable_blocks: BTreeSet<u64>,
     /// The worker ignores witnesses of a history that has at most this many pages.
@@ -105,6 +107,7 @@ pub(crate) fn decode(notary: &Section<'_>, base: &Path) -> Option<OrderingConfig
     }
     let tls = section.section("tls");
     let skipped = section.parsed_list::<u64>("skipUnreadableBlocks");
+    let silent = section.parsed_list::<X500Name>("skipSilentMembers");
     let ordering = OrderingConfiguration {
         channel: name("channel", "notary"),
         orderers: orderers.iter().map(ToString::to_string).collect(),
@@ -116,6 +119,7 @@ pub(crate) fn decode(notary: &Section<'_>, base: &Path) -> Option<OrderingConfig
         tls_private_key: path(&tls, "privateKey", "ordering/tls/client.key"),
         record_keys: path(&section, "recordKeys", "ordering/record-keys"),
         initial_digest: section.parsed::<SecureHash>("initialDigest"),
+        skip_silent_members: silent.into_iter().collect(),
         skip_unreadable_blocks: skipped.into_iter().collect(),
         accept_loss_up_to_page: section.parsed_or("acceptLossUpToPage", 0),
     };

@@ -110,6 +110,7 @@ pub struct Registration<'a> {
     installed: KeyStore,
     pending: KeyStore,
     requests: Vec<Request>,
+    generated_notary_key: Option<PublicKey>,
     _lock: File,
 }
 
@@ -139,6 +140,7 @@ impl<'a> Registration<'a> {
             installed: read(NODE_KEY_STORE)?,
             pending: read(mode.pending_store())?,
             requests: Vec::new(),
+            generated_notary_key: None,
             dir,
             _lock: lock,
         };
@@ -205,6 +207,13 @@ impl<'a> Registration<'a> {
             key: self.key(purpose, kept.or(pending))?,
             certified: None,
         };
+        // An HSM may have held the key before this run.
+        if purpose == KeyPurpose::NotaryService
+            && kept.or(pending).is_none()
+            && !self.dir.key_provider.is_in_hsm(purpose)
+        {
+            self.generated_notary_key = Some(request.public_key().clone());
+        }
         if let Some(entry) = pending.filter(|entry| !entry.certificates.is_empty()) {
             match request.check(path_of(entry)?, &self.roots, now) {
                 Err(error) if imported.is_some() => return Err(error),
@@ -256,6 +265,12 @@ impl<'a> Registration<'a> {
         };
         let key = self.key(purpose, Some(entry))?;
         Ok(Some(Identity::new(key, path_of(entry)?).map_err(Box::new)?))
+    }
+
+    /// Returns the notary's key if [`Self::open`] has just generated it.
+    #[must_use]
+    pub fn generated_notary_key(&self) -> Option<&PublicKey> {
+        self.generated_notary_key.as_ref()
     }
 
     /// Returns `false` if the node already has every certificate that the mode asks for.

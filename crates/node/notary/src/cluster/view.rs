@@ -19,6 +19,9 @@ use super::replica::{MAX_RECORD_AGE, Outcome};
 /// A worker that is more blocks behind writes nothing, because its records would be stale.
 const MAX_LAG: u64 = MAX_RECORD_AGE / 2;
 
+/// The maximum number of members that a status names.
+const MAX_LISTED_MEMBERS: usize = 50;
+
 /// The settings of a notary worker.
 pub struct WorkerOptions {
     /// The worker's legal name, which must be unique in the cluster.
@@ -100,6 +103,21 @@ pub enum NotServing {
     /// The history is empty, and the members have not been asked for earlier signatures yet.
     #[error("the worker is asking the members whether the notary's key has signed before")]
     AskingMembers,
+    /// The history is empty, and only these members could show that the key is not new.
+    #[error(
+        "nothing shows that the notary's key is new, and these members have not responded: {}; \
+         start them, and give them this worker's node info. After a migration, correct \
+         notary.ordering.initialDigest instead. Only if the key has never signed, list them in \
+         notary.ordering.skipSilentMembers",
+        list_members(.0)
+    )]
+    SilentMembers(Vec<X500Name>),
+    /// The history is empty, and every member is skipped, unknown or a notary's node.
+    #[error(
+        "nothing shows that the notary's key is new, and no member that could hold its \
+         transactions has responded; exchange node infos with all members, and start them"
+    )]
+    NoResponse,
     /// This member holds a transaction that the notary has signed, and the history lacks it.
     #[error(
         "the notary's key has signed before: {0} holds such a transaction, but the channel lacks \
@@ -113,6 +131,15 @@ pub enum NotServing {
     /// The worker is shutting down.
     #[error("the worker is stopping")]
     Stopping,
+}
+
+fn list_members(members: &[X500Name]) -> String {
+    let listed = members.iter().take(MAX_LISTED_MEMBERS).map(|name| format!("\"{name}\""));
+    let text = listed.collect::<Vec<_>>().join(", ");
+    match members.len().saturating_sub(MAX_LISTED_MEMBERS) {
+        0 => text,
+        rest => format!("{text} and {rest} more"),
+    }
 }
 
 /// The record whose outcome the proposer awaits.
@@ -407,7 +434,12 @@ fn log_change(status: &WorkerStatus) {
         ) => {
             tracing::info!(block, %reason, "{STOPPED}");
         }
-        Some(reason @ (NotServing::NoQuorum(_) | NotServing::Database(_))) => {
+        Some(
+            reason @ (NotServing::NoQuorum(_)
+            | NotServing::Database(_)
+            | NotServing::SilentMembers(_)
+            | NotServing::NoResponse),
+        ) => {
             tracing::warn!(block, %reason, "{STOPPED}");
         }
         Some(reason) => tracing::error!(block, %reason, "{STOPPED}"),

@@ -16,6 +16,7 @@ use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer, migrate};
 
 use super::instance::LogConnector;
+use super::new_key::NewKeyRecord;
 use super::notary::retry_while_locked;
 use super::prepared::{NotaryCluster, PreparedNode};
 use super::restore;
@@ -71,13 +72,16 @@ impl PreparedNode {
         let clock = self.clock.clone();
         let entropy = self.entropy.clone();
         let owner = tasks.clone();
+        let configuration = self.configuration.clone();
         let load = move || {
             let keys = ordering.load_record_keys(&notary)?;
             let log = connect(&ordering, &clock, &entropy, &owner).map_err(NodeError::NotaryLog)?;
+            let record = NewKeyRecord::of(&configuration, &notary.owning_key);
             Ok::<_, NodeError>(NotaryCluster {
                 ordering,
                 keys,
                 log,
+                key_is_new_until: record.and_then(|it| it.expiry()),
                 has_reset: AtomicBool::new(false),
             })
         };

@@ -2,33 +2,36 @@
 //!
 //! That happens if `initialDigest` is wrongly zero, or if a cluster is generated again for an
 //! existing key. A worker with an empty history therefore asks the members for a transaction with
-//! the notary's signature. It waits only briefly, so that one member cannot block a new notary, and
-//! keeps asking the silent members until its history is no longer empty.
+//! the notary's signature. With a zero digest, it signs only once all of them have responded,
+//! except for those that the operator has named. With a [new-key record](super::new_key) or another
+//! digest, it waits only briefly. It keeps asking until its history is no longer empty.
 //!
-//! Any member can end that phase by having a transaction notarised. After each start, a worker with
+//! A holder may have been skipped, or absent from the network map. After each start, a worker with
 //! a history therefore also compares a sample of each member's spends with its database.
 //!
 //! Any member can invent a cancellation. Cancellations therefore count neither as evidence nor as
 //! history.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_identity::{Party, X500Name};
+use quorate_ledger::Timestamp;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::notary_evidence::{Cursor, EvidenceQuery};
 use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::cluster::{NotServing, Worker};
-use quorate_runtime::{Backoff, Tasks};
+use quorate_runtime::tasks::lock;
+use quorate_runtime::{Backoff, Clock, Tasks};
 use quorate_storage::Store;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How long the worker waits for the members before it signs.
-const FIRST_ROUND_WAIT: Duration = Duration::from_secs(2);
+/// How often a round checks whether the worker may sign without the members that are still silent.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long one round pages through one member, which could send empty pages without end.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay between two rounds.
@@ -38,6 +41,9 @@ const MAX_CONCURRENT_MEMBERS: usize = 32;
 /// The number of transactions after which the comparison with one member ends. A member returns
 /// them in the order of their ids, which is unrelated to their age.
 const SAMPLE_SIZE: usize = 1_000;
+
+/// Where the search continues at each member that has responded. `None` marks a finished search.
+type Progress = Mutex<BTreeMap<X500Name, Option<Cursor>>>;
 
 /// The progress of the comparison with one member.
 struct Sample {
@@ -49,7 +55,12 @@ struct Sample {
 pub(super) struct KeySurvey {
     /// Whether `initialDigest` is zero. Otherwise the history may lack spends whose loss the
     /// operator accepted before the migration.
-    pub(super) is_key_new: bool,
+    pub(super) is_digest_zero: bool,
+    /// The expiry of the new-key record for this key and channel, if the worker has one.
+    pub(super) key_is_new_until: Option<Timestamp>,
+    pub(super) clock: Clock,
+    /// The members for which the worker does not wait.
+    pub(super) skipped: BTreeSet<X500Name>,
     pub(super) store: Store,
     pub(super) worker: Worker,
     pub(super) notary: Party,
@@ -77,22 +88,30 @@ impl KeySurvey {
         });
     }
 
-    /// Compares one page of each member in each round, until all samples are complete.
+    /// Compares one page of each member in each round, until its sample is complete.
     async fn compare_history(&self) {
-        if !self.is_key_new {
+        if !self.is_digest_zero {
             return;
         }
         let mut status = self.worker.status();
         let _ = status.wait_for(|it| it.has_notarised && it.not_serving.is_none()).await;
-        let network = Arc::clone(&self.network.borrow());
+        let mut network = self.network.clone();
+        let mut known = BTreeSet::new();
         let mut samples = Vec::new();
-        for member in network.member_names() {
-            if !network.can_act_for(member, &self.notary.name) {
-                samples.push(Sample { member: member.clone(), next: Some(0), compared: 0 });
-            }
-        }
         let mut rounds = 0;
-        while !samples.is_empty() {
+        loop {
+            for member in self.members() {
+                if known.insert(member.clone()) {
+                    samples.push(Sample { member, next: Some(0), compared: 0 });
+                    rounds = 0;
+                }
+            }
+            if samples.is_empty() {
+                match network.changed().await {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                }
+            }
             let mut pages = Vec::new();
             for sample in &mut samples {
                 pages.push(self.compare_page(sample));
@@ -131,45 +150,77 @@ impl KeySurvey {
     /// Returns a member that holds a transaction with the notary's signature, if there ever is one
     /// while the history is empty.
     async fn find_holder(&self) -> X500Name {
-        let mut responded = BTreeSet::new();
+        let progress = Progress::default();
         let mut status = self.worker.status();
+        let mut network = self.network.clone();
         let mut retries = 0;
         loop {
             // A history becomes empty again if the database is wiped.
             let _ = status.wait_for(|it| it.block.is_some() && !it.has_notarised).await;
-            let mut round = pin!(self.ask_members(&mut responded));
-            let holder = match timeout(FIRST_ROUND_WAIT, &mut round).await {
-                Ok(holder) => holder,
-                Err(_) => {
-                    self.worker.refuse_empty_history(None);
-                    round.await
+            let mut round = pin!(self.ask_members(&progress));
+            loop {
+                let result = timeout(CHECK_INTERVAL, &mut round).await;
+                if let Ok(Some(holder)) = result {
+                    return holder;
                 }
-            };
-            if let Some(holder) = holder {
-                return holder;
+                self.worker.refuse_empty_history(self.missing_evidence(&progress));
+                if result.is_ok() {
+                    break;
+                }
             }
-            self.worker.refuse_empty_history(None);
-            sleep(BACKOFF.delay(retries)).await;
+            tokio::select! {
+                () = sleep(BACKOFF.delay(retries)) => {}
+                Ok(()) = network.changed() => {
+                    // A member that has just appeared may be a holder.
+                    self.worker.refuse_empty_history(self.missing_evidence(&progress));
+                }
+            }
             retries = retries.saturating_add(1);
         }
     }
 
-    /// Asks each member that is not in `responded`, until one holds a signed transaction.
-    async fn ask_members(&self, responded: &mut BTreeSet<X500Name>) -> Option<X500Name> {
+    /// Returns why the worker must not assume yet that its key is new.
+    fn missing_evidence(&self, progress: &Progress) -> Option<NotServing> {
+        let now = Timestamp::from_micros(self.clock.now_micros());
+        if !self.is_digest_zero || self.key_is_new_until.is_some_and(|expiry| now < expiry) {
+            return None;
+        }
+        let progress = lock(progress);
+        let (responded, mut silent): (Vec<_>, Vec<_>) =
+            self.members().into_iter().partition(|it| progress.get(it) == Some(&None));
+        silent.retain(|it| !self.skipped.contains(it));
+        if !silent.is_empty() {
+            return Some(NotServing::SilentMembers(silent));
+        }
+        // Members that lack this worker's node info all seem silent, and notaries hold no states.
         let network = Arc::clone(&self.network.borrow());
+        let is_notary = |member: &X500Name| {
+            network.notaries().iter().any(|it| network.can_act_for(member, &it.identity.name))
+        };
+        responded.iter().all(is_notary).then_some(NotServing::NoResponse)
+    }
+
+    /// Returns the members in the network map, without this notary's workers.
+    fn members(&self) -> Vec<X500Name> {
+        let network = Arc::clone(&self.network.borrow());
+        let names = network.member_names().into_iter();
+        names.filter(|name| !network.can_act_for(name, &self.notary.name)).cloned().collect()
+    }
+
+    /// Continues the search at each member, until one holds a signed transaction.
+    async fn ask_members(&self, progress: &Progress) -> Option<X500Name> {
         let mut searches = Vec::new();
-        for member in network.member_names() {
-            if !responded.contains(member) && !network.can_act_for(member, &self.notary.name) {
-                searches.push(async move {
-                    (member, timeout(MEMBER_TIMEOUT, self.search(member)).await)
-                });
-            }
+        for member in self.members() {
+            searches.push(async move {
+                let result = timeout(MEMBER_TIMEOUT, self.search(&member, progress)).await;
+                (member, result)
+            });
         }
         let mut results = futures::stream::iter(searches).buffer_unordered(MAX_CONCURRENT_MEMBERS);
         while let Some((member, result)) = results.next().await {
             match result {
-                Ok(Some(true)) => return Some(member.clone()),
-                Ok(Some(false)) => drop(responded.insert(member.clone())),
+                Ok(Some(true)) => return Some(member),
+                Ok(Some(false)) => {}
                 Ok(None) | Err(_) => {
                     tracing::debug!(peer = %member, "a member did not return its transactions");
                 }
@@ -179,8 +230,9 @@ impl KeySurvey {
     }
 
     /// Returns whether `member` holds a signed transaction, or `None` without a valid response.
-    async fn search(&self, member: &X500Name) -> Option<bool> {
-        let mut next = Some(0);
+    /// Cancellation-safe, so that a long ledger can take several rounds.
+    async fn search(&self, member: &X500Name, progress: &Progress) -> Option<bool> {
+        let mut next = lock(progress).get(member).copied().unwrap_or(Some(0));
         while let Some(from) = next {
             let query =
                 EvidenceQuery { notary: self.notary.clone(), from, require_recorded: false };
@@ -189,6 +241,7 @@ impl KeySurvey {
                 return Some(true);
             }
             next = page.next;
+            lock(progress).insert(member.clone(), next);
         }
         Some(false)
     }

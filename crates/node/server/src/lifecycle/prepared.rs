@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, mutual_rpc_server_config, rpc_server_config};
 use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509};
+use quorate_ledger::Timestamp;
 use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
@@ -94,6 +95,8 @@ pub(super) struct NotaryCluster {
     pub(super) ordering: OrderingConfiguration,
     pub(super) keys: RecordKeys,
     pub(super) log: Arc<dyn Log>,
+    /// Until when a record shows that the key was generated for this channel.
+    pub(super) key_is_new_until: Option<Timestamp>,
     /// Whether this process has reset the database before.
     pub(super) has_reset: AtomicBool,
 }

@@ -482,7 +482,13 @@ impl<'a> Startup<'a> {
             && ordering.accept_loss_up_to_page == 0
         {
             let survey = KeySurvey {
-                is_key_new: ordering.initial_digest == Some(SecureHash::ZERO),
+                is_digest_zero: ordering.initial_digest == Some(SecureHash::ZERO),
+                key_is_new_until: prepared
+                    .notary_cluster
+                    .as_ref()
+                    .and_then(|it| it.key_is_new_until),
+                clock: prepared.clock.clone(),
+                skipped: ordering.skip_silent_members.clone(),
                 store: spent.store.clone(),
                 worker: worker.clone(),
                 notary: spent.notary.party(),

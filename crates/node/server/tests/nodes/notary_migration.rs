@@ -2,8 +2,8 @@
 
 use quorate_identity::{SealingKey, SecureHash};
 use quorate_ledger::StateRef;
-use quorate_node::NodeError;
 use quorate_node::seal::SEAL_FILE;
+use quorate_node::{LogConnector, NodeError};
 use quorate_node_admin::notary::{self, MigrationError};
 use quorate_node_bootstrap::{BootstrapError, BootstrapOptions, bootstrap};
 use quorate_runtime::{Clock, Entropy};
@@ -176,11 +176,7 @@ async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
     let zero = Some(SecureHash::ZERO);
     let workers = [start("One", zero).await.unwrap(), start("Two", zero).await.unwrap()];
     for worker in &workers {
-        until("the worker has found its key's signature", async || {
-            let status = worker.socket.notary_worker_status().await.unwrap();
-            !status.serving && status.reason.unwrap().contains("O=PartyA")
-        })
-        .await;
+        wait_for_reason(worker, &format!("has signed before: {}", name("PartyA"))).await;
     }
     stop_all(workers).await;
 
@@ -289,16 +285,41 @@ async fn failed_checks_seal_nothing_and_an_earlier_copy_stays_stopped() {
     assert_contains(&refused, "permanently sealed");
 }
 
+async fn wait_for_reason(worker: &ActiveNode, part: &str) {
+    until(&format!("the worker reports {part:?}"), async || {
+        let status = worker.socket.notary_worker_status().await.unwrap();
+        let reason = status.reason.unwrap_or_default();
+        (!status.serving && reason.contains(part)).then_some(()).ok_or(reason)
+    })
+    .await;
+}
+
+/// Starts both workers with a zero digest.
+async fn start_as_new(world: &TestNetwork, log: &LogConnector, skip: &[&str]) -> [ActiveNode; 2] {
+    let start = async |worker: &'static str| {
+        let mut configuration = load_configuration(&world.directory(worker));
+        let ordering = configuration.notary.as_mut().unwrap().ordering.as_mut().unwrap();
+        ordering.initial_digest = Some(SecureHash::ZERO);
+        ordering.skip_silent_members.extend(skip.iter().map(|member| name(member)));
+        let apps = world.apps("PartyA");
+        let log = Some(log.clone());
+        let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
+        started.await.unwrap().wait_until_active().await.unwrap()
+    };
+    tokio::join!(start("One"), start("Two")).into()
+}
+
+async fn spend(node: &ActiveNode, payee: &'static str) {
+    let client = node.client().await;
+    issue(&client, "10").await;
+    pay(&client, "1", payee).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn late_member_reveals_an_old_key_after_the_first_notarisation() {
+async fn wrong_zero_waits_for_a_stopped_holder_which_reveals_it_even_if_skipped() {
     let specs = vec![node_spec("PartyA"), node_spec("Mallory"), node_spec("Notary").notary()];
     let world = TestNetwork::new(specs).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
-    let spend = async |node: &ActiveNode, payee: &'static str| {
-        let client = node.client().await;
-        issue(&client, "10").await;
-        pay(&client, "1", payee).await.unwrap();
-    };
     spend(&a, "PartyA").await;
     generate(&world, "Notary");
     migrate(&world, "snapshot").await.unwrap();
@@ -307,24 +328,62 @@ async fn late_member_reveals_an_old_key_after_the_first_notarisation() {
     try_bootstrap(&world).await.unwrap();
 
     let log = memory_log();
-    let start = async |worker: &'static str| {
-        let mut configuration = load_configuration(&world.directory(worker));
-        let ordering = configuration.notary.as_mut().unwrap().ordering.as_mut().unwrap();
-        ordering.initial_digest = Some(SecureHash::ZERO);
-        let apps = world.apps("Notary");
-        let log = Some(log.clone());
-        let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
-        started.await.unwrap().wait_until_active().await.unwrap()
-    };
-    let (one, two, mallory) = tokio::join!(start("One"), start("Two"), world.start("Mallory"));
+    let workers = start_as_new(&world, &log, &["PartyA", "Mallory"]).await;
+    wait_for_reason(&workers[0], "no member that could hold").await;
+    stop_all(workers).await;
+
+    let mallory = world.start("Mallory").await;
+    let workers = start_as_new(&world, &log, &[]).await;
+    for worker in &workers {
+        wait_for_reason(worker, &format!("have not responded: \"{}\";", name("PartyA"))).await;
+    }
+    stop_all(workers).await;
+
+    let workers = start_as_new(&world, &log, &["PartyA"]).await;
     spend(&mallory, "Mallory").await;
     let a = world.start("PartyA").await;
-    for worker in [&one, &two] {
-        until("the worker has found its key's signature", async || {
-            let status = worker.socket.notary_worker_status().await.unwrap();
-            !status.serving && status.reason.unwrap().contains("O=PartyA")
-        })
-        .await;
+    for worker in &workers {
+        wait_for_reason(worker, &format!("has signed before: {}", name("PartyA"))).await;
     }
-    stop_all([a, mallory, one, two]).await;
+    stop_all(workers.into_iter().chain([a, mallory])).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_key_needs_no_members_only_for_a_day_on_its_own_channel() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    generate(&world, "Service");
+    let write_genesis = |block: &str| {
+        for worker in WORKERS {
+            let directory = world.directory(worker).join("ordering");
+            std::fs::create_dir_all(&directory).unwrap();
+            std::fs::write(directory.join("genesis.block"), block).unwrap();
+        }
+    };
+    let wait_until_serving = async |workers: [ActiveNode; 2]| {
+        for worker in &workers {
+            let is_serving = async || worker.socket.notary_worker_status().await.unwrap().serving;
+            until("the worker signs", is_serving).await;
+        }
+        stop_all(workers).await;
+    };
+    write_genesis("first");
+    try_bootstrap(&world).await.unwrap();
+    let log = memory_log();
+    wait_until_serving(start_as_new(&world, &log, &[]).await).await;
+
+    let path = world.directory("One").join("certificates/new-notary-key");
+    let record = std::fs::read_to_string(&path).unwrap();
+    let (subject, _) = record.split_once(' ').unwrap();
+    std::fs::write(&path, format!("{subject} 2020-01-01T00:00:00Z")).unwrap();
+    let workers = start_as_new(&world, &log, &[]).await;
+    wait_for_reason(&workers[0], "have not responded").await;
+    stop_all(workers).await;
+
+    write_genesis("second");
+    try_bootstrap(&world).await.unwrap();
+    let workers = start_as_new(&world, &log, &["Notary"]).await;
+    wait_for_reason(&workers[1], "have not responded").await;
+    let a = world.start("PartyA").await;
+    wait_until_serving(workers).await;
+    a.stop().await;
 }

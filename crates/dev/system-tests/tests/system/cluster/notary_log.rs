@@ -58,6 +58,7 @@ fn open_log(network: &Network, clock: &Clock, tasks: &Tasks) -> Arc<dyn Log> {
         tls_private_key: tls("client.key"),
         record_keys: network.path().join("unused"),
         initial_digest: None,
+        skip_silent_members: BTreeSet::new(),
         skip_unreadable_blocks: BTreeSet::new(),
         accept_loss_up_to_page: 0,
     };

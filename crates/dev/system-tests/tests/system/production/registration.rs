@@ -410,6 +410,7 @@ async fn notary_cluster_joins_through_the_doorman() -> Result<()> {
         }
         member.join(&operator, "");
         if is_worker {
+            assert!(member.0.join("certificates/new-notary-key").exists());
             member.run(EXPORT_NOTARY_KEY).assert_success(&[]);
             let info = member.run("node generate-node-info").out;
             operator.run(&["parameters", "set", "--notary", info.trim()]).assert_success(&[]);
