@@ -291,6 +291,7 @@ class Chart(unittest.TestCase):
         workloads = ["notary-orderer", "notary-worker"]
         for workload in workloads:
             await_healthy(workload, 3)
+        pods["notary-worker-1"].exec(f"grep -x 'notary.maxDepositSize = {75 << 30}' node.conf")
         self.check_targets("notary-orderer", ["notary-orderer"] * 3, "orderer")
         self.check_targets("notary-worker", [f"notary-worker-{n}" for n in (1, 2, 3)], "node")
         self.check_upgrade("notary", {"image": {"tag": "next"}}, *workloads)

@@ -30,8 +30,8 @@ notaryCluster:
   workers: 3
   orderers: 3
   ordererStorageSize: 50Gi
-  # Holds the deposits of eight members. The chart gives each a quota of 10 GiB, which
-  # notary.maxMemberDepositSize in `config` overrides.
+  # The members' deposits may take three quarters of it, unless `config` sets
+  # notary.maxDepositSize.
   workerStorageSize: 100Gi
 
 networkServices:

@@ -14,7 +14,7 @@ use super::ordering::OrderingConfiguration;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const DEFAULT_DEPOSIT_RETENTION: Duration = DAY.saturating_mul(35);
-const DEFAULT_DEPOSIT_QUOTA: u64 = 100 << 30;
+const DEFAULT_MAX_DEPOSIT_BYTES: u64 = 40 << 30;
 
 /// The settings of a node's notary service.
 #[derive(Debug, Clone)]
@@ -35,8 +35,8 @@ pub struct NotaryConfiguration {
     pub accept_asynchronous_replication: bool,
     /// How long this worker keeps the deposits of members.
     pub deposit_retention: Duration,
-    /// The total size of the deposits that this worker keeps for one member, in bytes.
-    pub deposit_quota: u64,
+    /// The total size of the deposits that this worker keeps for all members, in bytes.
+    pub max_deposit_bytes: u64,
 }
 
 pub(crate) fn decode(
@@ -80,8 +80,8 @@ pub(crate) fn decode(
         DEFAULT_DEPOSIT_RETENTION,
         DAY..=DAY * 3650,
     );
-    let deposit_quota =
-        section.bytes_or("maxMemberDepositSize", DEFAULT_DEPOSIT_QUOTA, 1 << 20..=1 << 50);
+    let max_deposit_bytes =
+        section.bytes_or("maxDepositSize", DEFAULT_MAX_DEPOSIT_BYTES, 1 << 20..=1 << 50);
 
     let jpa = section.section("jpa");
     let number = |key, default: usize, range| jpa.integer_or(key, default as u64, range) as usize;
@@ -144,7 +144,7 @@ pub(crate) fn decode(
         ordering,
         accept_asynchronous_replication,
         deposit_retention,
-        deposit_quota,
+        max_deposit_bytes,
     })
 }
 

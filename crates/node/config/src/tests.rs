@@ -630,11 +630,11 @@ fn deposit_limits_have_defaults_and_minimums() {
     let section = |extra: &str| format!("notary.validating = false\nnotary {{ {extra} }}");
     let limits = |extra: &str| {
         let notary = parse_valid(&minimal_with(&section(extra))).notary.unwrap();
-        (notary.deposit_retention.as_secs(), notary.deposit_quota)
+        (notary.deposit_retention.as_secs(), notary.max_deposit_bytes)
     };
-    assert_eq!(limits(""), (35 * 86_400, 100 << 30));
-    assert_eq!(limits("depositRetention = 1d, maxMemberDepositSize = 1MiB"), (86_400, 1 << 20));
-    for (key, value) in [("depositRetention", "23h"), ("maxMemberDepositSize", "1MB")] {
+    assert_eq!(limits(""), (35 * 86_400, 40 << 30));
+    assert_eq!(limits("depositRetention = 1d, maxDepositSize = 1MiB"), (86_400, 1 << 20));
+    for (key, value) in [("depositRetention", "23h"), ("maxDepositSize", "1MB")] {
         let extra = section(&format!("{key} = {value}"));
         assert_rejected(&extra, &format!("notary.{key}"), "must be from");
     }

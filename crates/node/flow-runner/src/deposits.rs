@@ -50,12 +50,12 @@ pub(crate) enum DepositError {
     Closed(String),
     #[error(
         "this node accepts no transactions from peers, because its deposits with the notary are \
-         close to their quota; the notary's operator can raise notary.maxMemberDepositSize"
+         close to their quota; the notary's operator can raise notary.maxDepositSize"
     )]
     Reserved,
     #[error(
         "this node accepts no transactions from {0}, which has used its share of the node's quota \
-         for deposits; the notary's operator can raise notary.maxMemberDepositSize"
+         for deposits; the notary's operator can raise notary.maxDepositSize"
     )]
     ShareUsed(String),
 }

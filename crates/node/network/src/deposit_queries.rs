@@ -11,6 +11,7 @@ use quorate_ledger::Timestamp;
 use quorate_storage::{DatabaseIncarnation, Store, UnitOfWork, Writer};
 use tokio::sync::watch;
 
+use crate::deposit_space::DepositSpace;
 use crate::map::NetworkSnapshot;
 use crate::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
 
@@ -98,8 +99,8 @@ pub struct DepositServer {
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
     /// How long a parcel is kept.
     pub retention: Duration,
-    /// The number of bytes from which a member's further parcels are refused.
-    pub quota: u64,
+    /// Gives the number of bytes from which a member's further parcels are refused.
+    pub space: Arc<DepositSpace>,
 }
 
 impl DepositServer {
@@ -134,11 +135,13 @@ impl DepositServer {
         }
         let account = self.store.deposit_account(&member).await?;
         let used = account.end.saturating_sub(account.start);
+        let quota = self.space.quota();
         if !parcels.is_empty() {
-            if used >= self.quota {
-                return Err(QueryFailure::refused(
-                    "the quota is used up; its operator can raise notary.maxMemberDepositSize",
-                ));
+            if used >= quota {
+                return Err(QueryFailure::refused(format!(
+                    "the quota is used up ({used} of {quota} bytes), and it shrinks when members \
+                     join; its operator can raise notary.maxDepositSize"
+                )));
             }
             let mut unit = UnitOfWork::new();
             unit.parcels.extend(parcels.into_iter().map(|parcel| (member.clone(), parcel)));
@@ -149,7 +152,7 @@ impl DepositServer {
             end: account.end,
             retention_seconds: self.retention.as_secs(),
             used,
-            quota: self.quota,
+            quota,
         })
     }
 

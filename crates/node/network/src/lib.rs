@@ -20,6 +20,7 @@
 
 pub mod agreement;
 pub mod deposit_queries;
+pub mod deposit_space;
 pub mod doorman;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -6,6 +6,7 @@ use quorate_ledger::{Timestamp, TxId};
 
 use crate::Store;
 use crate::error::Error;
+use crate::reads::name;
 use crate::sql::{Row, Value, values};
 
 const OPERATION: &str = "reading deposits";
@@ -47,6 +48,22 @@ impl Store {
         let row = self.only_row(sql, values![member]).await?;
         let database = (row.epoch(0)?, row.int(1)?);
         Ok(DepositAccount { database, start: row.count(2)?, end: row.count(3)? })
+    }
+
+    /// Returns the bytes that each member's parcels take. It reads three rows for each member.
+    pub async fn deposit_sizes(&self) -> Result<Vec<(X500Name, u64)>, Error> {
+        let sql = "WITH RECURSIVE m (member) AS (
+                SELECT MIN(member) FROM deposits
+                UNION ALL
+                SELECT (SELECT MIN(d.member) FROM deposits d WHERE d.member > m.member)
+                FROM m WHERE m.member IS NOT NULL)
+            SELECT m.member,
+                (SELECT d.ends_at FROM deposits d WHERE d.member = m.member
+                 ORDER BY d.starts_at DESC LIMIT 1),
+                (SELECT MIN(d.starts_at) FROM deposits d WHERE d.member = m.member)
+            FROM m WHERE m.member IS NOT NULL";
+        let decode = |row: &Row| Ok((name(row, 0)?, row.count(1)?.saturating_sub(row.count(2)?)));
+        self.fetch_all(OPERATION, sql, values![], decode).await
     }
 
     /// Returns the first parcel of `member` at or after position `from`, and as many of the next

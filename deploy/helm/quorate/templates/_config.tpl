@@ -45,8 +45,11 @@ trustStorePassword = ${TRUST_STORE_PASSWORD}
 {{- end }}
 
 {{- define "quorate.config.worker" -}}
+{{- $size := .Values.notaryCluster.workerStorageSize }}
+{{- $units := dict "M" 1000000 "G" 1000000000 "T" 1000000000000 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $bytes := mul (regexFind "[0-9]+" $size | atoi) (get $units (regexFind "[A-Z]i?" $size)) -}}
 include required("/generated/node.conf")
-notary.maxMemberDepositSize = 10GiB
+notary.maxDepositSize = {{ div (mul $bytes 3) 4 }}
 {{ include "quorate.config.member" . }}
 {{ .Values.config }}
 {{- end }}

@@ -41,7 +41,7 @@ const RECORDING_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RepairError {
-    #[error("the rest of the quota is reserved; the notary must raise notary.maxMemberDepositSize")]
+    #[error("the rest of the quota is reserved; the notary must raise notary.maxDepositSize")]
     Reserved,
     #[error(transparent)]
     Query(#[from] QueryError),

@@ -1,10 +1,13 @@
 //! Warns while the node's deposits fail, or some of its transactions may have no copy outside its
-//! database.
+//! database. On a notary's node, it also keeps the members' quota up to date, and warns before one
+//! reaches it.
 
 use std::time::Duration;
 
 use quorate_node_flow_runner::deposits::repair;
+use quorate_node_network::deposit_space::DepositSpace;
 use quorate_runtime::Tasks;
+use quorate_storage::Store;
 use tokio::time::{sleep, timeout};
 
 use super::prepared::PreparedNode;
@@ -15,6 +18,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FAILURE_REMEDY: &str = "Ask the notary's operator to correct the cause. Waiting flows continue \
     by themselves, and the next successful deposit clears this warning.";
+
+const SPACE_REMEDY: &str = "Provide more disk space, raise `notary.maxDepositSize` and restart.";
 
 /// Spawns the task that publishes the warnings, in every role.
 pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Tasks) {
@@ -35,6 +40,7 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
     let store = prepared.store.clone();
     let network = prepared.network.clone();
     let warnings = warnings.clone();
+    let space = prepared.deposit_space().cloned();
     let poll = async move {
         loop {
             let failing = failures.describe(network.borrow().parameters());
@@ -50,6 +56,13 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
             if let Ok(Ok(is_raised)) = timeout(POLL_TIMEOUT, check).await {
                 warnings.set(code, is_raised.then(|| Warning::new(message, remedy)));
             }
+            // This has no timeout, because the quota must be updated even if the query is slow.
+            if let Some(space) = &space
+                && let Ok(shortage) = update_quota(space, &store).await
+            {
+                warnings
+                    .set("deposit-space-low", shortage.map(|it| Warning::new(it, SPACE_REMEDY)));
+            }
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -57,4 +70,19 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
     tasks.spawn("deposit warning", async move {
         let _: Option<()> = shutdown.run(poll).await;
     });
+}
+
+/// Returns a warning if a member uses three quarters of the updated quota.
+async fn update_quota(
+    space: &DepositSpace,
+    store: &Store,
+) -> Result<Option<String>, quorate_storage::Error> {
+    let fullest = space.update(store).await?;
+    let quota = space.quota();
+    Ok(fullest.filter(|(_, used)| *used >= quota - quota / 4).map(|(member, used)| {
+        format!(
+            "The deposits of {member} take {used} bytes, and its payments stop near the quota of \
+             {quota}, which shrinks when members join."
+        )
+    }))
 }

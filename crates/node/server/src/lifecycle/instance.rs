@@ -264,6 +264,7 @@ impl Node {
                 instance_operations: None,
                 forgeries: std::sync::OnceLock::new(),
                 deposit_failures: DepositFailures::default(),
+                deposit_space: std::sync::OnceLock::new(),
                 serving: Arc::default(),
                 console: None,
                 login_key,

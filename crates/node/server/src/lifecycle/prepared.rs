@@ -18,6 +18,7 @@ use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::http::HttpEffect;
 use quorate_node_keys::describe_identity;
 use quorate_node_network::agreement::AgreementFollower;
+use quorate_node_network::deposit_space::DepositSpace;
 use quorate_node_network::map::{MapHandle, NetworkSnapshot};
 use quorate_node_network::map_service::MapService;
 use quorate_node_network::peer_queries::PeerClient;
@@ -73,6 +74,7 @@ pub struct PreparedNode {
     pub(super) instance_operations: Option<Arc<dyn Operations<Caller>>>,
     pub(super) forgeries: OnceLock<Arc<Forgeries>>,
     pub(super) deposit_failures: DepositFailures,
+    pub(super) deposit_space: OnceLock<Arc<DepositSpace>>,
     pub(super) serving: Arc<ServingOperations>,
     pub(super) console: Option<ConsoleHost>,
     /// The key of the console's login sessions. It is read at startup, so that users can log in
@@ -117,6 +119,15 @@ impl ServingOperations {
 }
 
 impl PreparedNode {
+    /// Returns the space for the members' deposits, if this is a notary's node.
+    pub(super) fn deposit_space(&self) -> Option<&Arc<DepositSpace>> {
+        let notary = self.configuration.notary.as_ref()?;
+        let name = notary.service_legal_name.as_ref().unwrap_or(&self.configuration.my_legal_name);
+        let divide =
+            || DepositSpace::new(notary.max_deposit_bytes, name.clone(), self.network.clone());
+        Some(self.deposit_space.get_or_init(|| Arc::new(divide())))
+    }
+
     /// Returns the names whose messages this node receives. A node that only holds a notary's key
     /// must send its requests to that notary's workers.
     pub(super) fn served_names(&self) -> Vec<X500Name> {

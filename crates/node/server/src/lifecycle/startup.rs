@@ -395,12 +395,12 @@ impl<'a> Startup<'a> {
     /// Returns the server of the members' deposits, if this is a notary's node.
     fn deposit_server(&self) -> Option<DepositServer> {
         let prepared = self.prepared;
-        prepared.configuration.notary.as_ref().map(|notary| DepositServer {
+        Some(DepositServer {
             store: prepared.store.clone(),
             writer: self.writer.clone(),
             network: prepared.network.clone(),
-            retention: notary.deposit_retention,
-            quota: notary.deposit_quota,
+            retention: prepared.configuration.notary.as_ref()?.deposit_retention,
+            space: Arc::clone(prepared.deposit_space()?),
         })
     }
 

@@ -520,7 +520,7 @@ async fn two_workers_hold_copies_and_a_missed_copy_is_repaired() {
 #[tokio::test(flavor = "multi_thread")]
 async fn last_eighth_of_the_quota_is_reserved_for_own_transactions() {
     let mut specs = two_parties_and_notary();
-    specs[2] = node_spec("Notary").notary().with("notary.maxMemberDepositSize = 1MiB");
+    specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
     let world = TestNetwork::new(specs).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client_a = a.client().await;
@@ -557,7 +557,7 @@ async fn last_eighth_of_the_quota_is_reserved_for_own_transactions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_peer_cannot_use_up_the_quota_for_the_others() {
     let mut specs = two_parties_and_notary();
-    specs[2] = node_spec("Notary").notary().with("notary.maxMemberDepositSize = 1MiB");
+    specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
     specs.push(node_spec("PartyC"));
     let world = TestNetwork::new(specs).await;
     let [b, c, notary] = world.start_all(["PartyB", "PartyC", "Notary"]).await;
@@ -591,7 +591,8 @@ async fn one_peer_cannot_use_up_the_quota_for_the_others() {
 async fn coalition_cannot_take_the_part_of_another_peer() {
     const HOSTILE: [&str; 2] = ["PartyA", "PartyD"];
     let mut specs = two_parties_and_notary();
-    specs[2] = node_spec("Notary").notary().with("notary.maxMemberDepositSize = 1MiB");
+    // Each of the four members gets 1 MiB.
+    specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 5592405");
     specs.extend([node_spec("PartyC"), node_spec("PartyD")]);
     let world = TestNetwork::new(specs).await;
     let [b, c, notary] = world.start_all(["PartyB", "PartyC", "Notary"]).await;
@@ -619,6 +620,56 @@ async fn coalition_cannot_take_the_part_of_another_peer() {
     assert!(pay_until_rejected(&honest).await > 1);
     issue(&b.client().await, "1").await;
     stop_all([b, c, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deposits_of_all_members_stay_within_the_total() {
+    let mut specs = two_parties_and_notary();
+    specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
+    specs.extend(["PartyC", "PartyD", "PartyE", "PartyF"].map(node_spec));
+    let world = TestNetwork::new(specs).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client_a = a.client().await;
+    let client_b = b.client().await;
+    let wait_for_quota = async |client: &Client, quota: u64| {
+        until("the flow reports the quota", async || {
+            let steps = format!("{:?}", client.flows().await.unwrap());
+            let expected = format!("of {quota} bytes), and it shrinks when members join");
+            steps.contains(&expected).then_some(()).ok_or(steps)
+        })
+        .await;
+    };
+    issue(&client_a, "10").await;
+    issue(&client_b, "10").await;
+
+    // PartyA has filled the quota that it had as the only member.
+    let fill = format!("UPDATE deposits SET ends_at = {} WHERE member LIKE '%PartyA%'", 1 << 20);
+    edit_notary(&world, &fill).await;
+    wait_for_warning(&notary, "deposit-space-low", true).await;
+    let warning = format!("{:?}", notary.socket.check_health().await.unwrap().warnings);
+    assert_contains(&warning, "O=PartyA");
+    let first = start_flow(&client_a, "cash.Issue", five_pounds()).await;
+    wait_for_quota(&client_a, 512 << 10).await;
+    issue(&client_b, "1").await;
+
+    // The parcels of departed members take the rest.
+    let departed =
+        format!("INSERT INTO deposits VALUES ('{}', 0, {}, 0, x'')", name("Old"), 3 << 20);
+    edit_notary(&world, &departed).await;
+    until("the quota has shrunk", async || {
+        let warnings = notary.socket.check_health().await.unwrap().warnings;
+        warnings.iter().any(|it| it.message.contains("quota of 0,"))
+    })
+    .await;
+    let second = start_flow(&client_b, "cash.Issue", five_pounds()).await;
+    wait_for_quota(&client_b, 0).await;
+
+    // This frees the space, as an expiry does.
+    edit_notary(&world, "DELETE FROM deposits").await;
+    wait_for_warning(&notary, "deposit-space-low", false).await;
+    first.result(TIMEOUT).await.unwrap();
+    second.result(TIMEOUT).await.unwrap();
+    stop_all([a, b, notary]).await;
 }
 
 /// Returns how many payments PartyB accepts. They must fit in a guaranteed part of at most 16 KiB.
@@ -787,7 +838,7 @@ async fn interrupted_repair_continues() {
     };
 
     let mut configuration = load_configuration(&world.directory("Notary"));
-    configuration.notary.as_mut().unwrap().deposit_quota = 1 << 20;
+    configuration.notary.as_mut().unwrap().max_deposit_bytes = 4 << 20;
     let apps = world.apps("Notary");
     let notary = TestNetwork::launch_configured("Notary", configuration, apps, "1.2.3").await;
     let notary = notary.unwrap().wait_until_active().await.unwrap();

@@ -31,12 +31,16 @@ async fn parcels_are_appended_and_paged_per_member(#[values(Sqlite, Postgres)] e
     let member = us().name;
     let other = them().name;
     assert_eq!(account(&node, &member).await, (0, 0));
+    assert_eq!(node.store.deposit_sizes().await.unwrap(), []);
     node.commit(appending(&member, &[0, 1])).await;
     let units = Vec::from_iter((10..15).map(|byte| appending(&other, &[byte])));
     assert!(node.commit_concurrently(units).await.iter().all(Result::is_ok));
     node.commit(appending(&member, &[2])).await;
     assert_eq!(account(&node, &member).await, (0, 3_000));
     assert_eq!(account(&node, &other).await, (0, 5_000));
+    let sizes = node.store.deposit_sizes().await.unwrap();
+    assert_eq!(sizes.len(), 2);
+    assert!(sizes.contains(&(member.clone(), 3_000)) && sizes.contains(&(other, 5_000)));
 
     for (from, max_bytes, fillers) in [
         (0, u32::MAX, vec![0_u8, 1, 2]),
