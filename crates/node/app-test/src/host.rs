@@ -50,7 +50,9 @@ impl Host<'_> {
             HostRequest::SignNotarisation { request } => {
                 Reply::RequestSignature(request.sign(self.key))
             }
-            HostRequest::Notarise { .. } => return Err(internal("this node is not a notary")),
+            HostRequest::Notarise { .. } | HostRequest::ChargeMember { .. } => {
+                return Err(internal("this node is not a notary"));
+            }
             HostRequest::Verify {
                 transaction,
                 dependencies,

@@ -345,6 +345,10 @@ impl FlowHost {
                     None => Err(HostError::Transient("the notary is stopping".to_owned())),
                 }
             }
+            HostRequest::ChargeMember { member, bytes } => {
+                let refusal = self.notary.as_ref().and_then(|it| it.charge_bytes(&member, bytes));
+                Ok(refusal.map_or(Reply::Done, Reply::NotaryResponse))
+            }
             HostRequest::Verify {
                 transaction,
                 dependencies,

@@ -300,6 +300,19 @@ impl Context {
         expect_reply!(reply, Reply::NotaryResponse, "a notarisation response")
     }
 
+    /// Charges `member` for bytes that this validating notary is about to store. Returns the
+    /// response to its request if it is over its rate.
+    pub(crate) async fn charge_member(
+        &self,
+        member: X500Name,
+        bytes: u64,
+    ) -> Result<Option<NotarisationResponse>, FlowError> {
+        match self.host_request(HostRequest::ChargeMember { member, bytes }).await? {
+            Reply::Done => Ok(None),
+            reply => expect_reply!(reply, Reply::NotaryResponse, "an overload").map(Some),
+        }
+    }
+
     /// Verifies a transaction together with `dependencies`, the part of its backchain that is not
     /// in the store. The dependencies must be in topological order.
     pub async fn verify_with(

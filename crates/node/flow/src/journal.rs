@@ -70,6 +70,14 @@ pub enum HostRequest {
         /// Why the transaction failed verification, if it did. Nothing is then recorded as spent.
         invalid: Option<String>,
     },
+    /// Charges a member's rate limit at this validating notary for data that the flow is about to
+    /// store. The reply is [`Reply::Done`], or an overload in [`Reply::NotaryResponse`].
+    ChargeMember {
+        /// The member that has sent the data.
+        member: X500Name,
+        /// The size of the data.
+        bytes: u64,
+    },
     /// Verifies the signatures, backchain and contracts of `transaction`. The `dependencies` are
     /// verified too, with all their signatures required. The reply is [`Reply::Done`].
     Verify {
@@ -207,6 +215,7 @@ impl HostRequest {
             Self::Sign { .. } => "sign",
             Self::SignNotarisation { .. } => "sign-notarisation",
             Self::Notarise { .. } => "notarise",
+            Self::ChargeMember { .. } => "charge-member",
             Self::Verify { .. } => "verify",
             Self::MissingTransactions { .. } => "missing",
             Self::Transactions { .. } => "transactions",
@@ -237,6 +246,7 @@ impl HostRequest {
             self,
             Self::Sign { .. }
                 | Self::SignNotarisation { .. }
+                | Self::ChargeMember { .. }
                 | Self::Ancestors(_)
                 | Self::Deposit { .. }
         )
@@ -497,6 +507,7 @@ impl HostRequest {
             Self::Notarise { requester, message, .. } => {
                 fingerprint.text(&requester.name).bytes(&message.encode())
             }
+            Self::ChargeMember { member, .. } => fingerprint.text(member),
             Self::Verify { transaction, dependencies, signatures, .. } => {
                 fingerprint.text(transaction.id());
                 fingerprint.texts(dependencies.iter().map(SignedTransaction::id));

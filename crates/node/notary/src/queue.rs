@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::{Envelope, InboxId, SessionId, SessionMessage};
 use quorate_identity::{Party, X500Name};
-use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError};
+use quorate_ledger::{NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError};
 use quorate_runtime::tasks::lock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::metrics::NotaryMetrics;
-use crate::shares::Shares;
+use crate::shares::{BYTES_PER_STATE, Shares};
 
 /// Maximum number of "notary overloaded" responses that wait for the next database commit. Beyond
 /// this limit, submitting a request blocks (backpressure), because the database is then so slow
@@ -74,6 +74,17 @@ pub(crate) enum Job {
 }
 
 impl Job {
+    /// Returns the size of the transaction that a validating notary stores if it signs.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        match self {
+            Self::Call { message, invalid: None, .. } => match &message.payload {
+                NotarisationPayload::Full { tx, .. } => tx.encoded_len(),
+                _ => 0,
+            },
+            _ => 0,
+        }
+    }
+
     /// Returns a number that differs between requests, to spread their retries.
     pub(crate) fn jitter(&self) -> u8 {
         match self {
@@ -274,6 +285,19 @@ impl NotaryHandle {
         reason: String,
     ) -> Option<NotarisationResponse> {
         self.call(requester, message, Some(reason)).await
+    }
+
+    /// Charges a member for a backchain or attachments that a flow is about to store. Returns the
+    /// response to its request if it is over its rate. The flow must then store nothing.
+    pub fn charge_bytes(&self, member: &X500Name, bytes: u64) -> Option<NotarisationResponse> {
+        let mut shares = lock(&self.shared.shares);
+        let states = (bytes as usize).div_ceil(BYTES_PER_STATE);
+        if shares.charge(member, states, Instant::now()) {
+            return None;
+        }
+        // The size differs between requests, so it serves as the jitter.
+        let error = self.shared.overloaded(&mut shares, member, bytes as u8);
+        Some(NotarisationResponse::Refused(error))
     }
 
     async fn call(

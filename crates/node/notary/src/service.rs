@@ -21,6 +21,7 @@ use crate::queue::{
     DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, Ticket, queue,
 };
 use crate::responses::{BatchResponder, Identity, RequestStatus};
+use crate::shares::BYTES_PER_STATE;
 use crate::uniqueness::{Batch, Conditions, UniquenessError, UniquenessProvider};
 
 /// The default maximum number of requests in a notary batch (Corda's `notary.jpa.maxBatchSize`).
@@ -75,7 +76,8 @@ pub struct Options {
     /// in the next batch are always queued. See [`ETA_THRESHOLD`].
     pub eta_threshold: Duration,
     /// The input and reference states per second that one member may request. Every request counts
-    /// as at least one state. See [`MEMBER_STATES_PER_SECOND`].
+    /// as at least one state, and so does each KiB that a validating notary stores.
+    /// See [`MEMBER_STATES_PER_SECOND`].
     pub member_states_per_second: u64,
 }
 
@@ -282,8 +284,10 @@ impl Service {
     fn dequeue(&self) -> Option<PendingRequest> {
         let (member, job) = self.queue.jobs.pop()?;
         let jitter = job.jitter();
+        let stored_bytes = job.stored_bytes();
         let mut request = self.prepare(job);
-        if let Err(overloaded) = self.queue.jobs.charge(&member, request.state_count(), jitter) {
+        let states = request.state_count() + stored_bytes / BYTES_PER_STATE;
+        if let Err(overloaded) = self.queue.jobs.charge(&member, states, jitter) {
             request.data.validation = Err(overloaded);
         }
         Some(request)

@@ -25,9 +25,9 @@ const MAX_QUEUE_BYTES: usize = 64 * 1024 * 1024;
 /// How long a member can save its unused rate for a burst.
 const BURST: Duration = Duration::from_secs(10);
 
-/// The bytes that count as one state in the order of service. A malformed request has no states,
-/// but takes time to decode.
-const BYTES_PER_STATE: usize = 1024;
+/// The bytes that count as one state. All bytes count in the order of service, because a malformed
+/// request takes time to decode. Those that a validating notary stores also count against the rate.
+pub(crate) const BYTES_PER_STATE: usize = 1024;
 
 /// The number of members at which the idle ones are removed, together with their metrics.
 const MAX_IDLE_MEMBERS: usize = 10_000;

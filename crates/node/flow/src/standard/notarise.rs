@@ -386,8 +386,16 @@ impl Responder for ValidatingNotarise {
         resolved.require_proofs(ProofPolicy::Required);
         let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
         accept(&session).await?;
+        let fetched_bytes = resolved.fetched_bytes;
         let invalid = match verification {
             Ok(()) => {
+                // The backchain is stored for ever, whatever the notary decides.
+                let member = session.counterparty().clone();
+                if fetched_bytes > 0
+                    && let Some(overloaded) = ctx.charge_member(member, fetched_bytes).await?
+                {
+                    return session.send_bytes(overloaded.encode()).await;
+                }
                 resolved.record_backchain(&ctx, None).await?;
                 check_reference_salts(&ctx, &transaction, reference_salts).await?
             }
@@ -397,9 +405,13 @@ impl Responder for ValidatingNotarise {
         };
         let is_verified = invalid.is_none();
         let requester = ctx.party(session.counterparty()).await?;
-        let response = match is_verified && has_other_parties(transaction.wire(), &requester) {
-            true => Box::pin(copies::copy_and_commit(&ctx, &requester, &message, tx)).await?,
-            false => ctx.commit_as_notary(requester.clone(), message, invalid).await?,
+        let response = if is_verified && has_other_parties(transaction.wire(), &requester) {
+            Box::pin(copies::copy_and_commit(&ctx, &requester, &message, tx)).await?
+        } else if is_verified && fetched_bytes > 0 && !transaction.wire().attachments().is_empty() {
+            // A repeated request would be charged for its attachments again, and might never pass.
+            Box::pin(commit_until_decided(&ctx, &requester, &message)).await?
+        } else {
+            ctx.commit_as_notary(requester.clone(), message, invalid).await?
         };
         if is_verified {
             record_if_signed(&ctx, &transaction, &requester, &response).await?;

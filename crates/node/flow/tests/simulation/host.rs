@@ -101,6 +101,7 @@ pub(crate) fn handle_request(
         HostRequest::Notarise { requester, message, .. } => {
             Reply::NotaryResponse(notarise(store, requester, message))
         }
+        HostRequest::ChargeMember { .. } => Reply::Done,
         HostRequest::Verify {
             transaction,
             dependencies,

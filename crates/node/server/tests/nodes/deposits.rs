@@ -672,6 +672,36 @@ async fn deposits_of_all_members_stay_within_the_total() {
     stop_all([a, b, notary]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn validating_notary_stores_no_backchain_of_a_member_over_its_rate() {
+    let mut specs = two_parties_and_notary();
+    specs[2] =
+        node_spec("Notary").with("notary { validating = true, maxMemberStatesPerSecond = 1 }");
+    let world = TestNetwork::new(specs).await;
+    let notary = world.start("Notary").await;
+    let a = start_giver(&world).await;
+    let client = a.client().await;
+    let metric = async |metric: &str| {
+        let metric =
+            format!("quorate_notary_member_{metric}_total{{member=\"{}\"}}", name("PartyA"));
+        metric_value(&notary, &metric).await.unwrap_or(0.0)
+    };
+    let give = async |attachment| {
+        let coin = StateRef::new(issue(&client, "10").await, 0);
+        start_flow(&client, Give::NAME, json!(Give { coin, attachment, is_informed: true })).await;
+    };
+    let stored = async || rows(&world, "Notary", "SELECT 1 FROM transactions").await.len();
+
+    give(Some(client.upload_attachment(&vec![7; 200 * 1024]).await.unwrap())).await;
+    until("the first backchain is stored", async || stored().await > 0).await;
+    assert!(metric("states").await > 200.0);
+    until("the first request waits", async || metric("overloads").await > 0.0).await;
+    give(None).await;
+    until("the second request is declined", async || metric("overloads").await > 1.0).await;
+    stop_all([a, notary]).await;
+    assert_eq!(stored().await, 1);
+}
+
 /// Returns how many payments PartyB accepts. They must fit in a guaranteed part of at most 16 KiB.
 async fn pay_until_rejected(payer: &Client) -> usize {
     for accepted in 0..25 {

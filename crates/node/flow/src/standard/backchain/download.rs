@@ -143,13 +143,14 @@ impl Download {
     }
 
     /// Stages the `ancestors` from the offer, and then `wanted` with all missing ancestors.
-    /// `attachment_bytes` is the size of the attachments that were fetched for the offer.
+    /// `attachment_bytes` is the size of the attachments that were fetched for the offer. Returns
+    /// the size of all pages and attachments.
     pub(super) async fn fetch(
         &mut self,
         ancestors: Vec<SignedTransaction>,
         wanted: Vec<TxId>,
         mut attachment_bytes: usize,
-    ) -> Result<(), FlowError> {
+    ) -> Result<u64, FlowError> {
         round!(self, self.stage(&ancestors, &wanted));
         loop {
             let attachments = mem::take(&mut self.state.attachments).into_iter().collect();
@@ -164,7 +165,7 @@ impl Download {
                 round!(self, self.request_page());
             }
             if self.state.wanted == 0 {
-                return Ok(());
+                return Ok(self.state.bytes + attachment_bytes as u64);
             }
             round!(self, self.receive_page());
         }

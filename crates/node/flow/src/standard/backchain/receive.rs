@@ -18,6 +18,8 @@ use crate::standard::ReceivedTransaction;
 /// An offered transaction with the part of its backchain that was missing from the store.
 pub(in crate::standard) struct ResolvedOffer {
     pub(in crate::standard) transaction: SignedTransaction,
+    /// The size of the attachments and pages that were requested from the sender.
+    pub(in crate::standard) fetched_bytes: u64,
     backchain: Backchain,
 }
 
@@ -91,15 +93,17 @@ pub(in crate::standard) async fn resolve_backchain(
     let attachments: BTreeSet<_> = all.flat_map(attachments_of).collect();
     let mut attachment_bytes = 0;
     fetch_attachments(ctx, session, attachments, &mut attachment_bytes).await?;
+    let mut fetched_bytes = attachment_bytes as u64;
     let backchain = if wanted.is_empty() {
         let by_id = page.transactions.into_iter().map(|it| (it.id(), it));
         Backchain::Held(topological_sort(by_id.collect()))
     } else {
         let mut download = Box::new(Download::new(ctx, session, &transaction));
-        Box::pin(download.fetch(page.transactions, wanted, attachment_bytes)).await?;
+        fetched_bytes =
+            Box::pin(download.fetch(page.transactions, wanted, attachment_bytes)).await?;
         Backchain::Staged(download)
     };
-    Ok(ResolvedOffer { transaction, backchain })
+    Ok(ResolvedOffer { transaction, fetched_bytes, backchain })
 }
 
 impl ResolvedOffer {
