@@ -51,6 +51,12 @@ enum DeliveryError {
     Commit(#[from] CommitError),
 }
 
+impl DeliveryError {
+    fn is_refusal(&self) -> bool {
+        matches!(self, Self::NotAccepted(.., cause) if matches!(**cause, SystemFlowError::Failed(_)))
+    }
+}
+
 /// The singleton job that starts the flows of due deliveries.
 pub struct DeliveryService {
     pub own_name: X500Name,
@@ -84,7 +90,10 @@ impl DeliveryService {
                 }
                 Some((key, result)) = running.next() => {
                     busy.remove(&key);
-                    if let Err(error) = result && failing.insert(key.clone()) {
+                    // Each refused transaction is logged. Its backoff limits the repetitions.
+                    if let Err(error) = result
+                        && (failing.insert(key.clone()) || error.is_refusal())
+                    {
                         tracing::warn!(party = %key, error = error_chain(&error),
                             "cannot deliver to an informed party; the node keeps trying");
                     }

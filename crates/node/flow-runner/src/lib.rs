@@ -12,6 +12,7 @@
 //!   [`notary_status`]. [`notary_availability`] detects unavailable notary workers.
 //! * [`scheduler`] is a singleton job that polls the vault for scheduled states that are due.
 //! * [`deliveries`] is a singleton job that sends final transactions to informed parties.
+//! * [`copy_repair`] is a singleton job that finds the copies that a validating worker has lost.
 //! * [`deposits`] stores encrypted copies of transactions with the notary.
 //! * [`forgeries`] audits the stored transactions against the histories of retired notaries.
 //! * [`http`] makes each configured HTTP endpoint a side effect.
@@ -23,6 +24,7 @@ pub mod applications;
 pub mod catalog;
 pub(crate) mod change_log;
 pub mod contracts;
+pub mod copy_repair;
 pub mod deliveries;
 pub mod deposits;
 pub mod dispatch;

@@ -1,8 +1,10 @@
 //! The peer queries that a notary's workers serve. The crates above this one serve and send them.
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_ledger::{NotaryStatusRequest, SignedNotaryStatus};
+use quorate_identity::SecureHash;
+use quorate_ledger::{NotaryStatusRequest, SignedNotaryStatus, TxId};
 use quorate_notary::Conflict;
+use quorate_storage::{CopyLevel, DatabaseIncarnation};
 
 use crate::peer_queries::PeerQuery;
 
@@ -38,6 +40,32 @@ impl PeerQuery for StatusQuery {
     const NAME: &'static str = "notary-status";
     /// The status, and a witness that covers it.
     type Response = (SignedNotaryStatus, Option<Vec<u8>>);
+}
+
+/// Asks another worker of the same validating notary which of these transactions it has.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct FindCopies(pub Vec<TxId>);
+
+impl FindCopies {
+    /// The maximum number of transactions in one query. It fits in the smallest message size.
+    pub const MAX_TRANSACTIONS: u32 = 1_000;
+}
+
+impl PeerQuery for FindCopies {
+    const NAME: &'static str = "notary-copies";
+    const MAX_RESPONSE_BYTES: usize = 64 + Self::MAX_TRANSACTIONS as usize;
+    type Response = Copies;
+}
+
+/// The response to [`FindCopies`].
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct Copies {
+    /// Changes when the worker's database is replaced or restored.
+    pub database: DatabaseIncarnation,
+    /// A hash of the workers and databases that this worker knows, unless it still owes copies.
+    pub repaired_for: Option<SecureHash>,
+    /// One level for each transaction of the query.
+    pub levels: Vec<CopyLevel>,
 }
 
 /// Requests a [`Report`] from a worker of the same notary.

@@ -23,7 +23,7 @@ use crate::ledger_queries::{
 };
 use crate::module_query::ModuleChunk;
 use crate::notary_evidence::EvidenceQuery;
-use crate::notary_queries::{GetReport, IsOpen, IsServing, Report, StatusQuery};
+use crate::notary_queries::{FindCopies, GetReport, IsOpen, IsServing, Report, StatusQuery};
 use crate::peer_queries::{self, PeerQuery, Ping, QueryError, Reply, decode_reply};
 use crate::witness::WitnessQuery;
 
@@ -143,6 +143,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         reply::<FetchSignatures>(vec![signature]),
         query::<IsOpen>(IsOpen),
         reply::<IsOpen>(true),
+        query::<FindCopies>(vec![id, parent]),
+        reply::<FindCopies>((([8_u8; 16], 1_i64), Some(hash), vec![0_u8, 2])),
     ]
 });
 

@@ -70,7 +70,7 @@ pub struct UnitOfWork {
     pub distributions: Vec<quorate_flow::Distribution>,
     /// The client tags to store with `recordings`.
     pub client_tags: BTreeMap<TxId, ClientTag>,
-    /// The deliveries that a recovery has brought back.
+    /// The deliveries that a recovery has brought back, or that replace a worker's lost copies.
     pub deliveries: Vec<quorate_flow::Delivery>,
     /// The encrypted parcels that members deposit with this notary worker.
     pub parcels: Vec<(X500Name, Vec<u8>)>,

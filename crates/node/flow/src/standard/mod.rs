@@ -51,7 +51,7 @@ pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{
     MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, receive_identities, send_identities,
 };
-pub(crate) use notarise::copies::KEEP_COPY;
+pub use notarise::copies::{COPYING, KEEP_COPY, late_copy};
 pub use notarise::{MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE, notarise};
 pub use notary_check::{CheckNotary, NotaryCheckResult};
 pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};

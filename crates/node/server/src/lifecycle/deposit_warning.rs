@@ -2,8 +2,10 @@
 //! database. On a notary's node, it also keeps the members' quota up to date, and warns before one
 //! reaches it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node_flow_runner::copy_repair;
 use quorate_node_flow_runner::deposits::repair;
 use quorate_node_network::deposit_space::DepositSpace;
 use quorate_runtime::Tasks;
@@ -20,6 +22,9 @@ const FAILURE_REMEDY: &str = "Ask the notary's operator to correct the cause. Wa
     by themselves, and the next successful deposit clears this warning.";
 
 const SPACE_REMEDY: &str = "Provide more disk space, raise `notary.maxDepositSize` and restart.";
+
+const COPIES_MESSAGE: &str = "Only one worker may have some of the notary's transactions.";
+const COPIES_REMEDY: &str = "Start all workers, and wait before you wipe or remove one.";
 
 /// Spawns the task that publishes the warnings, in every role.
 pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Tasks) {
@@ -43,18 +48,22 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
     let space = prepared.deposit_space().cloned();
     let poll = async move {
         loop {
-            let failing = failures.describe(network.borrow().parameters());
+            let snapshot = Arc::clone(&network.borrow());
+            let failing = failures.describe(snapshot.parameters());
             warnings.set("deposits-failing", failing.map(|it| Warning::new(it, FAILURE_REMEDY)));
-            let workers = repair::all_workers(&network.borrow());
             let check = async {
-                match is_notary {
-                    true => store.unconsumed_references(None, 1).await.map(|it| !it.is_empty()),
-                    false => repair::is_pending(&store, &workers).await,
-                }
+                let is_raised = match is_notary {
+                    true => !store.unconsumed_references(None, 1).await?.is_empty(),
+                    false => repair::is_pending(&store, &repair::all_workers(&snapshot)).await?,
+                };
+                let lacks_copies = copy_repair::is_pending(&store, &snapshot).await?;
+                Ok::<_, quorate_storage::Error>((is_raised, lacks_copies))
             };
             // The last value stays during a database outage, which other checks report.
-            if let Ok(Ok(is_raised)) = timeout(POLL_TIMEOUT, check).await {
+            if let Ok(Ok((is_raised, lacks_copies))) = timeout(POLL_TIMEOUT, check).await {
                 warnings.set(code, is_raised.then(|| Warning::new(message, remedy)));
+                let copies = lacks_copies.then(|| Warning::new(COPIES_MESSAGE, COPIES_REMEDY));
+                warnings.set("notary-copies-pending", copies);
             }
             // This has no timeout, because the quota must be updated even if the query is slow.
             if let Some(space) = &space

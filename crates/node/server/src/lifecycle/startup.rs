@@ -11,6 +11,7 @@ use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SecureHash, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::contracts::transfer;
+use quorate_node_flow_runner::copy_repair::{self, CopyRepair};
 use quorate_node_flow_runner::deliveries::DeliveryService;
 use quorate_node_flow_runner::deposits::{CheckedWorkers, DepositContext, Depositor, repair};
 use quorate_node_flow_runner::dispatch::InboxDispatcher;
@@ -417,6 +418,7 @@ impl<'a> Startup<'a> {
         }
         if let Some(notary) = &self.prepared.configuration.notary {
             open_notaries::serve(&mut queries, !notary.service.closed);
+            copy_repair::serve(&mut queries, store.clone(), network.clone());
         }
         if let Some(server) = self.notary_status.get() {
             server.clone().register(&mut queries, Arc::downgrade(witnesses));
@@ -558,6 +560,7 @@ impl<'a> Startup<'a> {
         self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
         self.start_deliveries(operations, &jobs);
+        self.start_copy_repair(&jobs);
         self.start_deposit_maintenance(&jobs);
         self.start_scheduler(&operations.flows, &jobs);
         jobs
@@ -686,6 +689,23 @@ impl<'a> Startup<'a> {
         let shutdown = jobs.shutdown().clone();
         jobs.spawn_essential("deliveries", async move {
             shutdown.run(service.run()).await;
+        });
+    }
+
+    fn start_copy_repair(&self, jobs: &Tasks) {
+        if self.prepared.configuration.notary.is_none() {
+            return;
+        }
+        let repair = CopyRepair {
+            store: self.prepared.store.clone(),
+            writer: self.writer.clone(),
+            peers: self.peers.clone(),
+            network: self.prepared.network.clone(),
+            clock: self.prepared.clock.clone(),
+        };
+        let shutdown = jobs.shutdown().clone();
+        jobs.spawn_essential("copy repair", async move {
+            shutdown.run(repair.run()).await;
         });
     }
 

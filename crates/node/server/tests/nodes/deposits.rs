@@ -809,7 +809,7 @@ async fn recovery_before_the_repair_is_incomplete() {
 }
 
 /// Waits until the node has the warning `code`, or lacks it, and checks that its probes pass.
-async fn wait_for_warning(node: &ActiveNode, code: &str, is_raised: bool) {
+pub(crate) async fn wait_for_warning(node: &ActiveNode, code: &str, is_raised: bool) {
     until("the warning is up to date", async || {
         let (status, body) = http(node.operations, "GET", "/healthz", None, "").await;
         let health = node.socket.check_health().await.unwrap();

@@ -7,7 +7,7 @@ use quorate_flow::standard::{
     VALIDATING_NOTARISE, collect_signatures, finalise, notarise, receive_finality, sign_transaction,
 };
 use quorate_flow::{
-    App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
+    App, Audience, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::limits::MAX_SIGNATURES;
@@ -274,6 +274,10 @@ async fn recovered_balance(world: &TestNetwork) -> i64 {
 
 /// Returns a network whose notary has the workers "First" and "Second".
 async fn two_workers(shared: &tempfile::TempDir) -> TestNetwork {
+    with_workers(shared, vec![node_spec("First"), node_spec("Second")]).await
+}
+
+async fn with_workers(shared: &tempfile::TempDir, workers: Vec<NodeSpec>) -> TestNetwork {
     let notary = format!(
         r#"notary {{ validating = true, serviceLegalName = "{}"
              jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
@@ -281,7 +285,7 @@ async fn two_workers(shared: &tempfile::TempDir) -> TestNetwork {
         shared.path().display()
     );
     let mut specs = vec![node_spec("PartyA"), node_spec("PartyB")];
-    specs.extend(["First", "Second"].map(|worker| node_spec(worker).with(&notary)));
+    specs.extend(workers.into_iter().map(|worker| worker.with(&notary)));
     TestNetwork::new(specs).await
 }
 
@@ -307,6 +311,94 @@ async fn absent_worker_gets_a_late_copy() {
     first.stop().await;
     assert_eq!(recovered_balance(&world).await, 100);
     stop_all([a, second]).await;
+}
+
+/// Waits until the health of each of `workers` does or does not warn of missing copies.
+pub(crate) async fn wait_for_copy_warning(workers: &[&ActiveNode], is_raised: bool) {
+    for worker in workers {
+        crate::deposits::wait_for_warning(worker, "notary-copies-pending", is_raised).await;
+    }
+}
+
+pub(crate) async fn has_transaction(worker: &ActiveNode, tx: TxId) -> bool {
+    worker.client().await.transaction(tx).await.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_late_copy_blocks_no_other_and_is_reported() {
+    let shared = tempfile::tempdir().unwrap();
+    let limited = node_spec("Second").with("backchain.maxTransactions = 100");
+    let world = with_workers(&shared, vec![node_spec("First"), limited]).await;
+    let [first, a, b] = world.start_all(["First", "PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    futures::future::join_all((0..101).map(|_| issue(&client, "1"))).await;
+    let too_long = pay(&client, "101", "PartyB").await.unwrap();
+    issue(&client, "1").await;
+    let short = pay(&client, "1", "PartyB").await.unwrap();
+
+    let second = world.start("Second").await;
+    until("the later copy has arrived", async || has_transaction(&second, short).await).await;
+    assert!(!has_transaction(&second, too_long).await);
+    wait_for_copy_warning(&[&first, &second], true).await;
+    stop_all([a, b, first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: builds a long backchain"]
+async fn repair_copies_a_chain_that_exceeds_one_transfer() {
+    let shared = tempfile::tempdir().unwrap();
+    let limited = node_spec("Second").with("backchain.maxTransactions = 100");
+    let world = with_workers(&shared, vec![node_spec("First"), limited]).await;
+    let [first, a, b] = world.start_all(["First", "PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    issue(&client, "1").await;
+    for _ in 0..101 {
+        pay(&client, "1", "PartyA").await.unwrap();
+    }
+    let tx = pay(&client, "1", "PartyB").await.unwrap();
+
+    let second = world.start("Second").await;
+    until("the copy has arrived", async || has_transaction(&second, tx).await).await;
+    stop_all([a, b, first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_of_a_removed_worker_is_replaced_despite_a_backchain() {
+    let shared = tempfile::tempdir().unwrap();
+    let world = with_workers(&shared, ["First", "Second", "Third"].map(node_spec).into()).await;
+    let [first, second] = world.start_all(["First", "Second"]).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    let tx = pay(&client, "1", "PartyB").await.unwrap();
+    for worker in [&first, &second] {
+        until("the worker has the payment", async || has_transaction(worker, tx).await).await;
+    }
+    stop_all([first, second]).await;
+
+    // The third worker gets the payment only as a backchain, which the payee cannot recover.
+    let third = world.start("Third").await;
+    pay(&client, "1", "PartyA").await.unwrap();
+    assert!(has_transaction(&third, tx).await);
+    third.stop().await;
+
+    let aside = tempfile::tempdir().unwrap();
+    for node in ["Second", "Third"] {
+        take_node_info(&world.directory(node), "First", aside.path());
+    }
+    let [second, third] = world.start_all(["Second", "Third"]).await;
+    let store = connect_store(&world.directory("Third")).await;
+    let payment = client.transaction(tx).await.unwrap().signed;
+    let mut owners = payment.wire().outputs().iter().flat_map(|output| &output.participants);
+    let payee = owners.find(|key| Some(*key) != payment.wire().submitter()).unwrap();
+    let payee = Audience::Owner(payee.clone());
+    until("the payee has a record", async || {
+        store.count_distributions(&payee, None).await.unwrap() == 1
+    })
+    .await;
+    store.close().await;
+    wait_for_copy_warning(&[&second, &third], false).await;
+    stop_all([a, b, second, third]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ use quorate_testkit::{assert_contains, directory, tier};
 use serde_json::json;
 use tokio::sync::watch;
 
+use crate::hostile_submitter::{has_transaction, wait_for_copy_warning};
 use crate::metrics::assert_cluster_metrics;
 use crate::notary_recovery::command;
 use crate::notary_retirement::{retire, retire_as_closed};
@@ -198,6 +199,37 @@ async fn closed_and_draining_workers_delay_no_payment() {
         let paying = start_flow(&client, "cash.Payment", payment("1", "PartyB")).await;
         paying.result(below_flow_timeout).await.unwrap();
     }
+    stop_all([a, b, one, two, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wiped_worker_causes_exactly_one_new_copy() {
+    let cluster = Cluster::new([("One", false), ("Two", false), ("Three", false)], true).await;
+    let world = &cluster.world;
+    let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
+    wait_until_agreed(&[&one, &two], 0).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    let tx = pay(&client, "1", "PartyB").await.unwrap();
+    for worker in [&one, &two] {
+        until("the worker has the payment", async || has_transaction(worker, tx).await).await;
+    }
+    wait_for_copy_warning(&[&one, &two], true).await;
+
+    // A new worker gets no copy of a transaction that has two.
+    let three = cluster.start("Three").await;
+    wait_for_copy_warning(&[&one, &two], false).await;
+    assert!(!has_transaction(&three, tx).await);
+
+    // The copy goes to the next worker in the order of names, which is not the wiped one.
+    two.stop().await;
+    wait_for_copy_warning(&[&one], true).await;
+    replace_database(tempfile::tempdir().unwrap().path(), &world.directory("Two"));
+    let two = cluster.start("Two").await;
+    wait_for_copy_warning(&[&one, &two, &three], false).await;
+    assert!(has_transaction(&three, tx).await);
+    assert!(!has_transaction(&two, tx).await);
     stop_all([a, b, one, two, three]).await;
 }
 

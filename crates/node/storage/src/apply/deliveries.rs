@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_flow::Finality;
+use quorate_flow::standard::KEEP_COPY;
 
 use super::Batch;
 use crate::error::Error;
@@ -11,9 +12,16 @@ use crate::sql::{batch, values};
 
 const OPERATION: &str = "writing deliveries";
 
-batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text],
+/// Puts the late copy of a new transaction before all those of a repair. It is about 100 years.
+const HEAD_START_MICROS: i64 = 100 * 365 * 86_400 * 1_000_000;
+
+batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text, due: Int],
+    // Older transactions are due first, so that the recipient lacks little of each backchain.
     "INSERT INTO deliveries (tx_id, recipient, flow, failures, due_at)
-     SELECT d.tx, d.party, d.responder, 0, $1 FROM {rows} WHERE true
+     SELECT d.tx, d.party, d.responder, 0, COALESCE(
+         (SELECT t.recorded_at FROM transactions t WHERE t.tx_id = d.tx AND t.recorded_at < $1),
+         d.due)
+     FROM {rows} WHERE true
      ON CONFLICT (tx_id, recipient) DO NOTHING");
 batch!(DELETE_VOID, 0, [tx: Bytes],
     "DELETE FROM deliveries WHERE tx_id IN (SELECT d.tx FROM {rows}
@@ -25,10 +33,12 @@ pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) ->
     let mut void = Vec::new();
     for unit in units {
         for delivery in &unit.deliveries {
+            let head_start = if delivery.flow == KEEP_COPY { HEAD_START_MICROS } else { 0 };
             added.extend(values![
                 &delivery.tx,
                 delivery.recipient.to_string(),
-                delivery.flow.as_str()
+                delivery.flow.as_str(),
+                batch.now.as_micros() - head_start
             ]);
         }
         for recording in unit.recordings.iter().filter(|it| it.finality == Finality::Void) {

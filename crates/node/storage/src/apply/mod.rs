@@ -497,6 +497,7 @@ mod tests {
             archive::statements(),
             crate::archive::statements(),
             cleanup::statements(),
+            crate::copies::statements(),
             deliveries::statements(),
             distributions::statements(),
             crate::distributions::statements(),

@@ -1,11 +1,12 @@
 //! Gives a second worker of a validating notary a copy of a request before the first commits it.
 //!
 //! The first worker runs [`copy_and_commit`], and the second [`KeepCopy`]. If the first has to
-//! commit alone, a delivery runs [`deliver_late_copy`] afterwards. See decision 0054.
+//! commit alone, a delivery runs [`deliver_late_copy`] afterwards. A delivery also replaces a copy
+//! that is lost with a database. See decision 0054.
 
 use std::time::Duration;
 
-use quorate_identity::{Party, X500Name};
+use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, SignedTransaction,
     TransactionSignature, TxId, WireTransaction, canonical,
@@ -24,7 +25,11 @@ use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{ProofPolicy, ServedBackchain, accept, resolve_backchain};
 
 /// The flow name with which a worker sends a copy.
-pub(crate) const KEEP_COPY: &str = "quorate.KeepCopy";
+pub const KEEP_COPY: &str = "quorate.KeepCopy";
+
+/// The progress label of a worker's flow from when it sends a copy until it ends. By this label, a
+/// repair of lost copies finds the flows that may yet record a transaction.
+pub const COPYING: &str = "Copying the request to another worker, and committing it.";
 
 /// When the submitter may repeat a request of which no available worker has taken a copy.
 const RETRY_AFTER_MILLIS: u64 = 250;
@@ -67,6 +72,7 @@ pub(super) async fn copy_and_commit(
             is_alone = !any_takes_copies(ctx, notary, &workers).await?;
             break is_alone;
         };
+        ctx.progress(COPYING);
         let session = ctx.session_for(worker, KEEP_COPY).await?;
         let session = session.with_failover(notary, 0, Vec::new());
         let result = send_copy(ctx, &session, requester, message, transaction).await;
@@ -88,13 +94,15 @@ pub(super) async fn copy_and_commit(
         let _ = session.send_bytes(response.encode()).await;
     }
     if is_alone && response.error().is_none() && ctx.nodes_of(notary).await?.len() > 1 {
-        ctx.record_deliveries(vec![Delivery {
-            tx: transaction.id(),
-            recipient: notary_of(transaction)?.owning_key.clone(),
-            flow: KEEP_COPY.to_owned(),
-        }]);
+        let key = &notary_of(transaction)?.owning_key;
+        ctx.record_deliveries(vec![late_copy(transaction.id(), key)]);
     }
     Ok(response)
+}
+
+/// Returns the delivery that gives `tx` to another worker of the notary with this key.
+pub fn late_copy(tx: TxId, notary: &PublicKey) -> Delivery {
+    Delivery { tx, recipient: notary.clone(), flow: KEEP_COPY.to_owned() }
 }
 
 /// Returns true if one of `workers` takes an empty copy, whose content no submitter can choose.
