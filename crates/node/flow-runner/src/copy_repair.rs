@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_flow::Delivery;
 use quorate_flow::standard::late_copy;
+use quorate_flow::{Delivery, HostError};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, TxId, canonical};
 use quorate_node_network::map::NetworkSnapshot;
@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::forgeries::Forgeries;
+
 const SETTING: &str = "copyRepair";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,15 +35,14 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause between two pages of a scan, which leaves the databases to payments.
 const PAGE_PAUSE: Duration = Duration::from_millis(100);
 
-/// The number of transactions that are loaded at once. Each may have several megabytes.
-const BATCH_SIZE: usize = 16;
-
 #[derive(Debug, thiserror::Error)]
 enum RepairError {
     #[error(transparent)]
     Read(#[from] quorate_storage::Error),
     #[error(transparent)]
     Commit(#[from] CommitError),
+    #[error(transparent)]
+    Audit(#[from] HostError),
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -179,6 +180,7 @@ pub struct CopyRepair {
     pub writer: Writer,
     pub peers: PeerClient,
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+    pub forgeries: Arc<Forgeries>,
     pub clock: Clock,
 }
 
@@ -283,25 +285,15 @@ impl CopyRepair {
         notary: &Party,
         page: &[TxId],
         responses: &BTreeMap<X500Name, Copies>,
-    ) -> Result<Vec<Delivery>, quorate_storage::Error> {
+    ) -> Result<Vec<Delivery>, RepairError> {
         let own_levels = self.store.copy_levels(page).await?;
-        let mut single = Vec::new();
+        let mut deliveries = Vec::new();
+        // Mere ancestors are copied too. A member could otherwise build a backchain in steps, until
+        // it exceeds the limits of a single transfer. No worker would accept a forgery.
         for (index, (id, own)) in page.iter().zip(own_levels).enumerate() {
             let best = responses.values().filter_map(|it| it.levels.get(index).copied()).max();
-            if best.unwrap_or(CopyLevel::Absent) < own {
-                single.push(*id);
-            }
-        }
-        let mut deliveries = Vec::new();
-        for batch in single.chunks(BATCH_SIZE) {
-            for (id, stored) in self.store.transactions(batch).await? {
-                // One without other parties is copied too. A member could otherwise build a
-                // backchain of them that exceeds the limits of a single transfer.
-                if stored.transaction.wire().notary() == Some(notary)
-                    && stored.transaction.is_signed_by(&notary.owning_key)
-                {
-                    deliveries.push(late_copy(id, &notary.owning_key));
-                }
+            if best.unwrap_or(CopyLevel::Absent) < own && !self.forgeries.contains(*id).await? {
+                deliveries.push(late_copy(*id, &notary.owning_key));
             }
         }
         Ok(deliveries)

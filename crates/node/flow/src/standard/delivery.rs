@@ -32,11 +32,10 @@ impl Flow for Delivery {
         let Some(transaction) = ctx.transactions(vec![self.tx]).await?.pop() else {
             return Err(FlowError::unknown(format_args!("final transaction {}", self.tx)));
         };
-        let notary_key = transaction.wire().notary().map(|notary| &notary.owning_key);
-        if self.flow == KEEP_COPY && notary_key == Some(&self.recipient) {
-            return deliver_late_copy(&ctx, &transaction, RECIPIENT_TIMEOUT).await;
-        }
         let recipient = ctx.party_of_key(&self.recipient).await?;
+        if self.flow == KEEP_COPY && ctx.services().await?.contains(&recipient.name) {
+            return deliver_late_copy(&ctx, &recipient, &transaction, RECIPIENT_TIMEOUT).await;
+        }
         let session = ctx.session_for(&recipient.name, &self.flow).await?;
         distribute_final(&ctx, &transaction, &[session.with_timeout(RECIPIENT_TIMEOUT)]).await
     }

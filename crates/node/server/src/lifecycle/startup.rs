@@ -697,6 +697,7 @@ impl<'a> Startup<'a> {
             return;
         }
         let repair = CopyRepair {
+            forgeries: self.prepared.forgeries(),
             store: self.prepared.store.clone(),
             writer: self.writer.clone(),
             peers: self.peers.clone(),

@@ -325,7 +325,7 @@ pub(crate) async fn has_transaction(worker: &ActiveNode, tx: TxId) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failing_late_copy_blocks_no_other_and_is_reported() {
+async fn late_copy_with_too_many_issuances_blocks_no_other_and_arrives() {
     let shared = tempfile::tempdir().unwrap();
     let limited = node_spec("Second").with("backchain.maxTransactions = 100");
     let world = with_workers(&shared, vec![node_spec("First"), limited]).await;
@@ -338,8 +338,8 @@ async fn failing_late_copy_blocks_no_other_and_is_reported() {
 
     let second = world.start("Second").await;
     until("the later copy has arrived", async || has_transaction(&second, short).await).await;
-    assert!(!has_transaction(&second, too_long).await);
-    wait_for_copy_warning(&[&first, &second], true).await;
+    until("the long one has arrived", async || has_transaction(&second, too_long).await).await;
+    wait_for_copy_warning(&[&first, &second], false).await;
     stop_all([a, b, first, second]).await;
 }
 

@@ -18,11 +18,13 @@ use super::{
     record_if_signed, sign_payload,
 };
 use crate::api::Responder;
-use crate::commit::Delivery;
+use crate::commit::{Delivery, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{ProofPolicy, ServedBackchain, accept, resolve_backchain};
+use crate::standard::backchain::{
+    ARE_PROVEN, ProofPolicy, ServedBackchain, accept, resolve_backchain,
+};
 
 /// The flow name with which a worker sends a copy.
 pub const KEEP_COPY: &str = "quorate.KeepCopy";
@@ -47,6 +49,9 @@ enum CopyKind {
     Request(Party),
     /// A notarised transaction follows, and then its signatures.
     Late,
+    /// Like `Late`, but this notary has not signed the transaction. It is only part of a backchain,
+    /// and `is_proven` is the sender's mark for its references.
+    Ancestor { notary: X500Name, is_proven: bool },
     /// Nothing follows. The response shows that the worker takes copies for this notary.
     Empty(X500Name),
 }
@@ -156,16 +161,24 @@ async fn send_copy(
     ServedBackchain::for_copy(transaction).serve(ctx, session).await.map(drop)
 }
 
-/// Gives a notarised transaction to one other worker. `timeout` applies to each message.
+/// Gives a final transaction to one other worker of `notary`. `timeout` applies to each message.
 pub(in crate::standard) async fn deliver_late_copy(
     ctx: &Context,
+    notary: &Party,
     transaction: &SignedTransaction,
     timeout: Duration,
 ) -> Result<(), FlowError> {
+    let wire = transaction.wire();
+    let kind = if wire.needs_notary() && wire.notary() == Some(notary) {
+        CopyKind::Late
+    } else {
+        let marks: Vec<bool> = ctx.side_effect(ARE_PROVEN, &[wire.id()]).await?;
+        CopyKind::Ancestor { notary: notary.name.clone(), is_proven: marks == [true] }
+    };
     let mut failure = FlowError::failed("no other worker of the notary is available; start one");
-    for worker in ctx.other_workers(&notary_of(transaction)?.name).await? {
+    for worker in ctx.other_workers(&notary.name).await? {
         let session = ctx.session_for(&worker, KEEP_COPY).await?.with_timeout(timeout);
-        match send_late_copy(ctx, &session, transaction).await {
+        match send_late_copy(ctx, &session, &kind, transaction).await {
             Ok(()) => return Ok(()),
             Err(error) => failure = error,
         }
@@ -176,9 +189,10 @@ pub(in crate::standard) async fn deliver_late_copy(
 async fn send_late_copy(
     ctx: &Context,
     session: &Session,
+    kind: &CopyKind,
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
-    session.send(&CopyKind::Late).await?;
+    session.send(kind).await?;
     // The submitter may have left no space in a message for the notary's signature.
     session.send_bytes(canonical::encode::<WireTransaction>(transaction.wire())).await?;
     session.send_bytes(canonical::encode(&transaction.signatures())).await?;
@@ -196,6 +210,9 @@ impl Responder for KeepCopy {
         match kind {
             CopyKind::Request(requester) => keep_request(&ctx, &session, &requester).await,
             CopyKind::Late => keep_late_copy(&ctx, &session).await,
+            CopyKind::Ancestor { notary, is_proven } => {
+                keep_ancestor(&ctx, &session, &notary, is_proven).await
+            }
             CopyKind::Empty(notary) => {
                 check_sender(&ctx, &session, &notary).await?;
                 accept(&session).await
@@ -215,6 +232,7 @@ async fn keep_request(
     let NotarisationPayload::Full { tx, .. } = &message.payload else {
         return Err(session.malformed(EXPECTED, "it lacks the whole transaction"));
     };
+    check_workers(ctx, session, tx).await?;
     verify_copy(ctx, session, tx, SignaturePolicy::AllButNotary, ProofPolicy::Required).await?;
     accept(session).await?;
     let response = await_result(ctx, session, requester, &message, notary_of(tx)?).await?;
@@ -222,18 +240,52 @@ async fn keep_request(
 }
 
 async fn keep_late_copy(ctx: &Context, session: &Session) -> Result<(), FlowError> {
-    let wire: WireTransaction = borsh::from_slice(&session.receive_bytes().await?)
-        .map_err(|error| session.malformed(EXPECTED, error))?;
-    let signatures: Vec<TransactionSignature> = borsh::from_slice(&session.receive_bytes().await?)
-        .map_err(|error| session.malformed(EXPECTED, error))?;
-    let tx = SignedTransaction::new(wire, signatures)
-        .map_err(|error| session.malformed(EXPECTED, error))?;
+    let tx = receive_late_copy(session).await?;
+    check_workers(ctx, session, &tx).await?;
     verify_copy(ctx, session, &tx, SignaturePolicy::All, ProofPolicy::SendersMarks).await?;
     record_for_parties(ctx, tx.clone(), tx.wire().submitter()).await?;
     accept(session).await
 }
 
-/// Checks that both nodes are workers of the notary, verifies `tx`, and records its backchain.
+/// Records a transaction as it would in a backchain, which gives its owners no access to it.
+async fn keep_ancestor(
+    ctx: &Context,
+    session: &Session,
+    notary: &X500Name,
+    is_proven: bool,
+) -> Result<(), FlowError> {
+    let tx = receive_late_copy(session).await?;
+    if !ctx.services().await?.contains(notary) {
+        return Err(session.malformed(EXPECTED, "this node is not a worker of that notary"));
+    }
+    check_sender(ctx, session, notary).await?;
+    verify_copy(ctx, session, &tx, SignaturePolicy::All, ProofPolicy::SendersMarks).await?;
+    if is_proven {
+        ctx.record_proven_references(tx.id());
+    }
+    ctx.record(vec![tx], StatesToRecord::None, Finality::Final).await?;
+    accept(session).await
+}
+
+async fn receive_late_copy(session: &Session) -> Result<SignedTransaction, FlowError> {
+    let wire: WireTransaction = borsh::from_slice(&session.receive_bytes().await?)
+        .map_err(|error| session.malformed(EXPECTED, error))?;
+    let signatures: Vec<TransactionSignature> = borsh::from_slice(&session.receive_bytes().await?)
+        .map_err(|error| session.malformed(EXPECTED, error))?;
+    SignedTransaction::new(wire, signatures).map_err(|error| session.malformed(EXPECTED, error))
+}
+
+/// Checks that both nodes are workers of the notary of `tx`.
+async fn check_workers(
+    ctx: &Context,
+    session: &Session,
+    tx: &SignedTransaction,
+) -> Result<(), FlowError> {
+    check_own_notary(ctx, session, tx).await?;
+    check_sender(ctx, session, &notary_of(tx)?.name).await
+}
+
+/// Verifies `tx`, and records its backchain.
 async fn verify_copy(
     ctx: &Context,
     session: &Session,
@@ -241,8 +293,6 @@ async fn verify_copy(
     signatures: SignaturePolicy,
     proofs: ProofPolicy,
 ) -> Result<(), FlowError> {
-    check_own_notary(ctx, session, tx).await?;
-    check_sender(ctx, session, &notary_of(tx)?.name).await?;
     let transfer = session.with_timeout(CANCELLATION_DELAY);
     let mut resolved = resolve_backchain(ctx, &transfer, tx.clone(), Vec::new()).await?;
     resolved.require_proofs(proofs);
