@@ -318,9 +318,10 @@ async fn contradicts_history(
 /// Returns whether a succession moves a state that a history lists as spent. The verifier has then
 /// used an earlier history, which the network operator has replaced.
 async fn moves_spent_state(network: &NetworkSnapshot, wire: &WireTransaction) -> Result<bool> {
-    let (Some(former), Some(notary)) = (wire.former_notary(), wire.notary()) else {
+    let (Some(former), Some(notary)) = (wire.succession_source(), wire.notary()) else {
         return Ok(false);
     };
+    // A distrusted notary leaves no predecessors, and recorded transactions then stay valid.
     for predecessor in network.parameters().predecessors(&former, notary).unwrap_or_default() {
         let spent = network.notary_histories().consumers(predecessor, wire.inputs());
         if !spent.boxed().await.map_err(transient)?.is_empty() {

@@ -531,7 +531,7 @@ impl LedgerTransaction {
     }
 
     fn check_notary(&self) -> Result<(), VerificationError> {
-        let former = self.wire.former_notary();
+        let former = self.wire.succession_source();
         let Some(expected) = former.as_ref().or(self.notary()) else {
             return Ok(());
         };

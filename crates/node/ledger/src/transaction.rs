@@ -366,7 +366,7 @@ impl WireTransaction {
 
     /// Returns the retired notary of the inputs, if the transaction is a
     /// [succession](crate::notary_change).
-    pub fn former_notary(&self) -> Option<Party> {
+    pub fn succession_source(&self) -> Option<Party> {
         match self.commands() {
             [only] if only.kind == Command::NOTARY_SUCCESSION => only.read().ok(),
             _ => None,

@@ -7,10 +7,12 @@
 //!
 //! Signatures and sizes come first, so that a forgery cannot make the node load stored data:
 //!
-//! 1. A transaction that is not final must satisfy the current size limit and notary list.
+//! 1. A transaction that is not final must satisfy the current size limit and notary list. A
+//!    peer's fully signed transaction may also name former notaries.
 //! 2. All transactions must name current or former notaries, and have valid signatures. If a
-//!    transaction needs a former notary, it must be in that notary's final history. No stored
-//!    ancestor may break that rule.
+//!    transaction needs a former notary, it must be in that notary's final history. A
+//!    [succession](crate::notary_change) needs the successor as its notary, and no earlier history
+//!    may list an input as spent. No stored ancestor may break these rules.
 //! 3. The stored parents and attachments must not exceed
 //!    [`MAX_LOAD_BYTES`](crate::limits::MAX_LOAD_BYTES). Until here, only their sizes were read.
 //! 4. In order of dependency, each transaction is resolved. It is then checked against the

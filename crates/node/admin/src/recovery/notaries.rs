@@ -300,7 +300,7 @@ impl Comparison<'_> {
     ) -> BTreeMap<StateRef, HashedTxId> {
         let network = self.network();
         let parameters = network.parameters();
-        let retired_successors = parameters.succession(notary).skip(1).map(|it| &it.identity);
+        let retired_successors = parameters.retired_chain(notary).skip(1).map(|it| &it.identity);
         let successors =
             Vec::from_iter(retired_successors.chain(parameters.current_successor(notary)));
         let mut consumers = BTreeMap::new();

@@ -66,7 +66,7 @@ pub(super) async fn check_offer(
         let own = wire.inputs().iter().zip(wire.outputs()).filter(|(_, output)| is_own(output));
         let inputs = Vec::from_iter(own.map(|(input, _)| *input));
         // A forgery may have consumed a state that its retired notary has not recorded as spent.
-        let status = match wire.former_notary() {
+        let status = match wire.succession_source() {
             Some(_) => StateStatus::All,
             None => StateStatus::Unconsumed,
         };

@@ -59,7 +59,7 @@ impl Flow for ChangeNotary {
             let signatures = ctx.sign(transaction.id(), vec![me.owning_key.clone()]).await?;
             transaction = add_signatures(&transaction, signatures)?;
         }
-        if transaction.wire().former_notary().is_some() {
+        if transaction.wire().succession_source().is_some() {
             // Report a wrong successor or a spent state before other parties are asked.
             let missing = transaction.missing_signers().into_iter().collect();
             ctx.verify(&transaction, SignaturePolicy::AllBut(missing)).await?;

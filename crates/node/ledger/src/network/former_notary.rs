@@ -116,7 +116,7 @@ impl NetworkParameters {
 
     /// Returns the former notary `party`, followed by each successor that has retired too. A state
     /// under `party` is unspent only if none of their histories lists it.
-    pub fn succession<'a>(
+    pub fn retired_chain<'a>(
         &'a self,
         party: &Party,
     ) -> impl Iterator<Item = &'a FormerNotary> + use<'a> {
@@ -125,17 +125,17 @@ impl NetworkParameters {
         std::iter::successors(self.former_notary(party), next).take(self.former_notaries.len())
     }
 
-    /// Returns the part of the [succession](Self::succession) of `party` that precedes `successor`,
+    /// Returns the part of the [chain](Self::retired_chain) of `party` that precedes `successor`,
     /// or `None` if the states of `party` have never been able to move to `successor`.
     pub fn predecessors(&self, party: &Party, successor: &Party) -> Option<Vec<&FormerNotary>> {
         let last =
-            self.succession(party).position(|it| it.successor.as_ref() == Some(successor))?;
-        Some(self.succession(party).take(last + 1).collect())
+            self.retired_chain(party).position(|it| it.successor.as_ref() == Some(successor))?;
+        Some(self.retired_chain(party).take(last + 1).collect())
     }
 
     /// Returns the current notary to which the states of the former notary `party` can move.
     pub fn current_successor(&self, party: &Party) -> Option<&Party> {
-        self.succession(party).last()?.successor.as_ref().filter(|it| self.is_notary(it))
+        self.retired_chain(party).last()?.successor.as_ref().filter(|it| self.is_notary(it))
     }
 
     /// Makes `notaries` the current notaries. A removed or former notary is dropped if its name is

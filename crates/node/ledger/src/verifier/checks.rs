@@ -171,7 +171,7 @@ fn check_current_parameters(
         return Err(Rejection::new(transaction.id(), InvalidTransaction::TooLarge { size, max }));
     }
     // A delivery of a final transaction can arrive after its notary has retired. The later checks
-    // verify its signatures, and look it up in the final history.
+    // verify its signatures, and look it up in the final history if it needs notarisation.
     let is_late = || request.source != Source::Local && transaction.missing_signers().is_empty();
     check_notaries(transaction.wire(), |party| {
         parameters.is_notary(party) || (parameters.is_or_was_notary(party) && is_late())
@@ -223,7 +223,7 @@ async fn check_succession<H: Host>(
     parameters: &NetworkParameters,
     host: &H,
 ) -> Result<(), H::Error> {
-    let (Some(former), Some(notary)) = (wire.former_notary(), wire.notary()) else {
+    let (Some(former), Some(notary)) = (wire.succession_source(), wire.notary()) else {
         return Ok(());
     };
     let Some(predecessors) = parameters.predecessors(&former, notary) else {
