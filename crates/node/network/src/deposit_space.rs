@@ -56,8 +56,10 @@ impl DepositSpace {
         let network = Arc::clone(&self.network.borrow());
         let mut members = Vec::new();
         for name in network.member_names() {
-            // The notary's own workers deposit nothing.
-            if !network.can_act_for(name, &self.notary) {
+            // No notary's node deposits, so a new notary must not shrink the quota.
+            let mut notaries =
+                network.notaries().iter().map(|it| &it.identity.name).chain([&self.notary]);
+            if !notaries.any(|notary| network.can_act_for(name, notary)) {
                 members.push((name, sizes.remove(name).unwrap_or(0)));
             }
         }

@@ -81,14 +81,15 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
     });
 }
 
-/// Returns a warning if a member uses three quarters of the updated quota.
+/// Returns a warning if a member uses half of the updated quota. A new member can shrink the quota
+/// by a quarter, and the last eighth is reserved.
 async fn update_quota(
     space: &DepositSpace,
     store: &Store,
 ) -> Result<Option<String>, quorate_storage::Error> {
     let fullest = space.update(store).await?;
     let quota = space.quota();
-    Ok(fullest.filter(|(_, used)| *used >= quota - quota / 4).map(|(member, used)| {
+    Ok(fullest.filter(|(_, used)| *used >= quota / 2).map(|(member, used)| {
         format!(
             "The deposits of {member} take {used} bytes, and its payments stop near the quota of \
              {quota}, which shrinks when members join."

@@ -627,6 +627,8 @@ async fn deposits_of_all_members_stay_within_the_total() {
     let mut specs = two_parties_and_notary();
     specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
     specs.extend(["PartyC", "PartyD", "PartyE", "PartyF"].map(node_spec));
+    // A notary is no member.
+    specs.push(node_spec("Other").notary());
     let world = TestNetwork::new(specs).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client_a = a.client().await;
