@@ -158,7 +158,7 @@ impl RecoveryReport {
         }
         if let Some((worker, _)) = self.deposits.failures.first() {
             problems.push(format!(
-                "the deposits with {worker} were not read, so the node refuses new client ids"
+                "the deposits with {worker} were not read, so a restored node refuses new client ids"
             ));
         }
         if let Some(time) = self.deposits.expired_before {
@@ -380,7 +380,10 @@ async fn recover(
         findings.unrepaired.clone_from(&report.deposits.unrepaired);
         let now = store.recording_time().await?;
         let since = findings.unread_since.unwrap_or(now);
-        findings.unread_since = (!report.deposits.failures.is_empty()).then_some(since);
+        // A database that was never restored has lost no client id and no repair mark.
+        let is_restored = findings.unread_since.is_some() || restore::is_reset(store).await?;
+        findings.unread_since =
+            (is_restored && !report.deposits.failures.is_empty()).then_some(since);
         findings.reported_forged_states = report.notaries.forgeries.count();
         findings.held = report.held.keys().copied().collect();
         let mut unit = findings.into_unit();

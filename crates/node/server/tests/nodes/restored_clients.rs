@@ -178,3 +178,19 @@ async fn unknown_client_ids_are_refused_while_deposits_are_unread(
     issue_as(&a, "new").await.unwrap();
     stop_all([a, notary]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fetch_without_a_restore_refuses_no_client_id() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    world.start("PartyA").await.stop().await;
+    let fetch_only = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    let report = crate::ledger_recovery::recover(&world, "PartyA", fetch_only).await;
+    assert_eq!(report.deposits.failures.len(), 1);
+
+    let a = world.start("PartyA").await;
+    let id = ClientId::new("new").unwrap();
+    let client = a.client().await;
+    let flow = client.start_flow_with_client_id(id, "test.Notify", json!({ "text": "new" }));
+    flow.await.unwrap().result(TIMEOUT).await.unwrap();
+    a.stop().await;
+}
