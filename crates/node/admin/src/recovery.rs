@@ -22,8 +22,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
-use quorate_identity::X500Name;
+use quorate_identity::{SecureHash, X500Name};
+use quorate_ledger::canonical;
 use quorate_ledger::{StateRef, Timestamp, TxId};
+use quorate_node::ForgeryExtent;
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::contracts::transfer;
@@ -268,13 +270,18 @@ pub struct ForgeryReport {
     pub movable: Examples<StateRef>,
     /// The types and amounts of the states in `movable`.
     pub movable_totals: StateTotals,
-    /// True if the operator has acknowledged a recovery that reported at least as many states.
+    /// True if the operator has acknowledged at least as many states for the same histories.
     pub is_acknowledged: bool,
 }
 
 impl ForgeryReport {
-    fn count(&self) -> u64 {
-        self.forged + self.movable.count
+    fn extent(&self, node: &OfflineNode) -> ForgeryExtent {
+        let histories =
+            canonical::encode(&node.prepared.network.borrow().parameters().former_notaries);
+        ForgeryExtent {
+            histories: SecureHash::sha256(&histories),
+            states: self.forged + self.movable.count,
+        }
     }
 }
 
@@ -384,7 +391,7 @@ async fn recover(
         let is_restored = findings.unread_since.is_some() || restore::is_reset(store).await?;
         findings.unread_since =
             (is_restored && !report.deposits.failures.is_empty()).then_some(since);
-        findings.reported_forged_states = report.notaries.forgeries.count();
+        findings.reported_forgeries = Some(report.notaries.forgeries.extent(node));
         findings.held = report.held.keys().copied().collect();
         let mut unit = findings.into_unit();
         // Deposits are recorded without verification, so they may include forgeries.

@@ -162,17 +162,20 @@ impl ExistingParameters {
             .iter()
             .filter(|notary| !desired.is_notary(&notary.identity))
             .map(|notary| {
-                let past_signatures = match desired.is_or_was_notary(&notary.identity) {
-                    true => "the transactions in its final history remain valid",
+                let consequences = match desired.is_or_was_notary(&notary.identity) {
+                    true => {
+                        "its states must move to its successor, and the transactions in its final \
+                         history remain valid"
+                    }
                     false => {
-                        "transactions that it signed are rejected by nodes that do not have \
-                         them yet"
+                        "its states cannot be spent any more, nor can those of a notary that it \
+                         succeeds; transactions that it signed are rejected by nodes that do not \
+                         have them yet"
                     }
                 };
                 format!(
                     "{} (key {}) is no longer a notary of the network, because no \
-                     configuration in this directory provides it; its states cannot be spent \
-                     any more; {past_signatures}",
+                     configuration in this directory provides it; {consequences}",
                     notary.identity,
                     notary.identity.owning_key.to_string_short()
                 )

@@ -47,7 +47,10 @@ pub(super) async fn compare(
         comparison.check_vault(Some(temporary), on_progress).await?;
     }
     let forgeries = &mut comparison.report.forgeries;
-    forgeries.is_acknowledged = forgeries.count() <= findings.acknowledged_forged_states;
+    let found = forgeries.extent(node);
+    forgeries.is_acknowledged = findings
+        .acknowledged_forgeries
+        .is_some_and(|known| known.histories == found.histories && known.states >= found.states);
     Ok(comparison.report)
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_identity::X500Name;
+use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 use quorate_node_flow_runner::deposits::parcel::RepairMark;
 use quorate_runtime::Tasks;
@@ -53,10 +53,19 @@ pub struct Findings {
     /// Since when some deposits have been unread. The node refuses unknown client ids meanwhile.
     #[serde(skip)]
     pub unread_since: Option<Timestamp>,
-    /// The number of states that the last recovery has reported as produced or consumed by forgeries.
-    pub reported_forged_states: u64,
-    /// That number when the operator last acknowledged a recovery.
-    pub acknowledged_forged_states: u64,
+    /// The forgeries that the last recovery has reported.
+    pub reported_forgeries: Option<ForgeryExtent>,
+    /// The forgeries that the operator has acknowledged.
+    pub acknowledged_forgeries: Option<ForgeryExtent>,
+}
+
+/// How much of the vault forgeries have affected.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ForgeryExtent {
+    /// The hash of the former notaries, whose histories decide what is a forgery.
+    pub histories: SecureHash,
+    /// The number of states that forgeries have produced or consumed.
+    pub states: u64,
 }
 
 impl Findings {
@@ -84,7 +93,7 @@ impl Findings {
         findings.expired_before = None;
         findings.unrepaired.clear();
         findings.unread_since = None;
-        findings.acknowledged_forged_states = findings.reported_forged_states;
+        findings.acknowledged_forgeries = findings.reported_forgeries;
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         store.acknowledge(&findings.into_settings()).await?;

@@ -58,7 +58,7 @@ mod warnings;
 
 pub use database::wait_for_databases;
 pub use departures::Departures;
-pub use findings::Findings;
+pub use findings::{Findings, ForgeryExtent};
 pub use instance::{LogConnector, Node, NodeOptions, write_node_info};
 pub use network_cache::clear_network_cache;
 pub use new_key::NewKeyRecord;

@@ -1,13 +1,16 @@
 //! Warns about unreadable histories of retired notaries, states that remain under them, and stored
 //! forgeries.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_identity::Party;
 use quorate_ledger::network::NetworkParameters;
-use quorate_ledger::vault::{Criteria, VaultQuery};
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Error, Store};
+use quorate_storage::Store;
 use tokio::time::Instant;
 
 use super::prepared::PreparedNode;
@@ -15,9 +18,11 @@ use super::warnings::{Warning, Warnings};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// No index covers the notary of a state, so the vault is counted rarely unless it had such states.
-const COUNT_INTERVAL: Duration = Duration::from_secs(600);
-const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
+/// No index covers the notary of a state, so the vault is searched rarely unless it had such states.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+const PAGE_SIZE: u32 = 100;
 
 const PROBLEM: &str = "States or transactions of a retired notary need attention.";
 const STATES_REMEDY: &str = "Move the states with the flow `quorate.ChangeNotary`.";
@@ -68,11 +73,12 @@ pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
     });
 }
 
-/// Counts the node's own unconsumed states under retired notaries.
+/// Looks for the node's own genuine states under retired notaries.
 struct RemainingStates {
     store: Store,
+    forgeries: Arc<Forgeries>,
     own: Criteria,
-    /// When the states are counted again, unless the epoch of the parameters changes first.
+    /// When the states are searched again, unless the epoch of the parameters changes first.
     due: Option<(Instant, u32)>,
     warning: Option<String>,
 }
@@ -81,41 +87,68 @@ impl RemainingStates {
     fn new(prepared: &PreparedNode) -> Self {
         let key = prepared.network.borrow().own().identities[0].party().owning_key;
         let own = Criteria::Participants(vec![key]);
-        Self { store: prepared.store.clone(), own, due: None, warning: None }
+        Self {
+            store: prepared.store.clone(),
+            forgeries: prepared.forgeries(),
+            own,
+            due: None,
+            warning: None,
+        }
     }
 
     async fn poll(&mut self, parameters: &NetworkParameters) -> Option<String> {
         let is_due =
             self.due.is_none_or(|(at, epoch)| at <= Instant::now() || epoch != parameters.epoch);
         // The last result stays during a database outage, which other checks report.
-        if is_due && let Ok(warning) = self.describe(parameters).await {
-            let interval = if warning.is_some() { RECOUNT_INTERVAL } else { COUNT_INTERVAL };
+        if is_due && let Some(warning) = self.describe(parameters).await {
+            let interval = if warning.is_some() { RECHECK_INTERVAL } else { SEARCH_INTERVAL };
             self.due = Some((Instant::now() + interval, parameters.epoch));
             self.warning = warning;
         }
         self.warning.clone()
     }
 
-    async fn describe(&self, parameters: &NetworkParameters) -> Result<Option<String>, Error> {
+    /// Returns `None` if the vault cannot be read.
+    async fn describe(&self, parameters: &NetworkParameters) -> Option<Option<String>> {
         for former in &parameters.former_notaries {
             let notary = &former.identity;
-            // The vault cannot tell two notaries with one name apart.
-            if parameters.notary(&notary.name).is_some() {
+            if !self.has_genuine_state(notary).await? {
                 continue;
             }
-            let criteria = Criteria::Notaries(vec![notary.name.clone()]).and(self.own.clone());
-            let page = self.store.vault_query_up_to(&VaultQuery::new(criteria), 1).await?;
-            let Some(count) = page.total.filter(|count| *count > 0) else { continue };
-            let target = match parameters.current_successor(notary) {
-                Some(successor) => format!("its successor {}", successor.name),
-                None => "a successor, which the network operator has yet to add".to_owned(),
+            let last = parameters.retired_chain(notary).last();
+            let outlook = match last.and_then(|it| it.successor.as_ref()) {
+                Some(successor) if parameters.is_notary(successor) => {
+                    format!("cannot be spent until they move to its successor {}", successor.name)
+                }
+                Some(successor) => format!(
+                    "can never move, because its successor {} is distrusted; their issuers must \
+                     replace them",
+                    successor.name
+                ),
+                None => "cannot be spent until the network operator adds a successor".to_owned(),
             };
-            return Ok(Some(format!(
-                "{count} state(s) under the retired notary {} cannot be spent until they move to \
-                 {target}.",
+            return Some(Some(format!(
+                "States under the retired notary {} {outlook}.",
                 notary.name
             )));
         }
-        Ok(None)
+        Some(None)
+    }
+
+    async fn has_genuine_state(&self, notary: &Party) -> Option<bool> {
+        let criteria = Criteria::Notaries(vec![notary.name.clone()]).and(self.own.clone());
+        let mut query = VaultQuery::new(criteria);
+        query.page = PageRequest::first(PAGE_SIZE);
+        loop {
+            let page = self.store.vault_query(&query).await.ok()?;
+            // A later notary may have the same name.
+            for found in page.states.iter().filter(|it| it.state.state.notary == *notary) {
+                if !self.forgeries.contains(found.state.reference.tx).await.ok()? {
+                    return Some(true);
+                }
+            }
+            let Some(next) = page.next else { return Some(false) };
+            query.page.after = Some(next);
+        }
     }
 }

@@ -76,7 +76,7 @@ async fn state_moves_once_along_a_chain_of_successors() {
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client = a.client().await;
-    wait_for_warning(&client, "2 state(s) under the retired notary").await;
+    wait_for_warning(&client, "until they move to its successor O=Second").await;
     for (state, notary, reason) in
         [(spent, &second_keys, "was spent before"), (late, &third_keys, "is not the successor")]
     {
