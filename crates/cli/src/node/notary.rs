@@ -69,6 +69,8 @@ enum Command {
         /// invalid, so use this only if a thief has signed them
         #[arg(long)]
         stolen_key: bool,
+        #[command(flatten)]
+        timeout: MemberTimeout,
         /// The directory to write the history to
         #[arg(value_name = "DIR")]
         output: PathBuf,
@@ -145,8 +147,14 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             Ok(ExitCode::SUCCESS)
         }
         Command::Migrate(arguments) => migrate::run(arguments, node).await,
-        Command::Retire { abandon_vault, accept_missing_members, stolen_key, output } => {
-            let accepted = RetirementOptions { abandon_vault, accept_missing_members, stolen_key };
+        Command::Retire { abandon_vault, accept_missing_members, stolen_key, timeout, output } => {
+            let member_timeout = timeout.duration();
+            let accepted = RetirementOptions {
+                abandon_vault,
+                accept_missing_members,
+                stolen_key,
+                member_timeout,
+            };
             retire(node, &output, accepted).await
         }
         Command::Snapshot(command) => snapshot::run(command, node).await,

@@ -112,7 +112,10 @@ impl fmt::Display for MemberReport {
             _ if self.is_complete() => Ok(()),
             Some(failure) => write!(f, "; DID NOT RESPOND: {failure}"),
             None => {
-                write!(f, "; INCOMPLETE: the run was interrupted, or reached a time or size limit")
+                write!(
+                    f,
+                    "; INCOMPLETE: the run was interrupted, or reached --member-timeout or a limit"
+                )
             }
         }
     }

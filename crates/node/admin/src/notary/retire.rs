@@ -22,15 +22,13 @@ use quorate_storage::Error as StoreError;
 
 use super::collect::Collector;
 use super::migrate::{MigrationError, check_closed, check_sealable, is_sealed, seal};
-use super::{
-    DEFAULT_MEMBER_TIMEOUT, MemberReport, NotaryCommandError, members, without_other_workers,
-};
+use super::{MemberReport, NotaryCommandError, members, without_other_workers};
 
 /// How long another worker of a cluster has to respond that it is open.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The risks with which the operator lets a notary retire.
-#[derive(Debug, Clone, Copy, Default)]
+/// The risks with which the operator lets a notary retire, and how long it asks the members.
+#[derive(Debug, Clone, Copy)]
 pub struct RetirementOptions {
     /// The notary's own node has states, which are lost.
     pub abandon_vault: bool,
@@ -38,6 +36,8 @@ pub struct RetirementOptions {
     pub accept_missing_members: bool,
     /// Members hold signed transactions that the database lacks, and these become invalid.
     pub stolen_key: bool,
+    /// The time after which a member is asked for no further page.
+    pub member_timeout: Duration,
 }
 
 /// The reason why a notary's final history was not exported.
@@ -227,7 +227,7 @@ async fn compare_with_members(
     progress: OnProgress<'_>,
 ) -> Result<()> {
     let on_progress = |done: f64| progress("Asking the members (%)", (done * 100.0) as u64, 100);
-    let collector = Collector::new(node, spent, None, DEFAULT_MEMBER_TIMEOUT, &on_progress);
+    let collector = Collector::new(node, spent, None, accepted.member_timeout, &on_progress);
     let mut reports = collector.collect(names.into_iter().map(MemberReport::new).collect()).await?;
     reports.sort_by(|a, b| a.name.cmp(&b.name));
     let describe = |is_listed: fn(&MemberReport) -> bool| {

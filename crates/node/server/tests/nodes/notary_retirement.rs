@@ -33,8 +33,12 @@ use crate::notary_recovery::{command, commit};
 use crate::world::*;
 
 /// Most tests leave some members stopped.
-const WITHOUT_MEMBERS: RetirementOptions =
-    RetirementOptions { abandon_vault: false, accept_missing_members: true, stolen_key: false };
+const WITHOUT_MEMBERS: RetirementOptions = RetirementOptions {
+    abandon_vault: false,
+    accept_missing_members: true,
+    stolen_key: false,
+    member_timeout: notary::DEFAULT_MEMBER_TIMEOUT,
+};
 
 pub(crate) async fn retire(
     world: &TestNetwork,
@@ -372,7 +376,8 @@ async fn notary_does_not_retire_without_a_payment_that_it_has_lost(#[case] loss:
     let refused = retire(&world, "Notary", false).await.unwrap_err();
     assert_contains(&refused, "quorate notary recover");
     assert_contains(&refused, "O=PartyA");
-    let stolen = RetirementOptions { stolen_key: true, ..RetirementOptions::default() };
+    let stolen =
+        RetirementOptions { stolen_key: true, accept_missing_members: false, ..WITHOUT_MEMBERS };
     let refused = retire_accepting(&world, "Notary", stolen).await.unwrap_err();
     assert_contains(&refused, "--accept-missing-members");
     assert_contains(&refused, "O=PartyB");
