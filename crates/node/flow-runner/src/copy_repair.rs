@@ -188,10 +188,14 @@ impl CopyRepair {
     /// Runs for ever. Cancellation-safe, because each step is one commit.
     pub async fn run(self) {
         let mut all_responded_at = Instant::now();
+        let mut last_error = String::new();
         loop {
             let pause = self.step(&mut all_responded_at).await.unwrap_or_else(|error| {
-                // The writer and the health check report a database outage.
-                tracing::debug!(error = error_chain(&error), "cannot check the workers' copies");
+                let error = error_chain(&error);
+                if error != last_error {
+                    tracing::warn!(error, "cannot check the workers' copies");
+                    last_error = error;
+                }
                 POLL_INTERVAL
             });
             sleep(pause).await;
@@ -255,6 +259,11 @@ impl CopyRepair {
                     Some(Repair { phase: Phase::Scanning { after: Some(*last) }, ..repair })
                 }
             };
+        }
+        if stored.is_confirmed && !have_all_responded {
+            let silent = notary.others.iter().filter(|it| !responses.contains_key(it));
+            let workers = Vec::from_iter(silent.map(ToString::to_string)).join("; ");
+            tracing::warn!(workers, "workers do not report their copies");
         }
         if state == stored {
             return Ok(POLL_INTERVAL);

@@ -381,6 +381,8 @@ async fn copy_of_a_removed_worker_is_replaced_despite_a_backchain() {
     pay(&client, "1", "PartyA").await.unwrap();
     assert!(has_transaction(&third, tx).await);
     third.stop().await;
+    // The first request may have been queued for it too.
+    crate::ledger_recovery::edit_database(&world, "Third", "DELETE FROM distributions").await;
 
     let aside = tempfile::tempdir().unwrap();
     for node in ["Second", "Third"] {
