@@ -503,6 +503,9 @@ class FormerNotary(TypedDict):
     """A retired notary, whose signature is valid only for the transactions in its final history."""
     identity: Party
     history: Hash
+    transactions: int
+    validating: bool
+    successor: NotRequired[Party | None]
 
 class Group(TypedDict):
     """One group in the result of an aggregate query. Groups are sorted by key, with nulls last."""

@@ -442,6 +442,9 @@ export interface FlowUpdates {
 export interface FormerNotary {
   identity: Party;
   history: Hash;
+  transactions: Int64;
+  validating: boolean;
+  successor?: Party | null;
 }
 
 /** One group in the result of an aggregate query. Groups are sorted by key, with nulls last. */
