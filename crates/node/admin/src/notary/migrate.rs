@@ -155,10 +155,10 @@ pub async fn migrate(
         let snapshot = SnapshotWriter::create(output, &keys)?;
         let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
         if !is_sealed(&spent).await? {
-            check_sealable(&node, &spent, &seal_file).await?;
             if !node.prepared.store.vault_query(&VaultQuery::default()).await?.states.is_empty() {
                 return Err(MigrationError::VaultNotEmpty);
             }
+            check_sealable(&node, &spent, &seal_file).await?;
             seal(&node, &spent).await?;
         }
         let exported = export(&spent, &seal_file, snapshot, progress).await;

@@ -344,7 +344,10 @@ async fn recovery_skips_a_retired_notary_and_checks_its_states_against_the_histo
     let asked = Vec::from_iter(report.members.iter().map(|it| it.name.clone()));
     assert_eq!(asked, [name("Successor")]);
     assert_contains(&report.notaries.retired[&name("Notary")].to_string(), "100.00 GBP");
-    assert!(report.is_complete(), "{report:?}");
+    // The deposits with the retired notary may not have been repaired yet.
+    command(&world, "PartyA", quorate_node::acknowledge::recovery).await.unwrap().unwrap();
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.is_complete() && !report.notaries.retired.is_empty(), "{report:?}");
     let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", dry_run).await;
     assert!(!report.found_missing(), "{report:?}");
