@@ -25,7 +25,7 @@ use crate::module_query::ModuleChunk;
 use crate::notary_evidence::EvidenceQuery;
 use crate::notary_queries::{FindCopies, GetReport, IsOpen, IsServing, Report, StatusQuery};
 use crate::peer_queries::{self, PeerQuery, Ping, QueryError, Reply, decode_reply};
-use crate::witness::WitnessQuery;
+use crate::witness::{KeepRetirement, WitnessQuery};
 
 type Decoder = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
@@ -145,6 +145,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         reply::<IsOpen>(true),
         query::<FindCopies>(vec![id, parent]),
         reply::<FindCopies>((([8_u8; 16], 1_i64), Some(hash), vec![0_u8, 2])),
+        query::<KeepRetirement>(vec![6_u8]),
+        reply::<KeepRetirement>(()),
     ]
 });
 

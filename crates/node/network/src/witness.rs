@@ -9,6 +9,9 @@
 //! A worker of a notary cluster recovers from a rollback by reading the ordering channel. Its
 //! witness also has the length of the notary's history, which shows if the channel has lost spends.
 //!
+//! A notary that retires leaves a *retirement witness* with the members. It stops any copy of the
+//! notary that is started later, whose signatures would become invalid (decision 0056).
+//!
 //! The identity key may be in an HSM, so it only certifies one temporary key per lease term, which
 //! signs the positions. A peer can withhold a witness or return an old one, but cannot forge one.
 //! Comparing a position with the database, and the quarantine, are left to `quorate-storage`.
@@ -44,6 +47,10 @@ use super::router::MessageRouter;
 /// The prefixes of the signed messages, which no other use of these keys shares.
 const KEY_DOMAIN: &[u8] = b"Quorate witness key v1\0";
 const POSITIONS_DOMAIN: &[u8] = b"Quorate witness positions v1\0";
+const RETIREMENT_MESSAGE: &[u8] = b"Quorate notary retirement v1\0";
+
+/// How the reason for a quarantine names a witness. The holder's name follows.
+const WITNESS_SOURCE: &str = "the witness that";
 
 /// How long an instance waits for members, and for its HSM, before it starts to send.
 const SURVEY_WAIT: Duration = Duration::from_secs(1);
@@ -53,8 +60,9 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Maximum number of members that a survey asks at a time.
 const SURVEY_CONCURRENCY: usize = 64;
-/// Maximum number of witnesses that one member returns in a survey: two for each worker.
-const MAX_SURVEY_WITNESSES: usize = 32;
+/// Maximum number of witnesses that one member returns in a survey: two for each worker, and a
+/// retirement witness.
+const MAX_SURVEY_WITNESSES: usize = 33;
 /// The poll interval while a survey waits for a firewall bridge to connect.
 const BRIDGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay before retrying after the database or the HSM has failed.
@@ -73,7 +81,7 @@ struct Positions {
     pages: u64,
 }
 
-#[derive(BorshSerialize, BorshDeserialize)]
+#[derive(Clone, BorshSerialize, BorshDeserialize)]
 struct SignedPositions {
     key: PublicKey,
     /// The identity key's signature on `key`.
@@ -86,7 +94,68 @@ struct SignedPositions {
 /// The wire format of a witness. It is opaque to the peer that stores it.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Witness {
-    V1(SignedPositions),
+    V1(Box<SignedPositions>),
+    /// The signature of a retired notary's key on [`RETIREMENT_MESSAGE`].
+    Retirement(Signature),
+}
+
+/// Asks a member to keep the retirement witness of the caller's notary.
+#[derive(Clone, BorshSerialize, BorshDeserialize)]
+pub struct KeepRetirement(Vec<u8>);
+
+impl KeepRetirement {
+    /// Signs the witness with the notary's key, which may block on an HSM.
+    pub fn sign(notary: &SigningKey) -> Result<Self, quorate_identity::SigningError> {
+        Ok(Self(encode(&[], &Witness::Retirement(notary.sign(RETIREMENT_MESSAGE)?))))
+    }
+}
+
+impl PeerQuery for KeepRetirement {
+    const NAME: &'static str = "notary-retirement";
+    const MAX_RESPONSE_BYTES: usize = 0;
+    type Response = ();
+}
+
+fn is_retirement(witness: &[u8], notary: &PublicKey) -> bool {
+    let Ok(Witness::Retirement(signature)) = borsh::from_slice(witness) else { return false };
+    notary.verify(RETIREMENT_MESSAGE, &signature).is_ok()
+}
+
+/// Returns the key of the current notary of which `node` is a worker.
+fn notary_key(network: &NetworkSnapshot, node: &X500Name) -> Option<PublicKey> {
+    let mut notaries = network.notaries().iter().map(|it| &it.identity);
+    notaries.find(|it| network.can_act_for(node, &it.name)).map(|it| it.owning_key.clone())
+}
+
+fn retirement_setting(notary: &PublicKey) -> String {
+    format!("retirementWitness {notary}")
+}
+
+async fn retirement_witness(
+    store: &Store,
+    notary: Option<PublicKey>,
+) -> Result<Option<Vec<u8>>, StoreError> {
+    let Some(notary) = notary else { return Ok(None) };
+    let stored = store.setting(&retirement_setting(&notary)).await?;
+    Ok(stored.and_then(|json| serde_json::from_str(&json).ok()))
+}
+
+async fn keep_retirement(
+    store: Store,
+    notary: Option<PublicKey>,
+    KeepRetirement(witness): KeepRetirement,
+) -> Result<(), QueryFailure> {
+    let Some(notary) = notary.filter(|key| is_retirement(&witness, key)) else {
+        return Err(QueryFailure::refused("the caller's notary has not signed this witness"));
+    };
+    let value = serde_json::json!(witness).to_string();
+    Ok(store.acknowledge(&[(&retirement_setting(&notary), Some(value))]).await?)
+}
+
+/// Returns whether a peer's witness has caused a quarantine with this reason. Unlike a high-water
+/// mark, a thief of the node's key can forge that evidence.
+pub fn has_caused_quarantine(reason: &str) -> bool {
+    reason.starts_with(&format!("according to {WITNESS_SOURCE} "))
 }
 
 fn encode(domain: &[u8], value: &impl BorshSerialize) -> Vec<u8> {
@@ -117,14 +186,14 @@ impl TermKey {
             signature: self.pair.sign(&encode(POSITIONS_DOMAIN, positions)),
             positions: positions.clone(),
         };
-        encode(&[], &Witness::V1(signed))
+        encode(&[], &Witness::V1(Box::new(signed)))
     }
 }
 
 /// Returns the positions in a witness, if the holder of `identity` has signed it.
 fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
-    let Witness::V1(signed) = borsh::from_slice(witness).ok()?;
-    let SignedPositions { key, certificate, positions, signature } = signed;
+    let Witness::V1(signed) = borsh::from_slice(witness).ok()? else { return None };
+    let SignedPositions { key, certificate, positions, signature } = *signed;
     identity.verify(&encode(KEY_DOMAIN, &key), &certificate).ok()?;
     key.verify(&encode(POSITIONS_DOMAIN, &positions), &signature).ok()?;
     Some(positions)
@@ -168,21 +237,30 @@ pub fn keep_status_witness(worker: &X500Name, witness: &[u8]) -> UnitOfWork {
     UnitOfWork::setting(status_setting(worker), Some(serde_json::json!(witness).to_string()))
 }
 
-/// Responds to the surveys of other members.
+/// Responds to the surveys of other members, and keeps retirement witnesses.
 pub fn serve(
     router: &mut QueryRouter,
     store: &Store,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
+    router.register({
+        let store = store.clone();
+        let network = network.clone();
+        move |peer: X500Name, query: KeepRetirement| {
+            keep_retirement(store.clone(), notary_key(&network.borrow(), &peer), query)
+        }
+    });
     let store = store.clone();
     let network = network.clone();
     router.register(move |peer: X500Name, _: WitnessQuery| {
         let store = store.clone();
+        let notary = notary_key(&network.borrow(), &peer);
         let workers = fellow_workers(&network.borrow(), &peer);
         let mut nodes = vec![peer];
         nodes.extend(workers.into_iter().take(MAX_SURVEY_WITNESSES / 2 - 1));
         async move {
-            let mut witnesses = Vec::new();
+            let retirement = retirement_witness(&store, notary).await?;
+            let mut witnesses = Vec::from_iter(retirement.map(|it| (nodes[0].clone(), it)));
             for node in nodes {
                 let of_status = status_witness(&store, &node).await?;
                 witnesses.extend(of_status.map(|witness| (node.clone(), witness)));
@@ -232,6 +310,8 @@ pub struct WitnessContext {
     pub shared: Option<(Store, PositionWatch)>,
     /// Set on a worker of a notary cluster.
     pub history: Option<WitnessedHistory>,
+    /// The key of the node's notary, unless it has none or is closed.
+    pub open_notary: Option<PublicKey>,
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
     /// The signal through which a rollback stops all services of the active instance.
     pub shutdown: Shutdown,
@@ -388,6 +468,10 @@ impl Witnesses {
                 Vec::new()
             });
             for (signer, witness) in witnesses.into_iter().take(MAX_SURVEY_WITNESSES) {
+                if self.check_not_retired(member, &witness).is_err() {
+                    // Messages must stay blocked until the instance has stopped.
+                    std::future::pending::<()>().await;
+                }
                 let is_own = signer == *own_name;
                 let Some(party) = network.party(&signer) else {
                     continue;
@@ -395,7 +479,7 @@ impl Witnesses {
                 let authentic = authenticate(&witness, &party.owning_key);
                 let Some(mut positions) = authentic.filter(|_| is_own || workers.contains(&signer))
                 else {
-                    log_invalid(member);
+                    log_invalid(member, &witness);
                     continue;
                 };
                 // Another worker has only the shared database or the history in common with this one.
@@ -409,13 +493,25 @@ impl Witnesses {
         self.cleared.send_replace(true);
     }
 
+    /// Stops the instance if `witness` shows that its notary has retired.
+    fn check_not_retired(&self, peer: &X500Name, witness: &[u8]) -> Result<(), QueueError> {
+        if !self.context.open_notary.as_ref().is_some_and(|key| is_retirement(witness, key)) {
+            return Ok(());
+        }
+        tracing::error!(%peer, "a member has proof that this notary has retired; to export this \
+            copy's history, start it with notary.closed = true");
+        let failure = CommitError::Fenced(Arc::new(StoreError::NotarySealed));
+        self.context.shutdown.fail(Arc::new(failure));
+        Err(QueueError::new("this notary has retired"))
+    }
+
     /// Checks that the databases contain the commits that `peer` has witnessed. Otherwise they are
     /// quarantined, and the instance stops serving.
     async fn verify(&self, peer: &X500Name, positions: &Positions) -> Result<(), QueueError> {
         if let Some(history) = &self.context.history {
             history.require(positions.pages);
         }
-        let source = format!("the witness that {peer} holds");
+        let source = format!("{WITNESS_SOURCE} {peer} holds");
         let shared = self.context.shared.as_ref().zip(positions.shared.as_ref());
         let own = Some(&self.context.own).zip(positions.own.as_ref());
         // Check both, so that the operator learns of both rollbacks at once.
@@ -445,8 +541,11 @@ async fn wait_for_bridge(messaging: &Handle) {
     }
 }
 
-fn log_invalid(peer: &X500Name) {
-    tracing::warn!(%peer, "ignoring a witness that this node has not signed");
+fn log_invalid(peer: &X500Name, witness: &[u8]) {
+    // A closed worker expects retirement witnesses.
+    if !matches!(borsh::from_slice(witness), Ok(Witness::Retirement(_))) {
+        tracing::warn!(%peer, "ignoring a witness that this node has not signed");
+    }
 }
 
 impl OutboundQueue for Witnesses {
@@ -502,10 +601,11 @@ impl OutboundQueue for Witnesses {
             let Some(witness) = witness else {
                 return Ok(());
             };
+            self.check_not_retired(&peer, &witness)?;
             match authenticate(&witness, self.context.identity.public()) {
                 Some(positions) => self.verify(&peer, &positions).await,
                 None => {
-                    log_invalid(&peer);
+                    log_invalid(&peer, &witness);
                     Ok(())
                 }
             }
@@ -536,7 +636,13 @@ impl Inbound for Witnesses {
             if self.context.network.borrow().node(&peer).is_none() {
                 return Ok(None);
             }
-            self.context.own.0.witness(&peer).await.map_err(|error| {
+            let store = &self.context.own.0;
+            let notary = notary_key(&self.context.network.borrow(), &peer);
+            let stored = match retirement_witness(store, notary).await {
+                Ok(None) => store.witness(&peer).await,
+                retirement => retirement,
+            };
+            stored.map_err(|error| {
                 let error = error_chain(&error);
                 tracing::warn!(%peer, error, "cannot read a peer's witness; the peer will retry");
                 DeliveryError::temporary(

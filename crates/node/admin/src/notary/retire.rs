@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use quorate_identity::{SigningError, X500Name};
 use quorate_ledger::notary_history::{Exporter, Index, PAGE_ENTRIES};
 use quorate_ledger::vault::VaultQuery;
@@ -16,16 +17,22 @@ use quorate_node::seal::{RETIRED_FILE, SealFile};
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
 use quorate_node_network::notary_history::{Export, HistoryError, write_part};
 use quorate_node_network::notary_queries::IsOpen;
+use quorate_node_network::witness::{KeepRetirement, has_caused_quarantine};
 use quorate_notary::cluster::snapshot::{OnProgress, SnapshotError, complete_checkpoint};
-use quorate_runtime::tasks::{TaskFailure, blocking};
+use quorate_runtime::tasks::{TaskFailure, blocking, error_chain};
 use quorate_storage::Error as StoreError;
 
-use super::collect::Collector;
+use super::collect::{Collector, MAX_CONCURRENT_MEMBERS};
 use super::migrate::{MigrationError, check_closed, check_sealable, is_sealed, seal};
 use super::{MemberReport, NotaryCommandError, members, without_other_workers};
 
-/// How long another worker of a cluster has to respond that it is open.
-const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long another node has to respond to a single query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const RECOVERY_REMEDY: &str =
+    "stop the notary, run `quorate notary recover` and `quorate notary resume`, and start it again";
+const WORKER_REMEDY: &str = "start a worker that has not retired with notary.closed = true, wait \
+    until it has caught up, and export its history";
 
 /// The risks with which the operator lets a notary retire, and how long it asks the members.
 #[derive(Debug, Clone, Copy)]
@@ -75,6 +82,13 @@ pub enum RetirementError {
          --accept-missing-members:\n{0}"
     )]
     MissingMembers(String),
+    /// A peer's witness has quarantined the database. Either it was restored, or the key is stolen.
+    #[error(
+        "a member's witness has quarantined the database. If it was restored, finish `quorate \
+         notary recover` and `quorate notary resume` first. If a thief has the notary's key, do \
+         NOT recover, because that would import the forgeries; pass --stolen-key"
+    )]
+    Disputed,
     /// Another worker of the cluster may still sign.
     #[error(
         "the worker {0} is still open, and what it signs would become invalid; stop all workers first"
@@ -90,7 +104,7 @@ pub enum RetirementError {
     #[error(transparent)]
     Seal(#[from] MigrationError),
     /// The worker's replica is incomplete or disputed.
-    #[error("this worker's history cannot be used; keep it stopped, and use the other workers")]
+    #[error("this worker's history cannot be used; check that this is its real base directory")]
     Replica(#[from] SnapshotError),
     /// The node cannot be opened, or the cluster's worker is running.
     #[error(transparent)]
@@ -126,7 +140,14 @@ pub async fn retire(
     let node = Box::pin(OfflineNode::open(options)).await.map_err(RecoveryError::from)?;
     let spent = node.prepared.spent_states().ok_or(RetirementError::NotANotary)?;
     let result = Box::pin(async {
-        check_closed(&node, &spent).await?;
+        let quarantine = spent.store.quarantine_status().await?;
+        let is_disputed = quarantine.is_some_and(|reason| has_caused_quarantine(&reason))
+            && node.prepared.configuration.notary_ordering().is_none();
+        if !is_disputed {
+            check_closed(&node, &spent).await?;
+        } else if !accepted.stolen_key {
+            return Err(RetirementError::Disputed);
+        }
         let unconsumed = VaultQuery::default();
         let vault = node.prepared.store.vault_query(&unconsumed).await?;
         if !accepted.abandon_vault && !vault.states.is_empty() {
@@ -137,6 +158,9 @@ pub async fn retire(
             .map_err(|error| RetirementError::Write(output.to_owned(), error))?;
         let index = match node.prepared.configuration.notary_ordering() {
             Some(_) => retire_worker(&node, &spent, output, accepted, progress).await?,
+            None if is_disputed => {
+                retire_disputed(&node, &spent, output, accepted, progress).await?
+            }
             None => retire_database(&node, &spent, output, accepted, progress).await?,
         };
         Export::finish(output, &index).map_err(RetirementError::from)
@@ -159,21 +183,59 @@ async fn retire_database(
     if seal_file.digest().is_some() {
         return Err(RetirementError::Migrated);
     }
-    if !is_sealed(spent).await? {
+    let was_sealed = is_sealed(spent).await?;
+    if !was_sealed {
         check_sealable(node, spent, &seal_file).await?;
-        let remedy = "stop the notary, run `quorate notary recover` and `quorate notary resume`, and start it again";
-        compare_with_members(node, spent, members(node, spent), accepted, remedy, progress).await?;
+    }
+    compare_with_members(node, spent, members(node, spent), accepted, RECOVERY_REMEDY, progress)
+        .await?;
+    if !was_sealed {
         seal(node, spent).await?;
     }
-    seal_file
-        .create()
-        .map_err(|error| RetirementError::Write(seal_file.path().to_owned(), error))?;
+    create_seal_file(&seal_file)?;
+    announce(node, spent).await?;
     let index = write_pages(spent, output, progress).await?;
     // A failover of the database may have lost commits meanwhile.
     if !is_sealed(spent).await? {
         return Err(StoreError::NotaryNotSealed.into());
     }
     Ok(index)
+}
+
+/// Exports a database that a thief's witness has quarantined. It cannot be sealed, but it commits
+/// nothing, and the seal file prevents its recovery.
+async fn retire_disputed(
+    node: &OfflineNode,
+    spent: &SpentStates<'_>,
+    output: &Path,
+    accepted: RetirementOptions,
+    progress: OnProgress<'_>,
+) -> Result<Index> {
+    compare_with_members(node, spent, members(node, spent), accepted, RECOVERY_REMEDY, progress)
+        .await?;
+    create_seal_file(&SealFile::of(&node.prepared.configuration.base_directory))?;
+    announce(node, spent).await?;
+    write_pages(spent, output, progress).await
+}
+
+fn create_seal_file(file: &SealFile) -> Result<()> {
+    file.create().map_err(|error| RetirementError::Write(file.path().to_owned(), error))
+}
+
+/// Leaves a retirement witness with the members. One is enough to stop a copy of the notary.
+async fn announce(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
+    let key = spent.notary.key().clone();
+    let query = &blocking("sign a retirement", move || KeepRetirement::sign(&key)).await??;
+    let mut members = without_other_workers(node, spent);
+    members.retain(|member| *member != node.prepared.configuration.my_legal_name);
+    let send = async |member: X500Name| {
+        if let Err(error) = node.peers().ask(&member, query.clone(), QUERY_TIMEOUT).await {
+            let error = error_chain(&error);
+            tracing::warn!(%member, error, "a member has not stored the notary's retirement");
+        }
+    };
+    futures::stream::iter(members).for_each_concurrent(MAX_CONCURRENT_MEMBERS, send).await;
+    Ok(())
 }
 
 /// A worker signs only what it has stored, so its history covers all of its own signatures.
@@ -189,14 +251,13 @@ async fn retire_worker(
         spent.store.verify().await?;
         complete_checkpoint(&spent.store.notary_replica().await?, &configuration.my_legal_name)?;
         let marker = configuration.base_directory.join(RETIRED_FILE);
-        if !marker.exists() {
-            check_no_open_worker(node, spent).await?;
-            let members = without_other_workers(node, spent);
-            let remedy = "start the workers until they have the same digest, and stop them again";
-            compare_with_members(node, spent, members, accepted, remedy, progress).await?;
-        }
+        // A repeated export is checked too, because another worker may have signed meanwhile.
+        check_no_open_worker(node, spent).await?;
+        let members = without_other_workers(node, spent);
+        compare_with_members(node, spent, members, accepted, WORKER_REMEDY, progress).await?;
         let written = quorate_node_network::map::files::write_public(&marker, &[]);
         written.map_err(|error| RetirementError::Write(marker, error))?;
+        announce(node, spent).await?;
         let mut index = write_pages(spent, output, progress).await?;
         let workers = node.prepared.network.borrow().serving_nodes(spent.notary.name());
         index.cluster = Some(Exporter { worker: configuration.my_legal_name.clone(), workers });
@@ -209,7 +270,7 @@ async fn retire_worker(
 async fn check_no_open_worker(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
     let mut workers = node.prepared.network.borrow().serving_nodes(spent.notary.name());
     workers.retain(|worker| *worker != node.prepared.configuration.my_legal_name);
-    let asking = workers.iter().map(|worker| node.peers().ask(worker, IsOpen, WORKER_TIMEOUT));
+    let asking = workers.iter().map(|worker| node.peers().ask(worker, IsOpen, QUERY_TIMEOUT));
     let responses = futures::future::join_all(asking).await;
     match workers.into_iter().zip(responses).find(|(_, is_open)| matches!(is_open, Ok(true))) {
         Some((worker, _)) => Err(RetirementError::OpenWorker(Box::new(worker))),

@@ -442,7 +442,10 @@ impl<'a> Startup<'a> {
         let options = prepared.messaging_options()?;
         let notary_store = prepared.notary_database.as_ref().map(|shared| &shared.store);
         let cluster = self.notary_worker.get().zip(prepared.configuration.notary_ordering());
+        let is_closed = prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
+        let notary = prepared.spent_states().map(|spent| spent.notary.party().owning_key);
         let witnesses = Witnesses::new(WitnessContext {
+            open_notary: notary.filter(|_| !is_closed),
             router: router.clone(),
             identity: prepared.keys.legal_identity().key().clone(),
             own: (prepared.store.clone(), self.writer.position()),
@@ -458,7 +461,6 @@ impl<'a> Startup<'a> {
         // Probes are not delayed, because they would occupy the slots that witness queries need.
         let cleared = witnesses.cleared();
         let worker = self.notary_worker.get().map(Worker::status);
-        let is_closed = prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
         notary_availability::serve(&mut queries, move || {
             let is_signing = |it: &watch::Receiver<WorkerStatus>| it.borrow().not_serving.is_none();
             !is_closed && *cleared.borrow() && worker.as_ref().is_none_or(is_signing)

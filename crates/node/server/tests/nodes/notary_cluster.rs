@@ -150,6 +150,10 @@ async fn stopped_worker_retires_with_its_history_and_never_starts_again() {
     let history = retire(world, "One", false).await.unwrap();
     assert_eq!(history.index().transactions, 1);
     assert_eq!(history.index().cluster.as_ref().unwrap().workers.len(), 3);
+    // A repeated export asks the members again.
+    let loss = "DELETE FROM notary_states";
+    crate::ledger_recovery::edit_database(world, "One", loss).await;
+    assert_contains(&retire(world, "One", false).await.unwrap_err(), "its database lacks");
     stop_all(members).await;
     let configuration = load_configuration(&world.directory("One"));
     let refused = quorate_node::seal::check_not_migrated(&configuration);

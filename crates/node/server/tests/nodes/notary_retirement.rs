@@ -1,5 +1,6 @@
 //! Tests that the key of a retired notary cannot add history.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,15 +22,15 @@ use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
 use quorate_runtime::Shutdown;
 use quorate_storage::UnitOfWork;
-use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use quorate_testkit::{assert_contains, directory};
 use rstest::rstest;
 use serde_json::json;
 
 use crate::ledger_recovery::{edit_database, recover};
 use crate::map_server::{Fault, MapServer};
 use crate::map_service::{keys_in, wait_for_warning};
-use crate::notary_recovery::{command, commit};
+use crate::notary_recovery::{command, commit, launch_unhealthy};
 use crate::world::*;
 
 /// Most tests leave some members stopped.
@@ -391,4 +392,51 @@ async fn notary_does_not_retire_without_a_payment_that_it_has_lost(#[case] loss:
     retire_accepting(&world, "Notary", stolen).await.unwrap();
     notary.stopped().await.unwrap();
     stop_all([a, b]).await;
+}
+
+/// Returns a copy of a stopped notary's directory, as a snapshot of its machine has it.
+fn snapshot(world: &TestNetwork) -> PathBuf {
+    let copy = world.directory("snapshot");
+    directory::copy(&world.directory("Notary"), &copy).unwrap();
+    copy
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_of_a_retired_notary_does_not_sign() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    notary.stop().await;
+    let copy = snapshot(&world);
+    let notary = world.start("Notary").await;
+    retire(&world, "Notary", false).await.unwrap();
+    notary.stopped().await.unwrap();
+
+    let revived = world.launch("Notary", &copy, world.apps("Notary")).await.unwrap();
+    let Err(error) = revived.wait_until_active().await else { panic!("the copy signs") };
+    assert_contains(&error, "never signs again");
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn witness_of_a_thief_does_not_block_the_retirement() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    pay(&client, "10", "PartyA").await.unwrap();
+    notary.stop().await;
+    let copy = snapshot(&world);
+    let thief = world.launch("Notary", &copy, world.apps("Notary")).await.unwrap();
+    let thief = thief.wait_until_active().await.unwrap();
+    pay(&client, "10", "PartyA").await.unwrap();
+    thief.stop().await;
+    launch_unhealthy(&world, "Notary", "quorate notary recover").await.stop().await;
+
+    assert_contains(&retire(&world, "Notary", false).await.unwrap_err(), "--stolen-key");
+    let stolen = RetirementOptions { stolen_key: true, ..WITHOUT_MEMBERS };
+    for _ in 0..2 {
+        let history = retire_accepting(&world, "Notary", stolen).await.unwrap();
+        assert_eq!(history.index().transactions, 1);
+    }
+    a.stop().await;
 }
