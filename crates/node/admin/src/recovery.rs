@@ -389,8 +389,10 @@ async fn recover(
         let since = findings.unread_since.unwrap_or(now);
         // A database that was never restored has lost no client id and no repair mark.
         let is_restored = findings.unread_since.is_some() || restore::is_reset(store).await?;
-        findings.unread_since =
-            (is_restored && !report.deposits.failures.is_empty()).then_some(since);
+        // The deposits with a worker that has left or lost them can never be read.
+        let deposits = &report.deposits;
+        let is_unread = !deposits.failures.is_empty() || !deposits.unrepaired.is_empty();
+        findings.unread_since = (is_restored && is_unread).then_some(since);
         findings.reported_forgeries = Some(report.notaries.forgeries.extent(node));
         findings.held = report.held.keys().copied().collect();
         let mut unit = findings.into_unit();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::vault::Cursor;
-use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TxId};
+use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TransactionState, TxId};
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, OfflineNode};
 use quorate_node_flow_runner::forgeries::Forgeries;
@@ -139,22 +139,13 @@ impl Comparison<'_> {
             Ok(forged) => self.forged = forged,
             Err(error) => self.report.failures.push((first.identity.name, error_chain(&error))),
         }
-        let relevance = restore::relevance(self.node);
         for id in self.forged.clone() {
             let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { continue };
             let mut inputs = stored.transaction.wire().inputs().to_vec();
             inputs.retain(|input| stored.is_final && !self.forged.contains(&input.tx));
             for page in inputs.chunks(TRANSACTIONS_PER_PAGE as usize) {
                 for (input, state) in store.states(page).await? {
-                    let is_retired =
-                        network.borrow().parameters().former_notary(&state.notary).is_some();
-                    if is_retired
-                        && relevance.is_relevant(&state.participants)
-                        && self.consumers(&state.notary, &[input]).await.is_empty()
-                    {
-                        self.report.forgeries.movable.add(input);
-                        self.report.forgeries.movable_totals.add(self.node, &state);
-                    }
+                    self.report_if_movable(input, &state).await;
                 }
             }
         }
@@ -185,7 +176,47 @@ impl Comparison<'_> {
                 Vec::from_iter(page.filter_map(|(state, at)| is_new(at).then_some(state)));
             let recoverable = self.report_recoverable(&lost).await?;
             lost.retain(|state| !recoverable.contains(state));
+            let lost = Box::pin(self.without_false_conflicts(lost)).await?;
             self.report_lost(store, &lost).await?;
+        }
+    }
+
+    /// Removes the states that their retired notary has never recorded as spent. A thief of its key
+    /// has signed their conflicts. They are reported as movable, unless they have moved.
+    async fn without_false_conflicts(
+        &mut self,
+        mut states: Vec<StateRef>,
+    ) -> Result<Vec<StateRef>, RecoveryError> {
+        let network = self.network();
+        if network.parameters().former_notaries.is_empty() {
+            return Ok(states);
+        }
+        let mut unspent = BTreeSet::new();
+        for page in states.chunks(TRANSACTIONS_PER_PAGE as usize) {
+            for (reference, state) in self.node.prepared.store.states(page).await? {
+                let Some(former) = network.parameters().former_notary(&state.notary) else {
+                    continue;
+                };
+                let spent = network.notary_histories().consumers(former, &[reference]).await;
+                if spent.is_ok_and(|spent| spent.is_empty()) {
+                    unspent.insert(reference);
+                    self.report_if_movable(reference, &state).await;
+                }
+            }
+        }
+        states.retain(|state| !unspent.contains(state));
+        Ok(states)
+    }
+
+    /// Reports a consumed state of this node if its notary has retired, and no notary has spent it.
+    async fn report_if_movable(&mut self, reference: StateRef, state: &TransactionState) {
+        let is_retired = self.network().parameters().former_notary(&state.notary).is_some();
+        if is_retired
+            && restore::relevance(self.node).is_relevant(&state.participants)
+            && self.consumers(&state.notary, &[reference]).await.is_empty()
+        {
+            self.report.forgeries.movable.add(reference);
+            self.report.forgeries.movable_totals.add(self.node, state);
         }
     }
 

@@ -245,3 +245,27 @@ async fn succession_becomes_a_forgery_if_a_longer_history_has_spent_its_state() 
     assert_contains(&pay(&client, "20", "PartyA").await.unwrap_err(), "descends from a forgery");
     stop_all([a, second]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_with_a_false_conflict_is_not_reported_as_lost() {
+    let (world, [a, first, second]) = owner_and_two_notaries(node_spec("PartyA")).await;
+    let genuine = coin(&a.client().await, "7").await;
+    a.stop().await;
+    let consumer = TxId::new(quorate_identity::SecureHash::sha256(b"invented by a thief"));
+    let store = connect_store(&world.directory("PartyA")).await;
+    commit(&store, UnitOfWork::consumed_elsewhere(vec![(genuine, consumer)])).await;
+    store.close().await;
+    retire_and_remove(&world, "Notary", first).await;
+
+    let predict = async || {
+        let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
+        let report = recover(&world, "PartyA", dry_run).await.notaries;
+        assert_eq!(report.spent_elsewhere.count, 0);
+        report.forgeries.movable.first
+    };
+    assert_eq!(predict().await, [genuine]);
+    let a = world.start("PartyA").await;
+    move_to(&a.client().await, genuine, "Second").await.unwrap();
+    assert_eq!(predict().await, []);
+    stop_all([a, second]).await;
+}
