@@ -186,7 +186,7 @@ pub(super) async fn is_validating(ctx: &Context, notary: &Party) -> Result<bool,
     let found = known.iter().find(|known| known.identity == *notary);
     found.map(|notary| notary.validating).ok_or_else(|| {
         FlowError::unknown(format_args!(
-            "notary '{}' (it is not in the network parameters)",
+            "notary '{}' (it has retired, or is not in the network parameters)",
             notary.name
         ))
     })

@@ -87,7 +87,7 @@ pub enum NotaryListError {
     /// A history does not belong to a notary that leaves or has left.
     #[error(
         "the history of {0} is not that of a notary that leaves this network; also remove that \
-         notary, and check that the history is from this network"
+         notary with all its workers, and check that the history is from this network"
     )]
     NotLeaving(Box<X500Name>),
     /// A worker of a cluster has not stopped for ever, so the histories may lack its transactions.
