@@ -24,6 +24,7 @@ use quorate_storage::Error as StoreError;
 
 use super::collect::{Collector, MAX_CONCURRENT_MEMBERS};
 use super::migrate::{MigrationError, check_closed, check_sealable, is_sealed, seal};
+use super::report::STARTED_SETTING;
 use super::{MemberReport, NotaryCommandError, members, without_other_workers};
 
 /// How long another node has to respond to a single query.
@@ -89,6 +90,18 @@ pub enum RetirementError {
          NOT recover, because that would import the forgeries; pass --stolen-key"
     )]
     Disputed,
+    /// The database has the transactions that members returned, whoever signed them.
+    #[error(
+        "`quorate notary recover` has started, and may have imported forgeries; restore a copy of \
+         the database from just before it, or finish the recovery"
+    )]
+    RecoveryStarted,
+    /// The notary has stopped, but these members have no retirement witness.
+    #[error(
+        "the notary is stopped, but members have not stored its retirement, so they would still \
+         use a copy of it; run the command again, or pass --accept-missing-members: {0}"
+    )]
+    NotAnnounced(String),
     /// Another worker of the cluster may still sign.
     #[error(
         "the worker {0} is still open, and what it signs would become invalid; stop all workers first"
@@ -187,13 +200,14 @@ async fn retire_database(
     if !was_sealed {
         check_sealable(node, spent, &seal_file).await?;
     }
-    compare_with_members(node, spent, members(node, spent), accepted, RECOVERY_REMEDY, progress)
-        .await?;
+    // The seal stops the other workers.
+    let asked = if was_sealed { without_other_workers(node, spent) } else { members(node, spent) };
+    compare_with_members(node, spent, asked, accepted, RECOVERY_REMEDY, progress).await?;
     if !was_sealed {
         seal(node, spent).await?;
     }
     create_seal_file(&seal_file)?;
-    announce(node, spent).await?;
+    announce(node, spent, accepted).await?;
     let index = write_pages(spent, output, progress).await?;
     // A failover of the database may have lost commits meanwhile.
     if !is_sealed(spent).await? {
@@ -211,10 +225,21 @@ async fn retire_disputed(
     accepted: RetirementOptions,
     progress: OnProgress<'_>,
 ) -> Result<Index> {
-    compare_with_members(node, spent, members(node, spent), accepted, RECOVERY_REMEDY, progress)
-        .await?;
-    create_seal_file(&SealFile::of(&node.prepared.configuration.base_directory))?;
-    announce(node, spent).await?;
+    let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
+    if seal_file.digest().is_some() {
+        return Err(RetirementError::Migrated);
+    }
+    if !spent.is_bound().await.map_err(RecoveryError::from)? {
+        // An emptied database, whose history would invalidate every transaction.
+        return Err(RetirementError::Disputed);
+    }
+    if spent.store.setting(STARTED_SETTING).await?.is_some() {
+        return Err(RetirementError::RecoveryStarted);
+    }
+    let members = without_other_workers(node, spent);
+    compare_with_members(node, spent, members, accepted, RECOVERY_REMEDY, progress).await?;
+    create_seal_file(&seal_file)?;
+    announce(node, spent, accepted).await?;
     write_pages(spent, output, progress).await
 }
 
@@ -222,19 +247,25 @@ fn create_seal_file(file: &SealFile) -> Result<()> {
     file.create().map_err(|error| RetirementError::Write(file.path().to_owned(), error))
 }
 
-/// Leaves a retirement witness with the members. One is enough to stop a copy of the notary.
-async fn announce(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
+/// Leaves a retirement witness with the members.
+async fn announce(
+    node: &OfflineNode,
+    spent: &SpentStates<'_>,
+    accepted: RetirementOptions,
+) -> Result<()> {
     let key = spent.notary.key().clone();
     let query = &blocking("sign a retirement", move || KeepRetirement::sign(&key)).await??;
     let mut members = without_other_workers(node, spent);
     members.retain(|member| *member != node.prepared.configuration.my_legal_name);
     let send = async |member: X500Name| {
-        if let Err(error) = node.peers().ask(&member, query.clone(), QUERY_TIMEOUT).await {
-            let error = error_chain(&error);
-            tracing::warn!(%member, error, "a member has not stored the notary's retirement");
-        }
+        let stored = node.peers().ask(&member, query.clone(), QUERY_TIMEOUT).await;
+        stored.err().map(|error| format!("{member}: {}", error_chain(&error)))
     };
-    futures::stream::iter(members).for_each_concurrent(MAX_CONCURRENT_MEMBERS, send).await;
+    let results = futures::stream::iter(members).map(send).buffered(MAX_CONCURRENT_MEMBERS);
+    let failures = Vec::from_iter(results.collect::<Vec<_>>().await.into_iter().flatten());
+    if !failures.is_empty() && !accepted.accept_missing_members {
+        return Err(RetirementError::NotAnnounced(failures.join("; ")));
+    }
     Ok(())
 }
 
@@ -257,7 +288,7 @@ async fn retire_worker(
         compare_with_members(node, spent, members, accepted, WORKER_REMEDY, progress).await?;
         let written = quorate_node_network::map::files::write_public(&marker, &[]);
         written.map_err(|error| RetirementError::Write(marker, error))?;
-        announce(node, spent).await?;
+        announce(node, spent, accepted).await?;
         let mut index = write_pages(spent, output, progress).await?;
         let workers = node.prepared.network.borrow().serving_nodes(spent.notary.name());
         index.cluster = Some(Exporter { worker: configuration.my_legal_name.clone(), workers });

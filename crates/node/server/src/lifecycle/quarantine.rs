@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_node_keys::describe_identity;
 use quorate_runtime::Tasks;
-use quorate_storage::{Error as StoreError, Protection, Store};
+use quorate_storage::{CommitError, Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
 
 use super::database::hold_connections;
@@ -134,6 +134,7 @@ impl PreparedNode {
         if matches!(*failure, NodeError::Quarantined { .. } | NodeError::LeaseNotRenewed { .. }) {
             return failure;
         }
+        let is_sealed = matches!(&*failure, NodeError::Commit(CommitError::Fenced(cause)) if matches!(**cause, StoreError::NotarySealed));
         match timeout(CHECK_TIMEOUT, self.verify_databases()).await {
             Ok(Err(
                 cause @ (NodeError::Quarantined { .. }
@@ -141,6 +142,8 @@ impl PreparedNode {
                 | NodeError::IdentityMismatch { .. }
                 | NodeError::NotaryMismatch { .. }),
             )) => Arc::new(cause),
+            // A member's retirement witness has stopped a copy whose database has no seal.
+            _ if is_sealed => Arc::new(NodeError::NotarySealed),
             _ => failure,
         }
     }

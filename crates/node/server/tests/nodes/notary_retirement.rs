@@ -412,13 +412,15 @@ async fn snapshot_of_a_retired_notary_does_not_sign() {
     notary.stopped().await.unwrap();
 
     let revived = world.launch("Notary", &copy, world.apps("Notary")).await.unwrap();
-    let Err(error) = revived.wait_until_active().await else { panic!("the copy signs") };
-    assert_contains(&error, "never signs again");
+    revived.wait_for_exit(TIMEOUT).await;
     a.stop().await;
 }
 
+#[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn witness_of_a_thief_does_not_block_the_retirement() {
+async fn thief_neither_blocks_the_retirement_nor_enters_the_history(
+    #[values(false, true)] is_recovered: bool,
+) {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = a.client().await;
@@ -434,6 +436,12 @@ async fn witness_of_a_thief_does_not_block_the_retirement() {
 
     assert_contains(&retire(&world, "Notary", false).await.unwrap_err(), "--stolen-key");
     let stolen = RetirementOptions { stolen_key: true, ..WITHOUT_MEMBERS };
+    if is_recovered {
+        crate::notary_recovery::recover(&world, "Notary", false).await;
+        let refused = retire_accepting(&world, "Notary", stolen).await.unwrap_err();
+        assert_contains(&refused, "may have imported forgeries");
+        return a.stop().await;
+    }
     for _ in 0..2 {
         let history = retire_accepting(&world, "Notary", stolen).await.unwrap();
         assert_eq!(history.index().transactions, 1);
