@@ -90,7 +90,7 @@ pub enum RetirementError {
          NOT recover, because that would import the forgeries; pass --stolen-key"
     )]
     Disputed,
-    /// The database has the transactions that members returned, whoever signed them.
+    /// The database has the transactions that members returned, which may include forgeries.
     #[error(
         "`quorate notary recover` has started, and may have imported forgeries; restore a copy of \
          the database from just before it, or finish the recovery"
