@@ -275,7 +275,8 @@ async fn apply(
     for name in &changes.distrusted_notaries {
         let former = old.former_notaries.iter().map(|it| &it.identity);
         let mut trusted = old.notaries.iter().map(|it| &it.identity).chain(former);
-        if !trusted.any(|it| it.name == *name && !new.is_or_was_notary(it)) {
+        let is_replaced = histories.iter().any(|index| index.notary.name == *name);
+        if !is_replaced && !trusted.any(|it| it.name == *name && !new.is_or_was_notary(it)) {
             return Err(Error::Invalid(format!(
                 "{name} is not a former notary; to distrust a current notary, also remove it"
             )));

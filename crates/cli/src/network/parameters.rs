@@ -44,7 +44,7 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         notary_history: Vec<PathBuf>,
         /// Distrust all signatures of this former notary, including past ones. This invalidates
-        /// every state that has ever used it
+        /// every state that has ever used it. With --notary-history, distrust only its earlier history
         #[arg(long, value_name = "NAME")]
         distrust_notary: Vec<X500Name>,
         /// Description of the change, for the operators who must accept it

@@ -100,9 +100,16 @@ pub enum NotaryListError {
     /// A history would replace a longer one.
     #[error(
         "the history of {0} is shorter than the one in the network parameters, so it would \
-         invalidate final transactions; leave it out"
+         invalidate final transactions; leave it out. If the one in the parameters is forged, also \
+         pass --distrust-notary with that name"
     )]
     ShorterHistory(Box<X500Name>),
+    /// A notary that is no cluster has several histories, so a copy of it has exported one.
+    #[error(
+        "{0} has several different histories, but is no cluster; confirm the digest with its \
+         operator, and pass only that history"
+    )]
+    ConflictingHistories(Box<X500Name>),
     /// A notary has the key of a former notary.
     #[error("the key of the notary {0} is retired for ever; remove it, and create a new notary")]
     RetiredKey(Box<X500Name>),
@@ -138,9 +145,12 @@ impl NetworkParameters {
         self.retired_chain(party).last()?.successor.as_ref().filter(|it| self.is_notary(it))
     }
 
-    /// Makes `notaries` the current notaries. A removed or former notary is dropped if its name is
-    /// `distrusted`. Otherwise it gets the longest of its `histories`, because the workers of a
-    /// cluster may have stopped at different blocks. It also gets a successor, if it has none.
+    /// Makes `notaries` the current notaries. A removed or former notary gets the longest of its
+    /// `histories`, because the workers of a cluster may have stopped at different blocks. It also
+    /// gets a successor, if it has none.
+    ///
+    /// A `distrusted` name is dropped. If one of the `histories` has that name, only the earlier
+    /// history is dropped, so that a shorter one can replace it.
     ///
     /// # Errors
     /// Returns a [`NotaryListError`], and then changes nothing.
@@ -161,10 +171,16 @@ impl NetworkParameters {
             {
                 return Err(NotaryListError::RetiredKey(name(&it.identity)));
             }
-            if distrusted.contains(&party.name) {
+            let is_distrusted = distrusted.contains(&party.name);
+            if is_distrusted && histories.iter().all(|index| index.notary.name != party.name) {
                 continue;
             }
             let given = Vec::from_iter(histories.iter().filter(|index| index.notary == *party));
+            if given.iter().any(|index| index.cluster.is_none())
+                && given.iter().any(|index| index.digest() != given[0].digest())
+            {
+                return Err(NotaryListError::ConflictingHistories(name(party)));
+            }
             let longest = given.iter().max_by_key(|index| index.transactions);
             former.push(match (self.former_notary(party), longest) {
                 (None, None) => return Err(NotaryListError::NoHistory(name(party))),
@@ -173,10 +189,15 @@ impl NetworkParameters {
                     FormerNotary::new(index, validating)
                 }
                 (Some(earlier), None) => earlier.clone(),
-                (Some(earlier), Some(index)) if index.transactions < earlier.transactions => {
+                (Some(earlier), Some(index))
+                    if index.transactions < earlier.transactions && !is_distrusted =>
+                {
                     return Err(NotaryListError::ShorterHistory(name(party)));
                 }
                 (Some(earlier), Some(index)) => {
+                    if is_distrusted {
+                        check_all_workers_retired(&given)?;
+                    }
                     let successor = earlier.successor.clone();
                     FormerNotary { successor, ..FormerNotary::new(index, validating) }
                 }

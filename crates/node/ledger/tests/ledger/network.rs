@@ -353,6 +353,16 @@ fn retired_notary_gets_one_suitable_successor_and_all_workers_histories() {
     let predecessors = |name| network.predecessors(&party("Old"), &party(name)).map(|it| it.len());
     assert_eq!(["Second", "Third", "Plain"].map(predecessors), [Some(1), Some(2), None]);
 
+    // A copy of a database notary has exported one of two histories.
+    let both = [history("Old", 7), history("Old", 8)];
+    let notaries = network.notaries.clone();
+    let refused = network.replace_notaries(notaries.clone(), &both, &[]);
+    assert!(matches!(refused, Err(NotaryListError::ConflictingHistories(_))));
+    // Distrust of a forged history keeps the notary and its successor.
+    network.replace_notaries(notaries, &[history("Old", 3)], &[party("Old").name]).unwrap();
+    assert_eq!(network.former_notaries[0].transactions, 3);
+    assert_eq!(network.former_notaries[0].successor, Some(party("Second")));
+
     // Nothing shows which states a distrusted successor has moved.
     distrusted.replace_notaries(vec![plain, third], &[], &[party("Second").name]).unwrap();
     assert_eq!(distrusted.current_successor(&party("Old")), None);
