@@ -40,6 +40,18 @@ pub enum BootstrapError {
     /// The directory omits a notary that has not retired, or provides one that has.
     #[error(transparent)]
     Notaries(#[from] NotaryListError),
+    /// A member was not in a notary's network map when it exported its final history.
+    #[error(
+        "the history of {notary} was exported without asking {member}, whose payments it may lack; \
+         copy the current additional-node-infos to the notary's base directory, and run `quorate \
+         notary retire` again"
+    )]
+    MemberNotAsked {
+        /// The retired notary.
+        notary: Box<X500Name>,
+        /// The first such member.
+        member: Box<X500Name>,
+    },
     /// The final history of a notary cannot be copied.
     #[error(transparent)]
     History(#[from] HistoryError),

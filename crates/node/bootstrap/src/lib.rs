@@ -143,6 +143,11 @@ pub fn bootstrap(
             || plan.nodes.iter().any(|node| node.notary_name() == Some(&notary.identity.name))
     });
     let trial = parameters.apply_options(options, remaining, now)?;
+    // A node that gets its keys in this run has no payments.
+    let with_keys = plan.nodes.iter().map(|node| node.name());
+    let with_keys = with_keys.filter(|name| matches!(existing[name], DirectoryContents::Keys(_)));
+    let earlier_members = Vec::from_iter(with_keys.chain(members.0.keys()));
+    histories::check_members(&options.notary_histories, &parameters, &earlier_members)?;
     sign(&trial, &ca)?;
     if let Some(proposal) = &options.proposal
         && proposal.update_deadline <= now

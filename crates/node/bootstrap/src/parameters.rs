@@ -7,6 +7,7 @@ use quorate_ledger::network::{
     NetworkError, NetworkParameters, NotaryInfo, ParametersUpdate, SignedNetworkParameters,
     SignedParametersUpdate,
 };
+use quorate_ledger::notary_history::Index;
 use quorate_ledger::{PLATFORM_VERSION, Timestamp};
 use quorate_node_network::map::files::read_parameters;
 use quorate_node_network::map::{
@@ -142,6 +143,12 @@ impl ExistingParameters {
         Ok(parameters)
     }
 
+    /// Returns whether the existing network parameters already name `history`.
+    pub(crate) fn has_history(&self, history: &Index) -> bool {
+        let former = self.newest.as_ref().and_then(|(_, it)| it.former_notary(&history.notary));
+        former.is_some_and(|former| former.history == history.digest())
+    }
+
     /// Returns the notaries listed in the existing network parameters.
     pub(crate) fn notaries(&self) -> &[NotaryInfo] {
         match &self.newest {
@@ -198,6 +205,7 @@ impl ExistingParameters {
                 present.chain(newest.former_notaries.iter().map(|former| &former.identity))
             })
             .filter(|notary| !desired.is_or_was_notary(notary))
+            .chain(options.notary_histories.iter().map(|history| &history.index().notary))
             .map(|notary| &notary.name)
             .collect();
         let distrusted = options.distrusted_notaries.iter();

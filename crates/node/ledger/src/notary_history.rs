@@ -8,7 +8,7 @@
 //!
 //! This module does no I/O. Decisions 0053 and 0056 in `docs/decisions` explain the design.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, SecureHash, SigningError, SigningKey, X500Name};
@@ -60,6 +60,9 @@ pub struct Index {
     pub transactions: u64,
     /// Set if a worker of a notary cluster has exported the history.
     pub cluster: Option<Exporter>,
+    /// The legal names in the exporter's network map. It has not asked any other member for
+    /// transactions that its database has lost.
+    pub members: BTreeSet<X500Name>,
     pages: PageList,
     /// Ordered by the IDs of the transactions that have produced the states.
     spent_pages: PageList,
@@ -81,6 +84,7 @@ impl Index {
             notary,
             transactions: 0,
             cluster: None,
+            members: BTreeSet::new(),
             pages: PageList::default(),
             spent_pages: PageList::default(),
         }

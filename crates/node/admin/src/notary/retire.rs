@@ -32,6 +32,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const RECOVERY_REMEDY: &str =
     "stop the notary, run `quorate notary recover` and `quorate notary resume`, and start it again";
+const SEALED_REMEDY: &str = "restore the notary's base directory and database as they were before \
+    the retirement, give it the current network map, set notary.closed = true, run `quorate notary \
+    recover` and `quorate notary resume`, start it, and retire it again";
 const WORKER_REMEDY: &str = "start a worker that has not retired with notary.closed = true, wait \
     until it has caught up, and export its history";
 
@@ -169,13 +172,18 @@ pub async fn retire(
         std::fs::create_dir_all(output)
             .and_then(|()| tempfile::tempfile_in(output))
             .map_err(|error| RetirementError::Write(output.to_owned(), error))?;
-        let index = match node.prepared.configuration.notary_ordering() {
+        // The map may grow from now on, so the comparison asks at least these members.
+        let members = node.prepared.network.borrow().member_names().into_iter().cloned().collect();
+        let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
+        let mut index = match node.prepared.configuration.notary_ordering() {
             Some(_) => retire_worker(&node, &spent, output, accepted, progress).await?,
+            None if seal_file.digest().is_some() => return Err(RetirementError::Migrated),
             None if is_disputed => {
                 retire_disputed(&node, &spent, output, accepted, progress).await?
             }
             None => retire_database(&node, &spent, output, accepted, progress).await?,
         };
+        index.members = members;
         Export::finish(output, &index).map_err(RetirementError::from)
     })
     .await;
@@ -193,16 +201,16 @@ async fn retire_database(
     progress: OnProgress<'_>,
 ) -> Result<Index> {
     let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
-    if seal_file.digest().is_some() {
-        return Err(RetirementError::Migrated);
-    }
     let was_sealed = is_sealed(spent).await?;
     if !was_sealed {
         check_sealable(node, spent, &seal_file).await?;
     }
     // The seal stops the other workers.
-    let asked = if was_sealed { without_other_workers(node, spent) } else { members(node, spent) };
-    compare_with_members(node, spent, asked, accepted, RECOVERY_REMEDY, progress).await?;
+    let (asked, remedy) = match was_sealed {
+        true => (without_other_workers(node, spent), SEALED_REMEDY),
+        false => (members(node, spent), RECOVERY_REMEDY),
+    };
+    compare_with_members(node, spent, asked, accepted, remedy, progress).await?;
     if !was_sealed {
         seal(node, spent).await?;
     }
@@ -226,9 +234,6 @@ async fn retire_disputed(
     progress: OnProgress<'_>,
 ) -> Result<Index> {
     let seal_file = SealFile::of(&node.prepared.configuration.base_directory);
-    if seal_file.digest().is_some() {
-        return Err(RetirementError::Migrated);
-    }
     if !spent.is_bound().await.map_err(RecoveryError::from)? {
         // An emptied database, whose history would invalidate every transaction.
         return Err(RetirementError::Disputed);

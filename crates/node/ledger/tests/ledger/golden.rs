@@ -192,6 +192,7 @@ fn notary_history() {
     let mut ids = [issue(1).id(), payment().id(), full().id()];
     ids.sort();
     let mut index = Index::new(party("Notary"));
+    index.members.insert(party("Notary").name);
     let page = index.push(&key("Notary").into(), &ids).unwrap();
     insta::assert_snapshot!("notary_history_page", dump(&page));
     let state = StateRef::new(ids[0], 1);

@@ -305,7 +305,8 @@ fn adding_node_keeps_existing_identities() {
 
     // Removing a notary produces a warning.
     std::fs::remove_dir_all(fixture.path("Notary2")).unwrap();
-    let empty = Index::new(third.parameters.notaries[1].identity.clone());
+    let mut empty = Index::new(third.parameters.notaries[1].identity.clone());
+    empty.members.extend(third.nodes.iter().map(|node| node.name.clone()));
     fixture.options.notary_histories =
         vec![Export::finish(&fixture.path("history"), &empty).unwrap()];
     let report = fixture.run().unwrap();
@@ -340,7 +341,8 @@ fn notary_leaves_only_with_its_history_and_never_returns() {
     let mut fixture = NetworkDir::new();
     fixture.add_node("PartyA", 10000, DEVELOPMENT);
     fixture.add_node("Notary", 10020, &format!("{DEVELOPMENT}notary.validating = false"));
-    let index = Index::new(fixture.run().unwrap().parameters.notaries[0].identity.clone());
+    let mut index = Index::new(fixture.run().unwrap().parameters.notaries[0].identity.clone());
+    index.members.insert(name("PartyA"));
     let away = tempfile::tempdir().unwrap();
     let history = Export::finish(away.path(), &index).unwrap();
     fixture.options.notary_histories = vec![history.clone()];

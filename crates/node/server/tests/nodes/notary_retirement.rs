@@ -17,6 +17,7 @@ use quorate_ledger::{
 use quorate_node::OfflineNode;
 use quorate_node_admin::notary::{self, RetirementError, RetirementOptions};
 use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_bootstrap::BootstrapOptions;
 use quorate_node_flow_runner::forgeries::{Forgeries, TRIGGER_SETTING};
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
@@ -399,6 +400,55 @@ fn snapshot(world: &TestNetwork) -> PathBuf {
     let copy = world.directory("snapshot");
     directory::copy(&world.directory("Notary"), &copy).unwrap();
     copy
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_must_cover_the_members_that_joined_after_a_snapshot() {
+    let strict = RetirementOptions { accept_missing_members: false, ..WITHOUT_MEMBERS };
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let base = world.directory("Notary");
+    let aside = tempfile::tempdir().unwrap();
+    let [saved, removed] = ["saved", "removed"].map(|it| aside.path().join(it));
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    notary.stop().await;
+    directory::copy(&base, &saved).unwrap();
+    let restore = || {
+        std::fs::remove_dir_all(&base).unwrap();
+        directory::copy(&saved, &base).unwrap();
+    };
+    let notary = world.start("Notary").await;
+    let client = b.client().await;
+    issue(&client, "10").await;
+    pay(&client, "10", "PartyB").await.unwrap();
+    stop_all([notary, b]).await;
+
+    restore();
+    let node_infos = take_node_info(&base, "PartyB", aside.path());
+    let notary = world.start("Notary").await;
+    let history = retire_accepting(&world, "Notary", strict).await.unwrap();
+    notary.stopped().await.unwrap();
+    std::fs::rename(&base, &removed).unwrap();
+    let options = BootstrapOptions { notary_histories: vec![history], ..Default::default() };
+    assert_contains(&world.try_bootstrap(options).await.unwrap_err(), "without asking O=PartyB");
+
+    // The operator follows the remedies of the two errors.
+    std::fs::rename(&removed, &base).unwrap();
+    node_infos.iter().for_each(|(from, to)| std::fs::rename(from, to).unwrap());
+    let b = world.start("PartyB").await;
+    let refused = retire_accepting(&world, "Notary", strict).await.unwrap_err();
+    assert_contains(&refused, "as they were before the retirement");
+    restore();
+    let file = base.join(quorate_node_config::FILE_NAME);
+    let closed = std::fs::read_to_string(&file).unwrap() + "\nnotary.closed = true\n";
+    std::fs::write(&file, closed).unwrap();
+    crate::notary_recovery::recover(&world, "Notary", false).await;
+    crate::notary_recovery::resume(&world, "Notary").await.unwrap();
+    let notary = world.start("Notary").await;
+    let history = retire_accepting(&world, "Notary", strict).await.unwrap();
+    assert_eq!(history.index().transactions, 1);
+    notary.stopped().await.unwrap();
+    world.remove_notary("Notary", history).await;
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

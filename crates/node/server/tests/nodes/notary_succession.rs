@@ -231,7 +231,8 @@ async fn succession_becomes_a_forgery_if_a_longer_history_has_spent_its_state() 
     a.stop().await;
     let complete = retire(&world, "Notary", false).await.unwrap();
     first.stopped().await;
-    let empty = Index::new(complete.index().notary.clone());
+    let mut empty = Index::new(complete.index().notary.clone());
+    empty.members.clone_from(&complete.index().members);
     world.remove_notary("Notary", Export::finish(&world.directory("empty"), &empty).unwrap()).await;
     let a = world.start("PartyA").await;
     let again = move_to(&a.client().await, spent, "Second").await.unwrap();

@@ -99,10 +99,17 @@ fn database_name(network_number: u64, organisation: &str) -> String {
 
 impl TestNetwork {
     /// Runs the bootstrapper on the network's directory.
-    pub(crate) async fn bootstrap(&self, mut options: BootstrapOptions) {
+    pub(crate) async fn bootstrap(&self, options: BootstrapOptions) {
+        self.try_bootstrap(options).await.unwrap();
+    }
+
+    pub(crate) async fn try_bootstrap(
+        &self,
+        mut options: BootstrapOptions,
+    ) -> Result<(), quorate_node_bootstrap::BootstrapError> {
         options.directory = self.dir.path().to_owned();
         let run = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
-        tokio::task::spawn_blocking(run).await.unwrap().unwrap();
+        tokio::task::spawn_blocking(run).await.unwrap()
     }
 
     /// Returns the port of the PostgreSQL server and the name of a node's database on it.
