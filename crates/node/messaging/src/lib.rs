@@ -60,7 +60,7 @@ mod tunnel;
 
 pub use broker::{Broker, BrokerConfig, BrokerConnector, BrokerTlsError, BrokerUnreachable};
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
-pub use query::{QueryClient, QueryError, QueryHandler};
+pub use query::{QueryClient, QueryError, QueryHandler, probe_directly};
 pub use queues::{
     DeliveryError, Durable, Epoch, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue, Outgoing,
     QueueError,

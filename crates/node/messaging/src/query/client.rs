@@ -35,7 +35,7 @@ const KEEP_IDLE: Duration = Duration::from_secs(IDLE_TIMEOUT.as_secs() / 3);
 pub struct QueryError(Box<Failure>);
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+pub(super) enum Failure {
     #[error("this node's messaging is not running")]
     NotRunning,
     #[error("no address of the peer is known; check that its node info is in the network map")]
@@ -48,6 +48,12 @@ enum Failure {
     NotAccepted(HostAndPort),
     #[error("the connection failed during the query")]
     Exchange(#[source] io::Error),
+}
+
+impl From<Failure> for QueryError {
+    fn from(failure: Failure) -> Self {
+        Self(Box::new(failure))
+    }
 }
 
 impl QueryError {
@@ -142,6 +148,20 @@ impl QueryClient {
         Err(QueryError(Box::new(failure)))
     }
 
+    /// Opens a new connection to `peer` at any of `addresses`, and closes it again. The caller must
+    /// set a timeout. Cancellation-safe.
+    ///
+    /// # Errors
+    /// Returns an error unless the peer authenticates itself and accepts this node's certificate.
+    pub async fn probe(
+        &self,
+        peer: &X500Name,
+        addresses: &[HostAndPort],
+    ) -> Result<(), QueryError> {
+        let context = self.context.upgrade().ok_or_else(QueryError::not_running)?;
+        Ok(Box::pin(connect_any(&context, peer, addresses)).await.map(drop)?)
+    }
+
     async fn exchange(
         &self,
         peer: &X500Name,
@@ -231,16 +251,22 @@ async fn connect(
             Err(_) => return Err(DialError::Timeout(address.clone()).into()),
         }
     };
+    let greeted = timeout(context.options.connect_timeout, greet(&mut stream, address)).await;
+    greeted.map_err(|_| DialError::Timeout(address.clone()))??;
+    Ok(stream)
+}
+
+/// Exchanges the protocol headers. Only the server's header shows that it has accepted the client's
+/// certificate.
+pub(super) async fn greet(stream: &mut BoxStream, address: &HostAndPort) -> Result<(), Failure> {
     let mut header = [0; QUERY_HEADER.len()];
     let greeting = async {
         stream.write_all(&QUERY_HEADER).await?;
         stream.flush().await?;
         stream.read_exact(&mut header).await
     };
-    let greeted = timeout(context.options.connect_timeout, greeting).await;
-    match greeted {
-        Ok(Ok(_)) if header == QUERY_HEADER => Ok(stream),
-        Ok(_) => Err(Failure::NotAccepted(address.clone())),
-        Err(_) => Err(DialError::Timeout(address.clone()).into()),
+    match greeting.await {
+        Ok(_) if header == QUERY_HEADER => Ok(()),
+        _ => Err(Failure::NotAccepted(address.clone())),
     }
 }

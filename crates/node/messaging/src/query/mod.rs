@@ -4,11 +4,13 @@
 //! the peer's AMQP connection. [`query_frame`](crate::transport::query_frame) defines the format.
 
 mod client;
+mod probe;
 mod server;
 
 use std::time::Duration;
 
 pub use client::{QueryClient, QueryError};
+pub use probe::probe_directly;
 pub use server::QueryHandler;
 pub(crate) use server::QueryServer;
 
