@@ -146,6 +146,7 @@ fn describe(reason: &str) -> (&'static str, &'static str) {
         "drained" => ("Drained", "An operator drained the instance."),
         "reloaded" => ("Apps changed", "A package was installed or retired."),
         "rebalanced" => ("Rebalanced", "The instance had more than its share."),
+        "isolated" => ("Isolated", "Another instance could reach more peers."),
         "maintenance" => ("Maintenance", "A recovery or a command held the lease."),
         "failed" => ("Stepped down", "The instance could no longer serve."),
         "expired" => ("Lease expired", "The instance stopped sending heartbeats."),

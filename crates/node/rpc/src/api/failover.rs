@@ -131,7 +131,7 @@ pub struct OwnershipTransfer {
     pub generation: Option<u64>,
     /// The partitions that moved.
     pub partitions: Partitions,
-    /// `started`, `shutdown`, `handover`, `preferred`, `drained`, `rebalanced`, `maintenance`,
+    /// `started`, `shutdown`, `handover`, `preferred`, `drained`, `rebalanced`, `isolated`, `maintenance`,
     /// `reloaded`, `failed`, `expired`, `crashed`, `restarted`, `forced`, `restored` or `unknown`. Later
     /// releases may add reasons.
     pub reason: String,

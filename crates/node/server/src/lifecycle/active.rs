@@ -234,7 +234,7 @@ impl<'a> ActiveNode<'a> {
             flows,
             writes: writer.health().clone(),
             keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
-            self_checks: SelfChecks::start(prepared, &messaging, &services.core),
+            self_checks: SelfChecks::start(prepared, &messaging, &startup.peers, &services.core),
             notary_worker: startup.notary_worker.get().map(|it| it.status()),
             draining: draining_rx,
             apps_changed: app_watcher.spawn(operations.app_retired.clone(), &services.core),

@@ -33,6 +33,8 @@ use super::notary::SharedNotaryDatabase;
 use super::prepared::{
     LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
 };
+use super::reach::ReachMonitor;
+use super::warnings::Warnings;
 use crate::api::queries::InstanceInfo;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
@@ -253,6 +255,8 @@ impl Node {
                 store,
                 notary_database,
                 notary_cluster: None,
+                reach: ReachMonitor::new(network.clone()),
+                warnings: Warnings::new(&options.health),
                 network,
                 agreement,
                 map_handle,

@@ -8,15 +8,17 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_ledger::network::NetworkHostAndPort;
-use quorate_node_config::{Mode, MutualExclusion};
+use quorate_node_config::{Mode, MutualExclusion, WhenHeld};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
 
 use super::compatibility::Compatibility;
-use super::placement::{self, Instance, State, Step, SwitchBackoff};
+use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, Yielding};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
+use super::reach::ReachMonitor;
+use super::warnings::{Warning, Warnings};
 use crate::error::NodeError;
 use crate::metrics::RoleMetrics;
 
@@ -32,6 +34,12 @@ pub(super) struct Profile {
     pub(super) operations_url: Option<String>,
     /// The revision of the list of packages.
     pub(super) apps_revision: usize,
+    /// The nodes that the instance can connect to. `None` if it would not take over by itself.
+    #[serde(default)]
+    reach: Option<Reach>,
+    /// Whether the instance leaves the work to one with a better reach.
+    #[serde(default)]
+    yields: bool,
 }
 
 impl Profile {
@@ -65,6 +73,11 @@ pub(super) fn state_of(Member { lease, expires_in }: &Member) -> State {
         _ => State::Active,
     }
 }
+
+const YIELD_MESSAGE: &str = "This instance leaves the work to others, because they can connect to \
+    notaries or members that it cannot.";
+const YIELD_REMEDY: &str = "Check its network path to the peers, and its firewall bridges. It \
+    rejoins by itself.";
 
 /// How long a revocation may take before the instance reports it.
 const REVOCATION_REPORT_DELAY: Duration = Duration::from_secs(2);
@@ -111,6 +124,11 @@ pub(super) struct Membership {
     metrics: RoleMetrics,
     switch_backoff: SwitchBackoff,
     pending_revocation: PendingRevocation,
+    reach: ReachMonitor,
+    yielding: Yielding,
+    warnings: Warnings,
+    /// Whether the lease row may have an outdated profile.
+    is_profile_changed: bool,
     /// Whether this process may have written its lease row since it last left.
     has_joined: bool,
 }
@@ -123,6 +141,8 @@ impl Membership {
             compatibility: Compatibility::of(prepared),
             ready: settings.mode != Mode::HotHot,
             apps_revision: prepared.applications.catalog.revision(),
+            reach: None,
+            yields: false,
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
                 prepared,
@@ -141,6 +161,10 @@ impl Membership {
             metrics: RoleMetrics::new(&prepared.metrics),
             switch_backoff: SwitchBackoff::default(),
             pending_revocation: PendingRevocation::default(),
+            reach: prepared.reach.clone(),
+            yielding: Yielding::default(),
+            warnings: prepared.warnings.clone(),
+            is_profile_changed: false,
             has_joined: false,
         }
     }
@@ -184,15 +208,58 @@ impl Membership {
 
     pub(super) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
         let members = self.candidate.observe().await?;
-        if self.settings.mode == Mode::HotWarm {
+        self.compare_reach(&members);
+        if self.settings.mode != Mode::HotHot {
             let instances = self.instances(&members);
             let this = self.own_instance(&members, &instances);
             // Work that returns because the operator has changed the flags is no failed switch.
-            if !placement::is_outranked(Mode::HotWarm, &instances, &this) {
+            if !placement::is_outranked(self.settings.mode, &instances, &this) {
                 self.switch_backoff = SwitchBackoff::default();
             }
         }
         Ok(members)
+    }
+
+    /// Returns whether this instance leaves the work to one that reaches more of the network.
+    pub(super) fn yields(&self) -> bool {
+        self.profile.yields
+    }
+
+    /// Returns whether a standby should send its heartbeat early.
+    pub(super) fn is_profile_changed(&self) -> bool {
+        self.is_profile_changed
+    }
+
+    /// Returns the reach that this instance should publish.
+    fn own_reach(&self) -> Option<Reach> {
+        let is_automatic = self.settings.enabled && self.settings.when_held == WhenHeld::Wait;
+        is_automatic.then(|| self.reach.latest().reach)
+    }
+
+    fn compare_reach(&mut self, members: &[Member]) {
+        let Some(own) = self.own_reach() else { return };
+        let live = members.iter().filter(|it| !it.expires_in.is_zero() && !self.is_own(&it.lease));
+        let profiles = live.filter_map(|member| Profile::of(&member.lease));
+        let others = Vec::from_iter(profiles.filter_map(|it| Some((it.reach?, it.yields))));
+        let differs = others.iter().any(|(reach, _)| ![own, Reach::Untested].contains(reach));
+        self.reach.suspect(|it| it.others_differ = differs);
+        let failback_delay = self.settings.failback_delay;
+        let yields = self.yielding.update(own, &others, failback_delay, Instant::now());
+        if yields != self.profile.yields {
+            match yields {
+                true => tracing::warn!(reach = ?own, "{YIELD_MESSAGE}"),
+                false => tracing::info!("this instance no longer leaves the work to others"),
+            }
+            let problem = Some("This instance is cut off from peers.");
+            let warning = Warning { problem, ..Warning::new(YIELD_MESSAGE, YIELD_REMEDY) };
+            self.warnings.set("isolated", yields.then_some(warning));
+        }
+        if (self.profile.reach, self.profile.yields) != (Some(own), yields) {
+            self.profile.reach = Some(own);
+            self.profile.yields = yields;
+            self.candidate.set_profile(self.profile.encode());
+            self.is_profile_changed = true;
+        }
     }
 
     /// Checks that this instance can use the database schema and may run beside the live `members`.
@@ -222,7 +289,9 @@ impl Membership {
     /// Sends a standby's heartbeat.
     pub(super) async fn stand_by(&mut self) -> Result<(), StoreError> {
         self.has_joined = true;
-        self.candidate.stand_by().await
+        self.candidate.stand_by().await?;
+        self.is_profile_changed = false;
+        Ok(())
     }
 
     /// Acquires the lease if it is free. With `force`, fences its holder.
@@ -256,6 +325,13 @@ impl Membership {
     /// Returns what this instance does next. It must be active under `fence`, with its services
     /// running. Cancellation-safe.
     pub(super) async fn next_step(&mut self, fence: &Fence) -> Result<Step, NodeError> {
+        // Hot-cold needs no database poll unless this instance may have to hand over.
+        if self.settings.mode == Mode::HotCold
+            && self.own_reach() == self.profile.reach
+            && !(self.is_profile_changed || self.yields() || self.reach.latest().is_lacking)
+        {
+            return Ok(Step::Stay);
+        }
         let mut members = self.observe().await?;
         if fence.is_shared() && self.revoke_lapsed(&members).await? {
             members = self.observe().await?;
@@ -266,18 +342,21 @@ impl Membership {
             return Ok(Step::Stay);
         };
         let mut instances = self.instances(&members);
-        if instances[own].state == State::Starting {
+        let is_starting = instances[own].state == State::Starting;
+        if is_starting {
             // An incompatible instance whose lease had lapsed may have renewed it since.
             self.check_admitted(fence).await?;
-            let mut profile = self.profile.clone();
-            profile.ready = true;
+        }
+        if is_starting || self.is_profile_changed {
+            let profile = Profile { ready: true, ..self.profile.clone() };
             lease::set_profile(&self.store, fence, &profile.encode()).await?;
+            self.is_profile_changed = false;
         }
         instances[own].state = State::Active;
         let step = placement::next_step(self.settings.mode, &instances, own);
         Ok(match self.settings.mode {
-            Mode::HotWarm => self.switch_backoff.limit(step, Instant::now()),
-            Mode::HotCold | Mode::HotHot => step,
+            Mode::HotCold | Mode::HotWarm => self.switch_backoff.limit(step, Instant::now()),
+            Mode::HotHot => step,
         })
     }
 
@@ -309,6 +388,7 @@ impl Membership {
                 state: state_of(member),
                 partitions: lease.partitions,
                 drained: lease.drained,
+                yields: Profile::of(lease).is_some_and(|profile| profile.yields),
                 preferred: lease.preferred,
                 is_stable: present_for >= self.settings.failback_delay.as_micros(),
             }

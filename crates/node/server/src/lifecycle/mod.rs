@@ -2,8 +2,9 @@
 //!
 //! This is the only module that knows all components and connects them. `instance` builds a
 //! [`Node`], and `roles` alternates between `standby` and `active`, which starts and stops the
-//! services with the steps in `startup`. `membership` reads the leases of all instances, `placement`
-//! decides what this one does, `ownership` adopts and releases its partitions, and `takeover`
+//! services with the steps in `startup`. `membership` reads the leases of all instances, `reach`
+//! measures this one's path to its peers, `placement` decides what it does,
+//! `ownership` adopts and releases its partitions, and `takeover`
 //! restores their flows. `compatibility` compares instances, and `apps` switches to new packages
 //! between lease terms. `overview` computes the node's health, and adds the `warnings` of
 //! background tasks. `cluster_worker` runs a notary cluster's worker. `offline` opens a node in a
@@ -36,10 +37,12 @@ mod notary;
 mod offline;
 mod overview;
 mod ownership;
+mod peer_health;
 mod ping;
 mod placement;
 mod prepared;
 mod quarantine;
+mod reach;
 mod renewal;
 mod reporting;
 pub mod restore;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_flow::{Partition, PartitionSet};
 use quorate_node_config::Mode;
 use quorate_runtime::Backoff;
+use serde::{Deserialize, Serialize};
 
 /// The most partitions that move in one step of a rebalancing. Their flows pause until the new
 /// owner has restored them.
@@ -21,6 +22,25 @@ const SWITCH_PROBATION: Duration = Duration::from_secs(300);
 /// The delay after a failed switch. Each attempt interrupts the service.
 const SWITCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), SWITCH_PROBATION);
 
+/// How long another instance must be better placed before this one yields. The first delay exceeds
+/// the lag between their measurements. It grows while yielding does not help.
+const YIELD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(7), SWITCH_PROBATION);
+
+/// The nodes to which an instance can connect, from the worst result to the best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Reach {
+    Nobody,
+    /// There is no result, as on a standby behind a firewall.
+    #[default]
+    Untested,
+    /// A member, but no notary.
+    Member,
+    /// A notary, but no other member.
+    Notary,
+    Full,
+}
+
 /// What placement knows about one instance of the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Instance {
@@ -29,6 +49,8 @@ pub(super) struct Instance {
     pub(super) partitions: PartitionSet,
     /// Whether an operator has drained it. It then works only if no other instance can.
     pub(super) drained: bool,
+    /// Whether it has found that another instance reaches more of the network. See [`Yielding`].
+    pub(super) yields: bool,
     pub(super) preferred: bool,
     /// Whether it has renewed its lease without a lapse for the fail-back delay.
     pub(super) is_stable: bool,
@@ -62,9 +84,11 @@ pub(super) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step 
     let is_successor = |other: &Instance| {
         other.state == State::Standby
             && outranks(mode, other, this)
-            && (other.is_stable || this.drained)
+            && (other.is_stable || this.drained || this.yields)
     };
+    let can_take_over = |other: &Instance| other.state == State::Active && !other.yields;
     match mode {
+        Mode::HotHot if this.yields && instances.iter().any(can_take_over) => Step::StandBy,
         Mode::HotHot => rebalance(instances, own),
         Mode::HotCold | Mode::HotWarm if instances.iter().any(is_successor) => Step::StandBy,
         Mode::HotCold | Mode::HotWarm => Step::Stay,
@@ -92,10 +116,54 @@ fn outranks(mode: Mode, one: &Instance, other: &Instance) -> bool {
         Mode::HotWarm => (!instance.drained, instance.preferred && !instance.drained),
         Mode::HotHot => (!instance.drained, false),
     };
-    rank(one) > rank(other)
+    (!one.yields, rank(one)) > (!other.yields, rank(other))
 }
 
-/// Limits how often a hot-warm instance steps down for a standby that cannot become active.
+/// Decides whether an instance *yields*: whether it leaves the work to instances that reach more of
+/// the network. The instance publishes the result, so that all instances agree on it.
+#[derive(Debug, Default)]
+pub(super) struct Yielding {
+    yields: bool,
+    /// Since when the comparison has contradicted `yields`.
+    contradicted_since: Option<Instant>,
+    /// How often yielding has recently not helped, and when that last happened.
+    failures: Option<(u32, Instant)>,
+}
+
+impl Yielding {
+    /// Returns whether the instance yields. `others` has the reach of each live instance that would
+    /// take over by itself, and whether it yields.
+    pub(super) fn update(
+        &mut self,
+        own: Reach,
+        others: &[(Reach, bool)],
+        failback_delay: Duration,
+        now: Instant,
+    ) -> bool {
+        self.failures.take_if(|(_, at)| now - *at > 2 * SWITCH_PROBATION);
+        let failures = self.failures.map_or(0, |(count, _)| count);
+        let is_worse = own != Reach::Untested && others.iter().any(|(reach, _)| *reach > own);
+        if is_worse == self.yields {
+            self.contradicted_since = None;
+            return self.yields;
+        }
+        let delay = if is_worse {
+            YIELD_BACKOFF.delay(failures)
+        } else if others.iter().all(|(_, yields)| *yields) {
+            self.failures = Some((failures.saturating_add(1), now));
+            Duration::ZERO
+        } else {
+            failback_delay
+        };
+        if now - *self.contradicted_since.get_or_insert(now) >= delay {
+            self.yields = is_worse;
+            self.contradicted_since = None;
+        }
+        self.yields
+    }
+}
+
+/// Limits how often an instance steps down for a standby that cannot become active.
 ///
 /// The instance that steps down keeps this state, because the standby may exit and restart after
 /// each failure.
@@ -149,7 +217,8 @@ fn rebalance(instances: &[Instance], own: usize) -> Step {
         // a few partitions without an owner.
         Step::Release(surplus.iter().take(MAX_MOVING).collect())
     } else if this.drained && this.partitions.is_empty() && targets[own].is_empty() {
-        let is_better = |other: &Instance| other.state == State::Active && !other.drained;
+        let is_better =
+            |other: &Instance| other.state == State::Active && !other.drained && !other.yields;
         match instances.iter().any(is_better) {
             true => Step::StandBy,
             false => Step::Stay,
@@ -342,6 +411,47 @@ mod tests {
         assert_eq!(delays, [0, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
         assert_eq!(seconds_until_next_switch(SWITCH_PROBATION), 0);
         assert_eq!(seconds_until_next_switch(Duration::ZERO), 2);
+    }
+
+    #[test]
+    fn instance_that_yields_hands_over_even_to_a_drained_one() {
+        for mode in [Mode::HotCold, Mode::HotWarm, Mode::HotHot] {
+            let mut instances = [Instance::default(); 2];
+            instances[0] = Instance { state: State::Active, yields: true, ..instances[0] };
+            instances[0].partitions = PartitionSet::ALL;
+            assert_eq!(next_step(mode, &instances, 0), Step::Stay);
+            instances[1] = Instance { state: State::Standby, drained: true, ..instances[1] };
+            assert_eq!(better_instance(mode, &instances, &instances[1]), None);
+            if mode == Mode::HotHot {
+                instances[1].state = State::Active;
+                assert_eq!(next_step(mode, &instances, 1), Step::Stay);
+            }
+            assert_eq!(next_step(mode, &instances, 0), Step::StandBy);
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_difference_makes_an_instance_yield() {
+        use Reach::{Full, Nobody, Untested};
+        let mut yielding = Yielding::default();
+        let mut now = Instant::now();
+        // Returns the seconds until the result changes.
+        let mut change = |own, others: &[(Reach, bool)]| {
+            let before = yielding.yields;
+            (0..500).find(|_| {
+                now += Duration::from_secs(1);
+                yielding.update(own, others, Duration::from_secs(30), now) != before
+            })
+        };
+        assert_eq!(change(Nobody, &[(Nobody, false)]), None);
+        assert_eq!(change(Untested, &[(Full, false)]), None);
+        assert_eq!(change(Nobody, &[(Full, false)]), Some(7));
+        assert_eq!(change(Full, &[(Full, false)]), Some(30));
+        // A member refuses whichever instance is active.
+        for delay in [7, 14, 28, 56, 112, 224, 300, 300] {
+            assert_eq!(change(Nobody, &[(Full, false)]), Some(delay));
+            assert_eq!(change(Full, &[(Nobody, true)]), Some(0));
+        }
     }
 
     #[test]

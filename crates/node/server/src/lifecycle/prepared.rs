@@ -30,6 +30,8 @@ use quorate_storage::{Store, Writer};
 use tokio::sync::watch;
 
 use super::notary::SharedNotaryDatabase;
+use super::reach::ReachMonitor;
+use super::warnings::Warnings;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
@@ -82,6 +84,8 @@ pub struct PreparedNode {
     pub(super) login_key: HmacKey,
     pub(super) oidc: Option<Arc<Oidc>>,
     pub(super) http_effects: Vec<HttpEffect>,
+    pub(super) reach: ReachMonitor,
+    pub(super) warnings: Warnings,
     /// Whether the startup option to pause all existing flows has yet to be applied. They are
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.

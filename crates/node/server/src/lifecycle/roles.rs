@@ -8,6 +8,7 @@
 //! An instance that has not yet noticed the loss of its lease cannot do harm, because the store
 //! checks the lease generation (the fencing token) on every write.
 
+use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,7 @@ use super::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
 use super::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
 use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
 use super::startup::STOP_TIMEOUT;
-use super::warnings::{Warning, Warnings};
+use super::warnings::Warning;
 use crate::api::read_only::ReadOnlyOperations;
 use crate::error::NodeError;
 use crate::metrics::{RoleMetrics, reset_active_gauges};
@@ -70,6 +71,8 @@ enum StopReason {
     HandOver,
     /// This instance is drained, or another one is preferred.
     Placement,
+    /// Another instance reaches more of the network.
+    Isolated,
     /// A package was installed or retired. The instance keeps its lease.
     Reload,
     /// The instance has lost the lease or can no longer write.
@@ -109,7 +112,7 @@ impl Node {
             "The notary is closed, and commits no new transactions.",
             "Retire or migrate it, or remove `notary.closed` and restart.",
         );
-        let warnings = Warnings::new(&self.health);
+        let warnings = self.prepared.warnings.clone();
         warnings.set("notary-closed", is_closed.then_some(closed));
         self.control.register_quarantine_check(&self.health);
         super::findings::monitor(&self.prepared, &warnings, tasks);
@@ -267,7 +270,10 @@ impl Roles<'_> {
                 self.prepared.app_loader.stop_scanning();
                 self.prepared.stop_when_drained.send_replace(false);
                 let standby = Standby::new(self.prepared, self.reporter, membership, standby);
-                next = standby.wait_for_lease(shutdown, on_event).await?;
+                next = tokio::select! {
+                    acquired = standby.wait_for_lease(shutdown, on_event) => acquired?,
+                    never = Box::pin(self.measure_reach()) => match never {},
+                };
             }
             let Some(fence) = next.take() else {
                 return Ok(Exit::Shutdown);
@@ -294,6 +300,7 @@ impl Roles<'_> {
                 StopReason::Reload => return Ok(Exit::Reload(fence)),
                 StopReason::Placement if fence.is_shared() => "it is drained".into(),
                 StopReason::Placement => "it is drained, or another instance is preferred".into(),
+                StopReason::Isolated => "another instance can reach more peers".into(),
                 StopReason::HandOver => {
                     *standby = backoff(HANDOVER_BACKOFF, None);
                     "an operator requested a handover".into()
@@ -311,6 +318,15 @@ impl Roles<'_> {
             };
             on_event(LifecycleEvent::SteppedDown { reason });
         }
+    }
+
+    /// Tests the path to the peers while this instance is a standby. Cancellation-safe.
+    async fn measure_reach(&self) -> Infallible {
+        let configuration = &self.prepared.configuration;
+        let can_dial =
+            configuration.mutual_exclusion.enabled && configuration.external_bridge.is_none();
+        let security = can_dial.then(|| self.prepared.messaging_security());
+        self.prepared.reach.measure_as_standby(security).await
     }
 
     /// Replaces the lease term `held` by a new one, which fences the writer of the previous
@@ -448,7 +464,7 @@ impl Roles<'_> {
         // If the database or this process failed, the lease may still be held. Release it, so that
         // the next instance need not wait for it to expire.
         let is_released = self.release_lease(fence, loss_reason(&stop_reason)).await;
-        if is_released && !matches!(stop_reason, Ok(StopReason::Placement)) {
+        if is_released && !matches!(stop_reason, Ok(StopReason::Placement | StopReason::Isolated)) {
             let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
         }
         if is_graceful {
@@ -514,9 +530,7 @@ impl Roles<'_> {
                 () = status.apps_changed.notified() => return Ok(StopReason::Reload),
                 failure = status.wait_for_failure(prepared) => return Ok(StopReason::Failed(failure)),
                 failure = &mut lease_lost => return Ok(StopReason::Failed(Arc::new(failure))),
-                placed = &mut placing => {
-                    return placed.map_or_else(activation_failure, |()| Ok(StopReason::Placement));
-                }
+                placed = &mut placing => return placed.or_else(activation_failure),
                 Ok(()) = addresses.changed() => {}
                 Ok(()) = partitions.changed() => {}
                 Ok(()) = draining.changed() => {}
@@ -596,6 +610,7 @@ fn loss_reason(stop_reason: &Result<StopReason, NodeError>) -> LossReason {
         Ok(StopReason::HandOver) => LossReason::Handover,
         Ok(StopReason::Reload) => LossReason::Reloaded,
         Ok(StopReason::Placement) => LossReason::Preferred,
+        Ok(StopReason::Isolated) => LossReason::Isolated,
         Ok(StopReason::Failed(failure)) => LossReason::Failed(Some(failure.reason().code)),
         Err(failure) => LossReason::Failed(Some(failure.reason().code)),
     }
@@ -607,17 +622,14 @@ async fn follow_placement(
     fence: &Fence,
     membership: &mut Membership,
     ownership: &mut Ownership<'_>,
-) -> Result<(), NodeError> {
-    if settings.mode == Mode::HotCold {
-        // Its placement never changes, so the database need not be polled.
-        return std::future::pending().await;
-    }
+) -> Result<StopReason, NodeError> {
     loop {
         match timeout(POLL_TIMEOUT, membership.next_step(fence)).await {
             Ok(Ok(Step::Stay)) => {}
             Ok(Ok(Step::Claim(set))) => ownership.claim(set).await?,
             Ok(Ok(Step::Release(set))) => ownership.release(set).await?,
-            Ok(Ok(Step::StandBy)) => return Ok(()),
+            Ok(Ok(Step::StandBy)) if membership.yields() => return Ok(StopReason::Isolated),
+            Ok(Ok(Step::StandBy)) => return Ok(StopReason::Placement),
             Ok(Err(error)) if !error.can_clear() => return Err(error),
             // The lease renewal decides when an outage has lasted too long.
             Ok(Err(_)) | Err(_) => {}

@@ -1,5 +1,5 @@
-//! Polls what a payment needs beyond the flow engine: the vault, the advertised addresses, and a
-//! notary of the kind that the network parameters list.
+//! Polls what a payment needs beyond the flow engine: the vault, the advertised addresses, an
+//! available notary, and a notary of the kind that the network parameters list.
 //!
 //! The results fail health checks, but never readiness. A load balancer routes only to ready
 //! instances, so an unready one could never pass the check of its address.
@@ -10,22 +10,32 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_messaging::{Handle as Messaging, HostAndPort};
+use quorate_node_network::peer_queries::PeerClient;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Metrics, Tasks};
 use quorate_storage::Store;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::peer_health::PeerHealth;
 use super::prepared::PreparedNode;
+use super::warnings::Warning;
 
 const VAULT: &str = "vault";
 const P2P_ADDRESS: &str = "p2p-address";
+const NOTARY: &str = "notary";
 const NOTARY_KIND: &str = "notary-kind";
 
+const PEERS_WARNING: &str = "peers-unreachable";
+const PEERS_REMEDY: &str = "Check the network path with `quorate node ping`, and contact their \
+    operators. The flows continue by themselves.";
+
 /// The names of the health checks.
-pub(super) const CHECKS: [&str; 3] = [VAULT, P2P_ADDRESS, NOTARY_KIND];
+pub(super) const CHECKS: [&str; 4] = [VAULT, P2P_ADDRESS, NOTARY, NOTARY_KIND];
 
 /// The interval between polls, and the timeout of a connection.
 const INTERVAL: Duration = Duration::from_secs(3);
+/// Shorter, because only two polls can show that a peer makes no progress.
+const PEERS_INTERVAL: Duration = Duration::from_secs(1);
 const VAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an address may fail unreported. A load balancer needs time to find a new instance.
@@ -40,10 +50,16 @@ pub(super) struct SelfChecks {
 
 impl SelfChecks {
     /// Spawns the polls of an active instance in `tasks`.
-    pub(super) fn start(prepared: &PreparedNode, messaging: &Messaging, tasks: &Tasks) -> Self {
+    pub(super) fn start(
+        prepared: &PreparedNode,
+        messaging: &Messaging,
+        peers: &PeerClient,
+        tasks: &Tasks,
+    ) -> Self {
         let checks = Self { failures: Arc::default(), metrics: prepared.metrics.clone() };
         let configuration = &prepared.configuration;
         checks.spawn(VAULT, checks.clone().poll_vault(prepared.store.clone()), tasks);
+        checks.watch_peers(prepared, messaging, peers, tasks);
         if configuration.check_p2p_addresses {
             let addresses = configuration.advertised_addresses.iter().map(|it| Advertised {
                 address: HostAndPort { host: it.host().to_owned(), port: it.port() },
@@ -105,6 +121,39 @@ impl SelfChecks {
             }
             failures.insert(check, reason);
         }
+    }
+
+    fn watch_peers(
+        &self,
+        prepared: &PreparedNode,
+        messaging: &Messaging,
+        peers: &PeerClient,
+        tasks: &Tasks,
+    ) {
+        if prepared.configuration.mutual_exclusion.enabled {
+            let reach = prepared.reach.clone();
+            let client = messaging.queries();
+            let shutdown = tasks.shutdown().clone();
+            tasks.spawn("reach", async move {
+                shutdown.run(Box::pin(reach.measure_as_active(client))).await;
+            });
+        }
+        let mut health =
+            PeerHealth::new(messaging.clone(), peers.clone(), prepared.network.clone());
+        let checks = self.clone();
+        let reach = prepared.reach.clone();
+        let warning = prepared.warnings.scoped(PEERS_WARNING);
+        let poll = async move {
+            loop {
+                let next = Instant::now() + PEERS_INTERVAL;
+                let problems = health.poll().await;
+                reach.suspect(|it| it.traffic_fails = problems.is_suspicious);
+                checks.set(NOTARY, problems.failure);
+                warning.set(problems.warning.map(|it| Warning::new(it, PEERS_REMEDY)));
+                sleep_until(next).await;
+            }
+        };
+        self.spawn(NOTARY, poll, tasks);
     }
 
     async fn poll_vault(self, store: Store) {

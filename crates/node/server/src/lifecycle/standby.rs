@@ -224,7 +224,8 @@ impl<'a> Standby<'a> {
     /// heartbeat if one is due.
     async fn poll(&mut self) -> Result<Poll, NodeError> {
         let is_due = |last: Option<Instant>, every| last.is_none_or(|at| at.elapsed() >= every);
-        let is_heartbeat_due = is_due(self.heartbeat_at, self.settings.update_interval);
+        let is_heartbeat_due = is_due(self.heartbeat_at, self.settings.update_interval)
+            || self.membership.is_profile_changed();
         // The checks precede every write, but are too expensive for every poll.
         let is_checked = is_heartbeat_due || is_due(self.checked_at, POLL_INTERVAL);
         if is_checked {
@@ -400,8 +401,9 @@ impl<'a> Standby<'a> {
         if self.settings.when_held == WhenHeld::Exit {
             return Err(NodeError::LeaseHeld { holder });
         }
-        // Only a drained instance waits for another instance's shared lease.
-        if self.settings.mode == Mode::HotHot && lease.shared && !self.is_own(lease) {
+        // Only an instance that is drained or yields waits for another instance's shared lease.
+        let is_shared = self.settings.mode == Mode::HotHot && lease.shared && !self.is_own(lease);
+        if is_shared && !self.membership.yields() {
             tracing::info!("standing by: this instance is drained");
             on_event(LifecycleEvent::Drained);
             return Ok(());

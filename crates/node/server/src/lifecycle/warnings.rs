@@ -48,7 +48,30 @@ impl Warnings {
         };
     }
 
+    /// Returns a handle to the warning with this code, for a task that ends with the active role.
+    pub(super) fn scoped(&self, code: &'static str) -> ScopedWarning {
+        ScopedWarning { warnings: self.clone(), code }
+    }
+
     pub(super) fn current(&self) -> BTreeMap<&'static str, Warning> {
         lock(&self.raised).clone()
+    }
+}
+
+/// One warning, which is cleared when this value is dropped.
+pub(super) struct ScopedWarning {
+    warnings: Warnings,
+    code: &'static str,
+}
+
+impl ScopedWarning {
+    pub(super) fn set(&self, warning: Option<Warning>) {
+        self.warnings.set(self.code, warning);
+    }
+}
+
+impl Drop for ScopedWarning {
+    fn drop(&mut self) {
+        self.set(None);
     }
 }

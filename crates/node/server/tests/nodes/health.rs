@@ -1,8 +1,11 @@
 //! Tests that the health reports name every fault that stops payments.
 
+use quorate_node_config::Mode;
+use quorate_runtime::Clock;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
+use crate::instances::*;
 use crate::world::*;
 
 /// Waits until `/healthz` names all `causes`, and checks that the other reports do too.
@@ -55,4 +58,31 @@ async fn idle_node_reports_a_locked_vault_until_it_is_released() {
     holder.await.unwrap().unwrap_err();
     until("the node is healthy", async || node.socket.check_health().await.unwrap().ok).await;
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_without_peers_hands_over_only_to_a_better_one() {
+    let specs = vec![node_spec("PartyA").in_mode(Mode::HotWarm), node_spec("Notary").notary()];
+    let world = TestNetwork::new(specs).await;
+    // Only the first instance has a later node info of the notary, with a closed port.
+    let moved = world.copy("Notary", "moved", |text| text + "\np2pAddress = \"127.0.0.1:9\"\n");
+    let info = quorate_node::write_node_info(&load_configuration(&moved), &Clock::system());
+    let info = info.unwrap();
+    let known = world.instance_directory("PartyA", 0).join("additional-node-infos");
+    std::fs::copy(&info, known.join(info.file_name().unwrap())).unwrap();
+
+    let [one, two] = world.start_instances("PartyA").await;
+    let health = async |instance: &Instance| {
+        http(instance.node.operations, "GET", "/healthz", None, "").await.1
+    };
+    until("health names the notary", async || health(&one).await.contains("no notary is")).await;
+    assert_eq!(one.node.role().await, "active");
+
+    let notary = world.start("Notary").await;
+    let client = client_of(&[&one, &two]).await;
+    two.wait_for_role("active").await;
+    issue(&client, "10").await;
+    assert_contains(&health(&one).await, "isolated");
+    stop_instances([one, two]).await;
+    notary.stop().await;
 }

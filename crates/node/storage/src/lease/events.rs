@@ -30,6 +30,8 @@ pub enum LossReason {
     Preferred,
     /// The instance had more than its share. It is recorded as `drained` if it is drained.
     Rebalanced,
+    /// Another instance could connect to peers that this one could not.
+    Isolated,
     /// A command that needs the lease, such as a recovery, has finished.
     Maintenance,
     /// The instance began a new term, because a package was installed or retired.
@@ -64,6 +66,7 @@ impl LossReason {
             Self::Handover => "handover",
             Self::Preferred => "preferred",
             Self::Rebalanced => "rebalanced",
+            Self::Isolated => "isolated",
             Self::Maintenance => "maintenance",
             Self::Reloaded => "reloaded",
             Self::Failed(_) => "failed",
