@@ -71,14 +71,14 @@ const REVOKE_BUSY_LEASE: &str = "
     RETURNING machine";
 
 /// What surrounds one instance of PartyB.
-struct Host {
-    namespace: Namespace,
+pub(super) struct Host {
+    pub(super) namespace: Namespace,
     clock: JumpingClock,
 }
 
 /// Starts a network in which each instance of `party_b` has a host of its own. Returns the hosts by
 /// the instances' labels.
-async fn launch(mut party_b: NodeSpec) -> Result<(BTreeMap<String, Host>, Network)> {
+pub(super) async fn launch(mut party_b: NodeSpec) -> Result<(BTreeMap<String, Host>, Network)> {
     let namespaces = party_b.instances.iter().map(|_| Namespace::create());
     let namespaces = namespaces.collect::<Result<Vec<_>, _>>()?;
     party_b.hosts = namespaces.iter().map(Namespace::address).collect();

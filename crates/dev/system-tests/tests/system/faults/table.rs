@@ -5,6 +5,7 @@
 //! are exact. A new kind of fault also needs a variant of [`Fault`].
 
 mod injection;
+mod orderer;
 
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::injection::{Fault, LEASE, Scenario, Target};
+use self::orderer::{Orderer, OrdererFault};
 use crate::faults::instances::Traffic;
 use crate::faults::support::network::Network;
 use crate::faults::support::{TIMEOUT, ensure_contains};
@@ -27,6 +29,8 @@ const GUIDE: &str = include_str!("../../../../../../docs/how-to/operate-a-node.m
 const DETECTION_LIMIT: Duration = Duration::from_secs(10);
 /// Every fault outlasts a lease.
 const MIN_FAULT_DURATION: Duration = LEASE.saturating_add(Duration::from_secs(2));
+/// An instance without peers would hand over within this time.
+const HANDOVER_TIME: Duration = Duration::from_secs(15);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of consecutive samples that must show a stuck flow. They span a retry of the flow.
 const STUCK_SAMPLES: usize = 8;
@@ -44,8 +48,14 @@ enum Outcome {
     Continues,
     /// On every instance of the target, `/healthz` has this text in a `component: reason`.
     Names(&'static str),
-    /// The target has no process that could respond, so PartyA reports its waiting flows.
-    Stuck,
+    /// Likewise, and no instance steps down.
+    StaysAndNames(&'static str),
+    /// The target has no process that could respond, so PartyA's `/healthz` has this text.
+    MembersName(&'static str),
+    /// Likewise, but the text is in a warning, because PartyA can still pay other members.
+    PeersWarn(&'static str),
+    /// The orderer's `/readyz` has this text. Its `/healthz` is the liveness probe.
+    NotReady(&'static str),
 }
 
 /// Declares `ROWS` and a test for each row. The target selects the runner through its `check`.
@@ -59,7 +69,8 @@ macro_rules! table {
             #[tokio::test(flavor = "multi_thread")]
             #[ignore = "full tier: waits for leases and health checks"]
             async fn $name() -> Result<()> {
-                use self::{Fault::*, Outcome::*, Target::*};
+                #[allow(unused_imports, reason = "a row uses one kind of fault")]
+                use self::{Fault::*, OrdererFault::*, Outcome::*, Target::*};
                 let _machine = machine::shared();
                 $target.check($fault, $outcome).await
             }
@@ -124,10 +135,28 @@ table! {
         Notary, Setting("notary.validating = true") => Names("notary.validating contradicts");
     only_instance_is_paused:
         "The only instance of a node is paused for longer than its lease",
-        NoStandby, Freeze => Stuck;
+        NoStandby, Freeze => PeersWarn("wait for O=PartyB");
     only_notary_is_killed:
         "The only notary is killed",
-        Notary, Kill => Stuck;
+        Notary, Kill => MembersName("no notary is available");
+    isolated_hot_hot_instance:
+        "A hot-hot instance loses its path to all peers",
+        HotHot, PeersSilent => Continues;
+    isolated_hot_warm_instance:
+        "A hot-warm instance loses its path to all peers",
+        HotWarm, PeersSilent => Continues;
+    isolated_hot_cold_instance:
+        "A hot-cold instance loses its path to all peers",
+        HotCold, PeersSilent => Continues;
+    isolated_node:
+        "All instances lose their path to all peers",
+        HotHot, PeersSilentForAll => StaysAndNames("no notary is available");
+    orderer_has_new_key:
+        "An orderer restarts with a TLS key that its channel does not list",
+        Orderer, NewTlsKey => NotReady("another TLS certificate");
+    orderer_is_ahead:
+        "A restored orderer is ahead of its leader",
+        Orderer, OthersRestored => NotReady("leader has not committed");
 }
 
 #[test]
@@ -137,7 +166,10 @@ fn guide_has_the_same_rows() {
         let outcome = match outcome {
             Outcome::Continues => "Payments continue".to_owned(),
             Outcome::Names(cause) => format!("Health reports `{cause}`"),
-            Outcome::Stuck => "Peers count waiting payments in `quorate_flows_stuck`".to_owned(),
+            Outcome::StaysAndNames(cause) => format!("No failover. Health reports `{cause}`"),
+            Outcome::MembersName(cause) => format!("The members' health reports `{cause}`"),
+            Outcome::PeersWarn(cause) => format!("Its peers warn: `{cause}`"),
+            Outcome::NotReady(cause) => format!("Its `/readyz` reports `{cause}`"),
         };
         expected += &format!("| {fault} | {outcome} |\n");
     }
@@ -165,7 +197,7 @@ impl Target {
         let network = &scenario.network;
         let earliest_end = Instant::now() + MIN_FAULT_DURATION;
         let observe = async {
-            outcome.check(network, &traffic).await?;
+            outcome.check(network, scenario.organisation, &traffic).await?;
             sleep_until(earliest_end).await;
             anyhow::Ok(())
         };
@@ -188,15 +220,28 @@ impl Target {
 }
 
 impl Outcome {
-    async fn check(self, network: &Network, traffic: &Traffic) -> Result<()> {
+    async fn check(self, network: &Network, target: &str, traffic: &Traffic) -> Result<()> {
         match self {
             Self::Continues => traffic.wait_for_successes().await?,
             Self::Names(cause) => {
-                let instances = network.instances(network.nodes[0].organisation);
+                let instances = network.instances(target);
                 try_join_all(instances.map(|node| wait_for_cause(node, cause))).await?;
             }
-            Self::Stuck => {
+            Self::StaysAndNames(cause) => {
+                let before = generations(network, target).await?;
+                let instances = network.instances(target);
+                try_join_all(instances.map(|node| wait_for_cause(node, cause))).await?;
+                sleep(HANDOVER_TIME).await;
+                let after = generations(network, target).await?;
+                ensure!(before == after, "the lease generations {before:?} became {after:?}");
+            }
+            Self::NotReady(_) => unreachable!("only orderers have this outcome"),
+            Self::MembersName(cause) | Self::PeersWarn(cause) => {
                 let payer = network.instances("PartyA").next().context("no PartyA")?;
+                match self {
+                    Self::MembersName(_) => wait_for_cause(payer, cause).await?,
+                    _ => wait_for_warning(payer, cause).await?,
+                }
                 within(DETECTION_LIMIT, "a flow is stuck", async || check_stuck(payer).await)
                     .await?;
                 for _ in 0..STUCK_SAMPLES {
@@ -215,6 +260,22 @@ async fn wait_for_cause(node: &LocalNode, cause: &str) -> Result<()> {
         ensure_contains(&failed_checks(node).await?, &[cause])
     });
     Ok(named.await?)
+}
+
+async fn generations(network: &Network, organisation: &str) -> Result<Vec<Value>> {
+    let reports = try_join_all(network.instances(organisation).map(LocalNode::readiness)).await?;
+    let generations = Vec::from_iter(reports.iter().map(|(_, it)| it["generation"].clone()));
+    ensure!(generations.iter().all(Value::is_u64), "an instance is not active: {reports:?}");
+    Ok(generations)
+}
+
+async fn wait_for_warning(node: &LocalNode, cause: &str) -> Result<()> {
+    let client = node.client().await?;
+    let warned = within(DETECTION_LIMIT, "a warning names the cause", async || {
+        ensure_contains(&node.get("/healthz").await?.1, &["peers-unreachable"])?;
+        ensure_contains(&format!("{:?}", client.node_overview().await?.warnings), &[cause])
+    });
+    Ok(warned.await?)
 }
 
 /// Returns a line of `component: reason` for each failed health check.

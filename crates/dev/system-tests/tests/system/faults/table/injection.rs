@@ -1,9 +1,9 @@
 //! Starts the network of a row, and begins and ends its fault.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec, Role};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::Postgres;
@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::task::block_in_place;
 
+use crate::faults::namespaces::{self, Host};
 use crate::faults::support::network::Network;
 
 /// Long enough that the load of other tests ends no term.
@@ -80,6 +81,10 @@ pub(super) enum Fault {
     Sql(&'static str, &'static str),
     /// The load balancer at the advertised address stops.
     AddressClosed,
+    /// The victim's packets to the other nodes are dropped.
+    PeersSilent,
+    /// The same happens to all instances of the target.
+    PeersSilentForAll,
     /// The victim restarts with this setting, and later without it.
     Setting(&'static str),
 }
@@ -93,9 +98,12 @@ impl Fault {
 /// A running network and the resources of its fault.
 pub(super) struct Scenario {
     pub(super) network: Network,
+    /// The target's organisation.
+    pub(super) organisation: &'static str,
     target: Target,
     fault: Fault,
-    server: Arc<Postgres>,
+    /// The network namespace of each instance, if the fault needs them.
+    hosts: BTreeMap<String, Host>,
     sessions: Vec<PgConnection>,
     balancer_port: u16,
     balancer: Option<Proxy>,
@@ -106,20 +114,31 @@ impl Scenario {
         let mut plan = target.plan();
         let organisation = plan[0].organisation;
         let balancer_port = free_port();
-        let has_balancer = fault == Fault::AddressClosed;
-        plan[0].advertised = has_balancer.then(|| vec![balancer_port]);
-        let mut network = Network::new(Engine::Postgres, &plan)?;
-        if matches!(fault, Fault::DatabaseCut | Fault::DatabaseSilent) {
-            network.add_database_proxies(organisation)?;
-        }
-        let p2p = network.node(organisation).ports.p2p;
-        let balancer = has_balancer.then(|| Proxy::start_on(balancer_port, p2p)).transpose()?;
-        network.start().await?;
+        let mut balancer = None;
+        let (hosts, network) = if matches!(fault, Fault::PeersSilent | Fault::PeersSilentForAll) {
+            // A namespace cannot connect to its own address, as behind NAT without hairpinning.
+            namespaces::launch(plan.swap_remove(0).with_config("checkP2PAddresses = false")).await?
+        } else {
+            let has_balancer = fault == Fault::AddressClosed;
+            plan[0].advertised = has_balancer.then(|| vec![balancer_port]);
+            let mut network = Network::new(Engine::Postgres, &plan)?;
+            if matches!(fault, Fault::DatabaseCut | Fault::DatabaseSilent) {
+                network.add_database_proxies(organisation)?;
+            }
+            let p2p = network.node(organisation).ports.p2p;
+            balancer = has_balancer.then(|| Proxy::start_on(balancer_port, p2p)).transpose()?;
+            network.start().await?;
+            (BTreeMap::new(), network)
+        };
         if target == Target::HotHot {
             network.wait_until_balanced(organisation).await?;
         }
-        let server = network.postgres.clone().context("no server")?;
-        Ok(Self { network, target, fault, server, sessions: Vec::new(), balancer_port, balancer })
+        let sessions = Vec::new();
+        Ok(Self { network, organisation, target, fault, hosts, sessions, balancer_port, balancer })
+    }
+
+    fn server(&self) -> &Postgres {
+        self.network.postgres.as_ref().expect("the fault needs a shared server")
     }
 
     pub(super) async fn begin_fault(&mut self, victim: &str) -> Result<()> {
@@ -132,15 +151,23 @@ impl Scenario {
             }
             Fault::DatabaseCut => self.network.database_proxy(victim).cut(),
             Fault::DatabaseSilent => self.network.database_proxy(victim).silence(),
-            Fault::DatabaseCrash => block_in_place(|| self.server.kill())?,
+            Fault::DatabaseCrash => block_in_place(|| self.server().kill())?,
             Fault::Lock(database, table) => {
-                let mut session = PgConnection::connect(&self.server.url(database)).await?;
+                let mut session = PgConnection::connect(&self.server().url(database)).await?;
                 let sql = format!("BEGIN; LOCK TABLE {table} IN SHARE MODE");
                 sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut session).await?;
                 self.sessions.push(session);
             }
             Fault::Sql(begin, _) => self.execute(begin)?,
             Fault::AddressClosed => drop(self.balancer.take()),
+            Fault::PeersSilent | Fault::PeersSilentForAll => {
+                let ports = ["Notary", "PartyA"].map(|peer| self.network.node(peer).ports.p2p);
+                for (label, host) in &self.hosts {
+                    if label == victim || self.fault == Fault::PeersSilentForAll {
+                        host.namespace.block_ports(&ports)?;
+                    }
+                }
+            }
             Fault::Setting(setting) => self.restart_with(victim, setting).await?,
         }
         Ok(())
@@ -162,12 +189,15 @@ impl Scenario {
             Fault::DatabaseCut | Fault::DatabaseSilent => {
                 self.network.database_proxy(victim).resume();
             }
-            Fault::DatabaseCrash => block_in_place(|| self.server.ensure_running())?,
+            Fault::DatabaseCrash => block_in_place(|| self.server().ensure_running())?,
             Fault::Lock(..) => self.sessions.clear(),
             Fault::Sql(_, end) => self.execute(end)?,
             Fault::AddressClosed => {
                 let p2p = self.network.node(victim).ports.p2p;
                 self.balancer = Some(Proxy::start_on(self.balancer_port, p2p)?);
+            }
+            Fault::PeersSilent | Fault::PeersSilentForAll => {
+                self.hosts.values().try_for_each(|host| host.namespace.reconnect())?;
             }
             Fault::Setting(_) => self.restart_with(victim, "").await?,
         }
@@ -175,7 +205,7 @@ impl Scenario {
     }
 
     async fn take_all_connections(&mut self) -> Result<()> {
-        let url = self.server.url("postgres");
+        let url = self.server().url("postgres");
         loop {
             match PgConnection::connect(&url).await {
                 Ok(session) => self.sessions.push(session),
@@ -186,7 +216,7 @@ impl Scenario {
     }
 
     fn execute(&self, sql: &str) -> Result<()> {
-        block_in_place(|| self.server.psql("partyb", sql))?;
+        block_in_place(|| self.server().psql("partyb", sql))?;
         Ok(())
     }
 
