@@ -86,7 +86,8 @@ enum Command {
     InitialRegistration(registration::Arguments),
     /// List, add or remove the root certificates that the node trusts
     Trust(trust::Arguments),
-    /// Write the node's signed node info file for other nodes' network maps, then exit
+    /// Write the node's signed node info file for other nodes' network maps, then exit. This confirms
+    /// a change of the node's addresses
     GenerateNodeInfo,
     /// Delete the network map and the node infos from a stopped node's database. CRLs and the network
     /// parameters are kept

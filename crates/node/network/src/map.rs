@@ -5,7 +5,7 @@
 //! against the trust root, and an invalid file is logged once and ignored. The result is a
 //! [`NetworkSnapshot`], which is published on a watch channel whenever it changes. This module also
 //! generates the node's own node info and writes it to the base directory, for the operator to
-//! distribute.
+//! distribute. It never changes the addresses in that file: see `announced`.
 //!
 //! With a network map service, [`map_service`](super::map_service) supplies the parameters and
 //! further node infos, and the parameter files are not used.
@@ -32,6 +32,7 @@ use quorate_runtime::tasks::{TaskFailure, blocking};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
+mod announced;
 mod directory;
 pub mod files;
 mod histories;
@@ -42,6 +43,8 @@ mod revocations;
 mod snapshot;
 mod verified;
 
+pub use announced::AddressConflict;
+use announced::AnnouncedAddresses;
 pub use directory::MAX_NODE_INFOS;
 pub(crate) use directory::VerifiedNodeInfo;
 use directory::{KnownKeys, NodeInfoDirectory, PollTime, select_node_infos};
@@ -50,6 +53,7 @@ pub use files::{
     PARAMETERS_UPDATE_FILE, node_info_file,
 };
 pub use listing::MapListing;
+use own_info::Write;
 pub use own_info::{LocalNodeInfo, LocalNodeInfoError, PublishedNodeInfo};
 pub use parameters::AcceptedParametersSender;
 use parameters::ParametersWatcher;
@@ -167,6 +171,7 @@ pub struct NetworkMap {
     parameters: ParametersWatcher,
     agreed: AcceptedParametersSender,
     own: PublishedNodeInfo,
+    announced: AnnouncedAddresses,
     /// The node infos received from peers, by the legal name of the node they describe.
     from_peers: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
     /// The names of the node info files that some instance of this node has found empty.
@@ -185,7 +190,7 @@ pub struct NetworkMap {
 
 impl NetworkMap {
     /// Loads a node's network map. Also generates the node's own node info and writes it to
-    /// `base_directory` if it has changed.
+    /// `base_directory` if anything but its addresses has changed.
     ///
     /// Blocks on file I/O.
     ///
@@ -226,12 +231,19 @@ impl NetworkMap {
         }
         let mut directory = NodeInfoDirectory::new(path, trust.clone());
         directory.poll(now, false);
-        let published = own.publish(
+        let listing = parameters.known().listing.as_ref();
+        let mut announced = AnnouncedAddresses::new(base_directory, own);
+        announced.poll(&directory, listing, now.wall);
+        // A new file would count as confirmed, and a cached listing may not show the conflict yet.
+        let may_write = listing.is_none() && !announced.has_conflict();
+        let published = own.generate(
             base_directory,
             &directory.files_of(own.keys.name()),
             Timestamp::from_micros(clock.now_micros()),
+            if may_write { Write::IfChanged } else { Write::Never },
         )?;
-        if published.written && parameters.known().listing.is_none() {
+        if published.written {
+            announced.poll(&directory, listing, now.wall);
             tracing::info!(file = %published.path.display(),
                 "wrote a new node info for this node; distribute it to the other nodes of \
                  the network");
@@ -244,7 +256,7 @@ impl NetworkMap {
             std::iter::empty(),
             (&BTreeSet::new(), &revocations),
             &parameters,
-            &published,
+            (&published, &announced),
             &mut known_keys,
             &mut notices,
         );
@@ -257,6 +269,7 @@ impl NetworkMap {
             parameters,
             agreed,
             own: published,
+            announced,
             from_peers: BTreeMap::new(),
             revoked_files: BTreeSet::new(),
             import_requests,
@@ -322,11 +335,24 @@ impl NetworkMap {
             self.handle.empty_files.send_replace(empty_files);
         }
         let parameters_changed = self.parameters.poll(now.wall);
-        if !infos_changed && !parameters_changed {
+        let own_changed = self.poll_announced();
+        if !infos_changed && !parameters_changed && !own_changed {
             return crls_changed;
         }
         self.publish(&[]);
         true
+    }
+
+    /// Returns whether the addresses at which the network knows this node have changed.
+    fn poll_announced(&mut self) -> bool {
+        let listing = self.parameters.known().listing.as_ref();
+        let has_changed =
+            self.announced.poll(&self.directory, listing, poll_time(&self.clock).wall);
+        if let Some(listing) = listing.filter(|_| has_changed) {
+            // The node publishes confirmed addresses after a poll.
+            listing.poll_requests.notify_one();
+        }
+        has_changed
     }
 
     /// Adds `crls` to the node's trust store, and removes the members that its CRLs revoke.
@@ -404,7 +430,7 @@ impl NetworkMap {
             self.from_peers.values().chain(candidates),
             (&self.revoked_files, &self.revocations),
             &self.parameters,
-            &self.own,
+            (&self.own, &self.announced),
             &mut self.known_keys,
             &mut self.notices,
         ));
@@ -439,6 +465,7 @@ impl NetworkMap {
                 match request {
                     Some(MapRequest::SetListing(listing, reply)) => {
                         self.parameters.set_listing(listing);
+                        self.poll_announced();
                         self.publish(&[]);
                         let _ = reply.send(());
                     }
@@ -472,7 +499,7 @@ fn build_snapshot<'a>(
     from_peers: impl Iterator<Item = &'a Arc<VerifiedNodeInfo>>,
     (revoked, revocations): (&BTreeSet<String>, &Revocations),
     parameters: &'a ParametersWatcher,
-    own: &PublishedNodeInfo,
+    (own, announced): (&PublishedNodeInfo, &AnnouncedAddresses),
     known_keys: &mut KnownKeys,
     reported: &mut BTreeSet<String>,
 ) -> NetworkSnapshot {
@@ -508,6 +535,7 @@ fn build_snapshot<'a>(
     let own = VerifiedNodeInfo { info: own.info.clone(), signed: own.signed.clone() };
     let (snapshot, snapshot_notices) =
         NetworkSnapshot::build(own, nodes, parameters.known().clone(), revocations.names());
+    let snapshot = snapshot.with_announced(announced.current());
     notices.extend(snapshot_notices);
     let notices: BTreeSet<String> = notices.into_iter().collect();
     for notice in notices.difference(reported) {

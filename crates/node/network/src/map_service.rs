@@ -22,7 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{NodeKeys, SecureHash, TrustStore, UnixTime, X500Name};
-use quorate_ledger::network::{NetworkError, NetworkMapContent, SignedNetworkMap};
+use quorate_ledger::network::{
+    NetworkError, NetworkHostAndPort, NetworkMapContent, SignedNetworkMap,
+};
 use quorate_ledger::{DecodeError, Timestamp};
 use quorate_runtime::http_client::{HttpClient, HttpError, HttpUrl};
 use quorate_runtime::tasks::{TaskFailure, error_chain};
@@ -32,7 +34,7 @@ use tokio::sync::watch;
 
 pub use self::cache::clearing_unit;
 pub use self::follower::MapFollower;
-use super::map::{MapListing, NetworkSnapshot, VerifiedParameters};
+use super::map::{AddressConflict, MapListing, NetworkSnapshot, VerifiedParameters};
 use super::services::NetworkServices;
 
 /// The timeout of each request to the service.
@@ -65,6 +67,12 @@ pub enum MapServiceError {
     /// A node info does not have the name and hash that the map lists.
     #[error("the service returned a different node info than the network map lists")]
     WrongNodeInfo,
+    /// The node cannot tell whether publishing would move it to other addresses.
+    #[error(
+        "the network map lists a node info of this node that cannot be read; to replace it, run \
+         `quorate node generate-node-info`"
+    )]
+    UnknownOwnInfo,
     /// The cache cannot be read.
     #[error(transparent)]
     Store(#[from] quorate_storage::Error),
@@ -102,6 +110,8 @@ pub struct MapContext {
     /// The URL that ends with `/network-map`.
     url: HttpUrl,
     keys: Arc<NodeKeys>,
+    /// The addresses that the map should list. `None` on a read-only instance, which serves no peers.
+    addresses: Option<Vec<NetworkHostAndPort>>,
     store: Store,
     clock: Clock,
 }
@@ -110,6 +120,7 @@ impl MapContext {
     pub fn new(
         services: &NetworkServices,
         keys: &NodeKeys,
+        addresses: Option<Vec<NetworkHostAndPort>>,
         store: &Store,
         clock: &Clock,
     ) -> Result<Self, MapServiceError> {
@@ -117,6 +128,7 @@ impl MapContext {
             client: services.client(REQUEST_TIMEOUT)?,
             url: services.network_map_url.join("network-map"),
             keys: Arc::new(keys.clone()),
+            addresses,
             store: store.clone(),
             clock: clock.clone(),
         })
@@ -146,20 +158,24 @@ pub struct MapStatus {
     /// Why the last poll failed, if it did.
     pub failure: Option<String>,
     pub expires_at: Timestamp,
-    /// Whether the map lists this node.
+    /// Whether the map lists this node, and with the addresses that this instance advertises.
     pub is_listed: bool,
     /// The hash of the network's parameters, if this node still uses older ones.
     pub unaccepted: Option<SecureHash>,
 }
 
 impl MapState {
-    fn status(&self, keys: &NodeKeys) -> MapStatus {
+    fn status(&self, context: &MapContext) -> MapStatus {
+        let name = context.keys.name();
+        let listed = self.listing.nodes.get(name).zip(context.addresses.as_ref());
+        let conflict =
+            listed.and_then(|(it, own)| AddressConflict::between(&it.info.addresses, own));
         let content = &self.map.content;
         let hash = content.parameters.hash();
         MapStatus {
             failure: self.failure.clone(),
             expires_at: content.expires_at,
-            is_listed: content.node_infos.contains_key(keys.name()),
+            is_listed: content.node_infos.contains_key(name) && conflict.is_none(),
             unaccepted: (hash != self.parameters().signed.hash()).then_some(hash),
         }
     }
@@ -178,7 +194,7 @@ pub struct MapService {
 
 impl MapService {
     pub fn status(&self) -> MapStatus {
-        self.state.borrow().status(&self.context.keys)
+        self.state.borrow().status(&self.context)
     }
 
     /// Returns the names of the current and the former members.
@@ -189,9 +205,14 @@ impl MapService {
 
     /// Spawns the tasks that store the map and publish the node's own node info in `network`. Every
     /// active instance runs them, because each may have other certificates.
-    pub fn start_active(&self, network: &NetworkSnapshot, writer: &Writer, tasks: &Tasks) {
+    pub fn start_active(
+        &self,
+        network: watch::Receiver<Arc<NetworkSnapshot>>,
+        writer: &Writer,
+        tasks: &Tasks,
+    ) {
         let storing = cache::keep_current(self.clone(), writer.clone());
-        let publishing = publisher::run(self.clone(), network.own().clone());
+        let publishing = publisher::run(self.clone(), network);
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("network map cache and publisher", async move {
             shutdown.run(futures::future::join(storing, publishing)).await;

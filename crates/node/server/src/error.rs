@@ -117,6 +117,20 @@ pub enum NodeError {
         /// The legal name and abbreviated public key in this instance's certificates directory.
         ours: String,
     },
+    /// The operator has not confirmed this instance's addresses. The instance waits for that.
+    #[error(
+        "{0}, so this may be a copy of the node; if the node has really moved, stop it at the old \
+         address and run `quorate node generate-node-info` in this base directory, and otherwise \
+         stop this process or correct its addresses"
+    )]
+    AddressUnconfirmed(quorate_node_network::map::AddressConflict),
+    /// A process that is not a known instance of this node authenticates as this node.
+    #[error(
+        "another process already served this node at {0} when this one started, so one of the two \
+         is a copy; stop this process, or stop the other and restart this one. Instances of one \
+         node need high availability and one database"
+    )]
+    AlreadyServed(quorate_messaging::HostAndPort),
     /// This instance differs from a running instance of the same node.
     #[error("this instance {ours}, but the running instance {instance} {theirs}; {remedy}")]
     InstanceMismatch {
@@ -316,6 +330,9 @@ impl FailureReason {
     /// The classification of a failure caused by a quarantined database.
     pub(crate) const QUARANTINED: Self = Self::permanent("database-quarantined");
 
+    /// The classification of an instance that waits because it may be a copy of the node.
+    pub(crate) const COPIED: Self = Self::transient("copied-node");
+
     /// Classifies a node failure, with this error code, as one that may go away on a retry.
     pub const fn transient(code: &'static str) -> Self {
         let permanent = false;
@@ -399,6 +416,7 @@ impl NodeError {
                 FailureReason::permanent("notary-database")
             }
             Self::RestoreIncomplete { .. } => FailureReason::permanent("restore-incomplete"),
+            Self::AddressUnconfirmed(_) | Self::AlreadyServed(_) => FailureReason::COPIED,
             Self::InstanceMismatch { .. } => FailureReason::permanent("instance-mismatch"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
             Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
@@ -423,9 +441,10 @@ impl NodeError {
     }
 
     /// Returns whether the error can clear while the process waits: a temporary failure of the
-    /// database, the disk or the broker, a quarantine, or the loss of the lease.
+    /// database, the disk or the broker, a quarantine, a suspected copy, or the loss of the lease.
     pub(crate) fn can_clear(&self) -> bool {
         match self {
+            Self::AddressUnconfirmed(_) | Self::AlreadyServed(_) => true,
             _ if self.is_quarantine() => true,
             Self::Mark(_) | Self::NotaryNotInitialised { .. } | Self::Broker(_) => true,
             Self::DatabaseTimeout(_) | Self::AsynchronousReplication { .. } => true,

@@ -32,7 +32,7 @@ app.kubernetes.io/component: {{ . }}
 
 {{/* A restart repairs none of these checks. */}}
 {{- define "quorate.nodeLiveness" -}}
-/healthz?exclude={{ list "audit-log" "lease" "quarantine" "database" "broker" "notary" "notary-database" "notary-log" "notary-kind" "vault" "p2p-address" | join "&exclude=" }}
+/healthz?exclude={{ list "audit-log" "lease" "quarantine" "database" "broker" "notary" "notary-database" "notary-log" "notary-kind" "network-map" "vault" "p2p-address" | join "&exclude=" }}
 {{- end }}
 
 {{/*

@@ -63,6 +63,14 @@ pub struct PublishedNodeInfo {
     pub written: bool,
 }
 
+/// When the node's own node info is written to its file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Write {
+    Never,
+    IfChanged,
+    Always,
+}
+
 fn write(path: &Path, signed: &SignedNodeInfo) -> Result<(), LocalNodeInfoError> {
     write_public(path, &signed.encode())
         .map_err(|source| LocalNodeInfoError::Write { path: path.to_owned(), source })
@@ -103,6 +111,26 @@ impl LocalNodeInfo<'_> {
         other_files: &[PathBuf],
         now: Timestamp,
     ) -> Result<PublishedNodeInfo, LocalNodeInfoError> {
+        self.generate(base_directory, other_files, now, Write::IfChanged)
+    }
+
+    /// Like [`publish`](Self::publish), but always signs a new node info. Its serial supersedes any
+    /// that a copy of the node has published, so this is how an operator confirms the addresses.
+    pub fn announce(
+        &self,
+        base_directory: &Path,
+        now: Timestamp,
+    ) -> Result<PublishedNodeInfo, LocalNodeInfoError> {
+        self.generate(base_directory, &[], now, Write::Always)
+    }
+
+    pub(super) fn generate(
+        &self,
+        base_directory: &Path,
+        other_files: &[PathBuf],
+        now: Timestamp,
+        when: Write,
+    ) -> Result<PublishedNodeInfo, LocalNodeInfoError> {
         let name = self.keys.name();
         let path = base_directory.join(node_info_file(name));
         let existing = std::iter::once(&path)
@@ -116,8 +144,9 @@ impl LocalNodeInfo<'_> {
         let newest = existing.as_ref().map(|(serial, ..)| *serial);
         if let Some((serial, file, signed, info)) = existing
             && info == self.build(serial)
+            && when != Write::Always
         {
-            let written = *file != path;
+            let written = *file != path && when != Write::Never;
             if written {
                 write(&path, &signed)?;
             }
@@ -129,7 +158,10 @@ impl LocalNodeInfo<'_> {
         let keys: Vec<_> = self.identities().into_iter().map(Identity::key).collect();
         let signed = SignedNodeInfo::sign(&info, &keys)
             .map_err(|source| LocalNodeInfoError::Sign { name: name.clone(), source })?;
-        write(&path, &signed)?;
-        Ok(PublishedNodeInfo { info, signed, path, written: true })
+        let written = when != Write::Never;
+        if written {
+            write(&path, &signed)?;
+        }
+        Ok(PublishedNodeInfo { info, signed, path, written })
     }
 }

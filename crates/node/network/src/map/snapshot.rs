@@ -9,10 +9,13 @@ use std::time::Duration;
 
 use quorate_flow::{BackchainLimits, FlowTimeout, NetworkView};
 use quorate_identity::{Party, SecureHash, X500Name};
-use quorate_ledger::network::{NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo};
+use quorate_ledger::network::{
+    NetworkHostAndPort, NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo,
+};
 use quorate_messaging::{HostAndPort, MAX_ADDRESSES_PER_PEER};
 use tokio::sync::watch;
 
+use super::announced::AddressConflict;
 use super::directory::VerifiedNodeInfo;
 use super::parameters::KnownParameters;
 use super::verified::ParametersProposal;
@@ -31,6 +34,8 @@ pub struct NetworkSnapshot {
     providers: BTreeMap<X500Name, Vec<X500Name>>,
     known: KnownParameters,
     revoked: Vec<X500Name>,
+    /// The addresses at which the network knows this node, if any node info of it is known.
+    announced: Option<Vec<NetworkHostAndPort>>,
 }
 
 impl NetworkSnapshot {
@@ -134,8 +139,24 @@ impl NetworkSnapshot {
             parties,
             providers,
             known,
+            announced: None,
         };
         (snapshot, notices)
+    }
+
+    pub(super) fn with_announced(self, addresses: Option<&[NetworkHostAndPort]>) -> Self {
+        Self { announced: addresses.map(<[_]>::to_vec), ..self }
+    }
+
+    /// Returns whether a file or the service has a valid node info of this node.
+    pub(crate) fn is_announced(&self) -> bool {
+        self.announced.is_some()
+    }
+
+    /// Returns the difference if the network knows this node at other than its configured addresses.
+    #[must_use]
+    pub fn address_conflict(&self) -> Option<AddressConflict> {
+        AddressConflict::between(self.announced.as_deref()?, &self.own().addresses)
     }
 
     /// Returns this node's own node info.

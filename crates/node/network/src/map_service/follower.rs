@@ -265,7 +265,7 @@ impl MapFollower {
         };
         let previous = std::mem::replace(&mut self.state.listing, listing.clone());
         self.state.awaits_own_info = self.members.awaits(self.context.keys.name());
-        let status = self.state.status(&self.context.keys);
+        let status = self.state.status(&self.context);
         if let Some(hash) = status.unaccepted
             && self.metrics.outdated.get() == 0
         {
@@ -278,10 +278,11 @@ impl MapFollower {
         self.metrics.outdated.set(status.unaccepted.is_some().into());
         self.metrics.listed.set(status.is_listed.into());
         self.metrics.expiry.set(status.expires_at.as_seconds());
-        self.published.send_replace(self.state.clone());
         if listing.differs_from(&previous) {
             map.set_listing(listing).await;
         }
+        // This comes last, because the publisher needs a snapshot that includes the listing.
+        self.published.send_replace(self.state.clone());
     }
 }
 

@@ -1,7 +1,8 @@
 //! Sends this node's node info, and its acknowledgements of network parameters, to the service.
 //!
 //! Instances of one node differ during a rolling restart. [`Publisher::replaces`] keeps them from
-//! replacing each other's node infos forever.
+//! replacing each other's node infos forever. Other addresses are published only after the operator
+//! has confirmed them, so a copy of the node does not replace it (decision 0059).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,10 @@ use quorate_identity::{Identity, SecureHash};
 use quorate_ledger::network::{NodeInfo, SignedNodeInfo, SignedParametersAck};
 use quorate_runtime::http_client::{HttpError, StatusCode};
 use quorate_runtime::tasks::blocking;
+use tokio::sync::watch;
 
 use super::{MapContext, MapService, MapServiceError, MapState, report};
+use crate::map::{AddressConflict, NetworkSnapshot};
 
 /// How often an unchanged node info is published again. The service drops a node that has not
 /// published for the event horizon, which is at least two days.
@@ -32,7 +35,8 @@ struct Publisher {
 }
 
 /// Sends what is due after each successful poll, until the follower stops. Cancellation-safe.
-pub(super) async fn run(mut service: MapService, own: NodeInfo) {
+pub(super) async fn run(mut service: MapService, network: watch::Receiver<Arc<NetworkSnapshot>>) {
+    let own = network.borrow().own().clone();
     let mut publisher = Publisher {
         context: service.context,
         own,
@@ -46,7 +50,8 @@ pub(super) async fn run(mut service: MapService, own: NodeInfo) {
     while service.state.changed().await.is_ok() {
         let state = service.state.borrow_and_update().clone();
         if state.failure.is_none() {
-            let published = publisher.publish(&state).await;
+            let snapshot = Arc::clone(&network.borrow());
+            let published = publisher.publish(&state, &snapshot).await;
             report(
                 &mut failures.0,
                 &published,
@@ -63,7 +68,15 @@ pub(super) async fn run(mut service: MapService, own: NodeInfo) {
 }
 
 impl Publisher {
-    async fn publish(&mut self, state: &MapState) -> Result<(), MapServiceError> {
+    async fn publish(
+        &mut self,
+        state: &MapState,
+        network: &NetworkSnapshot,
+    ) -> Result<(), MapServiceError> {
+        if network.address_conflict().is_some() {
+            // A health check reports the conflict.
+            return Ok(());
+        }
         let name = self.context.keys.name();
         let Some(hash) = state.map.content.node_infos.get(name) else {
             return self.publish_own(state, 0).await;
@@ -73,6 +86,7 @@ impl Publisher {
             // The listed node info is invalid, or is yet to be fetched.
             return match self.has_published || state.awaits_own_info {
                 true => Ok(()),
+                false if !network.is_announced() => Err(MapServiceError::UnknownOwnInfo),
                 false => self.publish_own(state, 0).await,
             };
         };
@@ -90,9 +104,13 @@ impl Publisher {
         Ok(())
     }
 
-    /// Returns whether this instance's node info replaces a different one. Later certificates always
-    /// win. Any other change is published once, so the instance that became active last wins.
+    /// Returns whether this instance's node info replaces a different one. Confirmed addresses
+    /// always win, and then later certificates. Any other change is published once, so the instance
+    /// that became active last wins.
     fn replaces(&self, listed: &NodeInfo, state: &MapState) -> bool {
+        if AddressConflict::between(&listed.addresses, &self.own.addresses).is_some() {
+            return true;
+        }
         let trust = self.context.trust();
         let current_root = trust.root_of(state.map.signed.signer());
         let recency = |info: &NodeInfo| {

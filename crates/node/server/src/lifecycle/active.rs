@@ -182,7 +182,7 @@ impl<'a> ActiveNode<'a> {
 
         // This follows the notary's checks, so that a misconfigured notary is never published.
         if let Some(service) = &prepared.map_service {
-            service.start_active(&prepared.network.borrow(), writer, &services.core);
+            service.start_active(prepared.network.clone(), writer, &services.core);
         }
 
         let is_audited = prepared.configuration.events_to_record.includes_rpc();

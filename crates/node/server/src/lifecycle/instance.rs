@@ -89,6 +89,7 @@ pub struct Node {
 }
 
 /// Writes the node's signed node info file, for distribution to other nodes, and returns its path.
+/// This also confirms the configured addresses, if the network knows the node at other ones.
 pub fn write_node_info(
     configuration: &NodeConfiguration,
     clock: &Clock,
@@ -97,7 +98,7 @@ pub fn write_node_info(
     let keys = load_or_create(&configuration.key_options(), now)?;
     let info = configuration.local_node_info(&keys);
     let now = Timestamp::from_micros(clock.now_micros());
-    let published = info.publish(&configuration.base_directory, &[], now);
+    let published = info.announce(&configuration.base_directory, now);
     Ok(published.map_err(NetworkMapError::from)?.path)
 }
 
@@ -187,7 +188,9 @@ impl Node {
         }
         let mut follower = None;
         if let Some(services) = &configuration.network_services {
-            let context = MapContext::new(services, &keys, &store, &clock)?;
+            let addresses =
+                (!configuration.read_only).then(|| configuration.advertised_addresses.clone());
+            let context = MapContext::new(services, &keys, addresses, &store, &clock)?;
             follower = Some(MapFollower::open(context, &options.metrics, waits_for_map).await?);
         }
         let map = if let Some(map) = map {

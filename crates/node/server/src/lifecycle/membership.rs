@@ -15,6 +15,7 @@ use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
 
 use super::compatibility::Compatibility;
+use super::copies::{self, Standing};
 use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, Yielding};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use super::reach::ReachMonitor;
@@ -131,6 +132,7 @@ pub(super) struct Membership {
     is_profile_changed: bool,
     /// Whether this process may have written its lease row since it last left.
     has_joined: bool,
+    standing: Standing,
 }
 
 impl Membership {
@@ -166,6 +168,7 @@ impl Membership {
             warnings: prepared.warnings.clone(),
             is_profile_changed: false,
             has_joined: false,
+            standing: Standing::Unchecked,
         }
     }
 
@@ -208,6 +211,10 @@ impl Membership {
 
     pub(super) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
         let members = self.candidate.observe().await?;
+        let is_active = |it: &Member| !it.lease.released && it.lease.is_valid_for_holder();
+        if self.settings.enabled && members.iter().any(is_active) {
+            self.standing = Standing::Genuine;
+        }
         self.compare_reach(&members);
         if self.settings.mode != Mode::HotHot {
             let instances = self.instances(&members);
@@ -276,6 +283,21 @@ impl Membership {
             }
         }
         Ok(migrate::check_current(&self.store).await.map(drop)?)
+    }
+
+    /// Checks that no process outside this node's instances serves the node's addresses.
+    pub(super) async fn check_genuine(&mut self, prepared: &PreparedNode) -> Result<(), NodeError> {
+        if self.standing == Standing::Unchecked {
+            self.standing = copies::probe(prepared).await;
+            if self.standing != Standing::Genuine {
+                // The process may be an instance that has become active during the probe.
+                self.observe().await?;
+            }
+        }
+        match &self.standing {
+            Standing::Duplicate(address) => Err(NodeError::AlreadyServed(address.clone())),
+            Standing::Unchecked | Standing::Genuine => Ok(()),
+        }
     }
 
     /// Repeats [`Self::check_compatible`] after the acquisition of `fence`, because incompatible

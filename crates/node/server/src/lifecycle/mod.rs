@@ -9,7 +9,8 @@
 //! between lease terms. `overview` computes the node's health, and adds the `warnings` of
 //! background tasks. `cluster_worker` runs a notary cluster's worker. `offline` opens a node in a
 //! command's process, and `restore` has the steps that all recoveries share. `findings` and
-//! `departures` keep what the operator must `acknowledge`.
+//! `departures` keep what the operator must `acknowledge`. `copies` keeps a copy of the node from
+//! serving.
 //!
 //! Start reading at [`Node::run`].
 
@@ -20,6 +21,7 @@ mod backfill;
 mod cluster_worker;
 mod compatibility;
 pub mod control;
+mod copies;
 mod crls;
 mod database;
 mod departures;

@@ -40,8 +40,8 @@ const PARTITIONS_KEY: &str = "partitions";
 /// A change in the instance's role, as reported by [`Node::run`].
 #[derive(Debug)]
 pub enum LifecycleEvent {
-    /// A database failure, a quarantine or an unreachable external broker prevents this instance
-    /// from acting as active or standby. The instance keeps retrying.
+    /// A database failure, a quarantine, an unreachable external broker or the suspicion that it is
+    /// a copy prevents this instance from acting as active or standby. The instance keeps retrying.
     DatabaseUnavailable(NodeError),
     /// This hot-hot instance is a standby, because it is drained and another instance can work.
     Drained,

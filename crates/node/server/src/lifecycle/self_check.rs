@@ -16,6 +16,7 @@ use quorate_runtime::{Metrics, Tasks};
 use quorate_storage::Store;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::copies;
 use super::peer_health::PeerHealth;
 use super::prepared::PreparedNode;
 use super::warnings::Warning;
@@ -24,13 +25,14 @@ const VAULT: &str = "vault";
 const P2P_ADDRESS: &str = "p2p-address";
 const NOTARY: &str = "notary";
 const NOTARY_KIND: &str = "notary-kind";
+const NETWORK_MAP: &str = "network-map";
 
 const PEERS_WARNING: &str = "peers-unreachable";
 const PEERS_REMEDY: &str = "Check the network path with `quorate node ping`, and contact their \
     operators. The flows continue by themselves.";
 
 /// The names of the health checks.
-pub(super) const CHECKS: [&str; 4] = [VAULT, P2P_ADDRESS, NOTARY, NOTARY_KIND];
+pub(super) const CHECKS: [&str; 5] = [VAULT, P2P_ADDRESS, NOTARY, NOTARY_KIND, NETWORK_MAP];
 
 /// The interval between polls, and the timeout of a connection.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -60,6 +62,9 @@ impl SelfChecks {
         let configuration = &prepared.configuration;
         checks.spawn(VAULT, checks.clone().poll_vault(prepared.store.clone()), tasks);
         checks.watch_peers(prepared, messaging, peers, tasks);
+        let results = checks.clone();
+        let report = move |failure| results.set(NETWORK_MAP, failure);
+        checks.spawn(NETWORK_MAP, copies::monitor(prepared.network.clone(), report), tasks);
         if configuration.check_p2p_addresses {
             let addresses = configuration.advertised_addresses.iter().map(|it| Advertised {
                 address: HostAndPort { host: it.host().to_owned(), port: it.port() },

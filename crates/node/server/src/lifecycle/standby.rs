@@ -17,11 +17,12 @@ use quorate_storage::lease::{self, AcquireOutcome, Lease, Member};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::control::Promotion;
+use super::copies;
 use super::database::ReplicationCheck;
 use super::membership::{Membership, Profile};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use super::reporting::{LifecycleEvent, Reporter};
-use crate::error::NodeError;
+use crate::error::{FailureReason, NodeError};
 
 /// The interval at which an instance reads the leases in hot-warm and hot-hot. It adds to the
 /// duration of every planned switch and every move of partitions.
@@ -196,14 +197,7 @@ impl<'a> Standby<'a> {
                     let reason = error.message_with_code();
                     reporter.publish_failure("standby", &error);
                     if last_failure.as_ref() != Some(&reason) {
-                        let service = match error {
-                            NodeError::Broker(_) => "broker",
-                            _ => "database",
-                        };
-                        tracing::warn!(
-                            reason,
-                            "the standby cannot use its {service} and keeps retrying"
-                        );
+                        log_failure(&error, &reason);
                         on_event(LifecycleEvent::DatabaseUnavailable(error));
                         last_failure = Some(reason);
                     }
@@ -223,6 +217,7 @@ impl<'a> Standby<'a> {
     /// Polls the leases once. Acquires the lease if this instance may, and otherwise sends a
     /// heartbeat if one is due.
     async fn poll(&mut self) -> Result<Poll, NodeError> {
+        copies::check_addresses(self.prepared)?;
         let is_due = |last: Option<Instant>, every| last.is_none_or(|at| at.elapsed() >= every);
         let is_heartbeat_due = is_due(self.heartbeat_at, self.settings.update_interval)
             || self.membership.is_profile_changed();
@@ -251,6 +246,7 @@ impl<'a> Standby<'a> {
             self.check_databases().await?;
         }
         self.membership.check_compatible(&members).await?;
+        self.membership.check_genuine(self.prepared).await?;
         let force = promotion == Some(Promotion::Force);
         Ok(match self.membership.try_acquire(force).await? {
             AcquireOutcome::Acquired(fence) => {
@@ -420,4 +416,16 @@ impl<'a> Standby<'a> {
     fn is_own(&self, lease: &Lease) -> bool {
         lease.holder.instance() == self.membership.holder().instance()
     }
+}
+
+fn log_failure(error: &NodeError, reason: &str) {
+    let service = match error {
+        _ if error.reason() == FailureReason::COPIED => {
+            tracing::error!(reason, "this instance does not serve, because it may be a copy");
+            return;
+        }
+        NodeError::Broker(_) => "broker",
+        _ => "database",
+    };
+    tracing::warn!(reason, "the standby cannot use its {service} and keeps retrying");
 }

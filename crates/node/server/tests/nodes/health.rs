@@ -5,6 +5,7 @@ use quorate_runtime::Clock;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
+use crate::copies::confirm_addresses;
 use crate::instances::*;
 use crate::world::*;
 
@@ -33,6 +34,7 @@ async fn wrong_notary_kind_and_wrong_addresses_are_all_reported() {
         let text = text.replace("validating = false", "validating = true");
         format!("{text}\nadditionalP2PAddresses = [\"127.0.0.1:9\", \"{address}\"]\n")
     });
+    confirm_addresses(&directory);
     let started = world.launch("Notary", &directory, world.apps("Notary")).await.unwrap();
     let node = started.wait_until_active().await.unwrap();
     let causes = ["notary.validating", "cannot connect to 127.0.0.1:9", address.as_str()];

@@ -22,6 +22,7 @@ mod closed_notary;
 mod consent;
 mod contract_trust;
 mod control_socket;
+mod copies;
 mod database_outages;
 mod deposits;
 mod diagnostics;

@@ -21,6 +21,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
+use crate::copies::confirm_addresses;
 use crate::instances::*;
 use crate::ledger_recovery::rows;
 use crate::map_server::{Fault, MapServer, now};
@@ -550,6 +551,7 @@ async fn differing_instances_converge_on_one_node_info() {
     let file = world.instance_directory("PartyA", 2).join("node.conf");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(file, text + "\nadditionalP2PAddresses = []").unwrap();
+    confirm_addresses(&world.instance_directory("PartyA", 2));
     let moved = world.start_instance("PartyA", 2).await;
     assert_published(2).await;
     assert_eq!(listed().unwrap().addresses.len(), 1);
@@ -557,6 +559,7 @@ async fn differing_instances_converge_on_one_node_info() {
     let directory = world.instance_directory("PartyA", 1);
     let later = UnixTime(now().0 + 60);
     renew_certificates(&load_configuration(&directory).key_options(), later).unwrap();
+    confirm_addresses(&directory);
     let renewed = world.start_instance("PartyA", 1).await;
     assert_published(3).await;
     // An instance with the old certificates does not publish them, even when it restarts.

@@ -77,13 +77,16 @@ impl Fixture {
         self.path().join("additional-node-infos")
     }
 
-    fn load(&self) -> Result<NetworkMap, NetworkMapError> {
-        let own = LocalNodeInfo {
+    fn local(&self) -> LocalNodeInfo<'_> {
+        LocalNodeInfo {
             keys: &self.keys,
             addresses: &self.addresses,
             provides_notary_service: true,
-        };
-        NetworkMap::load(self.path(), self.path(), &own, self.clock.clone())
+        }
+    }
+
+    fn load(&self) -> Result<NetworkMap, NetworkMapError> {
+        NetworkMap::load(self.path(), self.path(), &self.local(), self.clock.clone())
     }
 
     fn set_time(&self, time: UnixTime) {
@@ -292,13 +295,20 @@ fn own_node_info_is_written_only_when_changed() {
     assert_eq!(std::fs::read(&file).unwrap(), bytes);
 
     fixture.addresses.push(address(20002));
-    let moved = fixture.load().unwrap().own().clone();
+    assert!(fixture.load().unwrap().snapshot().address_conflict().is_some());
+    assert_eq!(std::fs::read(&file).unwrap(), bytes);
+    let announce = |fixture: &Fixture| {
+        let now = Timestamp::from_micros(fixture.clock.now_micros());
+        fixture.local().announce(fixture.path(), now).unwrap()
+    };
+    let moved = announce(&fixture);
+    assert_eq!(fixture.load().unwrap().snapshot().address_conflict(), None);
     assert!(moved.written && moved.info.serial > first.info.serial);
 
     // The serial grows even if the clock has gone back.
     fixture.addresses.pop();
     fixture.set_time(UnixTime(SECONDS - 3_600));
-    let back = fixture.load().unwrap().own().clone();
+    let back = announce(&fixture);
     assert!(back.written && back.info.serial > moved.info.serial);
 
     // An equivalent node info written by another instance of this node is reused.

@@ -133,6 +133,9 @@ table! {
     notary_has_wrong_kind:
         "The notary's kind contradicts the network parameters",
         Notary, Setting("notary.validating = true") => Names("notary.validating contradicts");
+    copy_starts_elsewhere:
+        "A copy of a member starts at another address",
+        Single, StartCopy => Continues;
     only_instance_is_paused:
         "The only instance of a node is paused for longer than its lease",
         NoStandby, Freeze => PeersWarn("wait for O=PartyB");

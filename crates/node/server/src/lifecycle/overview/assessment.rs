@@ -162,8 +162,9 @@ fn map_warnings(status: &MapStatus, now: Timestamp) -> Vec<NodeWarning> {
             working, but receives no new members or revocations.";
         warnings.push(warning("network-map", now > status.expires_at, message, remedy));
     } else if !status.is_listed {
-        let message = "The network map does not list this node.".to_owned();
-        let remedy = "Search the active instance's log for `cannot publish the node info`.";
+        let message = "The network map does not list this node at its addresses.".to_owned();
+        let remedy = "Run `quorate node health` on the active instance, and search its log for \
+            `cannot publish the node info`.";
         warnings.push(warning("not-listed", true, message, remedy));
     }
     if let Some(hash) = status.unaccepted {

@@ -1,19 +1,25 @@
 //! Starts the network of a row, and begins and ends its fault.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use quorate_devtools::local_network::{Engine, Mode, NodeSpec, Role};
+use quorate_devtools::local_network::{Engine, Mode, NodeSpec, Role, run};
+use quorate_devtools::process::Process;
+use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::Postgres;
 use quorate_testkit::proxy::Proxy;
 use rustix::process::Signal;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use tempfile::TempDir;
 use tokio::task::block_in_place;
 
 use crate::faults::namespaces::{self, Host};
 use crate::faults::support::network::Network;
+use crate::faults::support::{TIMEOUT, ensure_contains};
 
 /// Long enough that the load of other tests ends no term.
 pub(super) const LEASE: Duration = Duration::from_secs(5);
@@ -87,6 +93,8 @@ pub(super) enum Fault {
     PeersSilentForAll,
     /// The victim restarts with this setting, and later without it.
     Setting(&'static str),
+    /// A copy of the victim's directory starts with other ports, and with the same database.
+    StartCopy,
 }
 
 impl Fault {
@@ -107,6 +115,7 @@ pub(super) struct Scenario {
     sessions: Vec<PgConnection>,
     balancer_port: u16,
     balancer: Option<Proxy>,
+    copy: Option<(Process, TempDir)>,
 }
 
 impl Scenario {
@@ -134,7 +143,17 @@ impl Scenario {
             network.wait_until_balanced(organisation).await?;
         }
         let sessions = Vec::new();
-        Ok(Self { network, organisation, target, fault, hosts, sessions, balancer_port, balancer })
+        Ok(Self {
+            network,
+            organisation,
+            target,
+            fault,
+            hosts,
+            sessions,
+            balancer_port,
+            balancer,
+            copy: None,
+        })
     }
 
     fn server(&self) -> &Postgres {
@@ -169,6 +188,7 @@ impl Scenario {
                 }
             }
             Fault::Setting(setting) => self.restart_with(victim, setting).await?,
+            Fault::StartCopy => self.start_copy(victim).await?,
         }
         Ok(())
     }
@@ -200,7 +220,30 @@ impl Scenario {
                 self.hosts.values().try_for_each(|host| host.namespace.reconnect())?;
             }
             Fault::Setting(_) => self.restart_with(victim, "").await?,
+            Fault::StartCopy => drop(self.copy.take()),
         }
+        Ok(())
+    }
+
+    /// Starts the copy, and waits until it has explained why it does not serve.
+    async fn start_copy(&mut self, victim: &str) -> Result<()> {
+        let node = self.network.node(victim);
+        let parent = TempDir::new()?;
+        let base = parent.path().join("copy");
+        run(Command::new("cp").arg("-R").arg(&node.directory).arg(&base))?;
+        let mut text = node.configuration.clone();
+        for port in [node.ports.p2p, node.ports.rpc, node.ports.web, node.ports.operations] {
+            text = text.replace(&format!(":{port}\""), &format!(":{}\"", free_port()));
+        }
+        fs::write(base.join("node.conf"), text)?;
+        let mut process = Process::new(parent.path().join("console.log"));
+        let program = node.command(&[]).get_program().to_owned();
+        process.spawn(Command::new(program).args(["node", "-b"]).arg(&base))?;
+        within(TIMEOUT, "the copy refuses to serve", async || {
+            ensure_contains(&process.output_tail(), &["may be a copy"])
+        })
+        .await?;
+        self.copy = Some((process, parent));
         Ok(())
     }
 
