@@ -9,9 +9,9 @@ use futures::executor::block_on;
 use crate::amqp::frame_guard::{FrameGuard, Side};
 pub use crate::broker::fuzzing::{broker_messages, broker_samples};
 use crate::transport::BoxStream;
-use crate::transport::query_frame::{self, MAX_QUERY_BYTES, QUERY_HEADER, QueryGuard};
+use crate::transport::query_frame::{self, MAX_QUERY_BYTES};
 use crate::tunnel::frame::{
-    ControlFrame, Greeting, OpenRequest, OpenResponse, read_frame, write_frame,
+    ControlFrame, Greeting, HandshakeReport, OpenRequest, OpenResponse, read_frame, write_frame,
 };
 
 /// Returns the AMQP frame validator of a new connection, for fuzzing. The closure returns the
@@ -35,27 +35,19 @@ pub fn tunnel_frame(bytes: &[u8]) -> bool {
         round_trip::<OpenRequest>(bytes),
         round_trip::<OpenResponse>(bytes),
         round_trip::<ControlFrame>(bytes),
+        round_trip::<HandshakeReport>(bytes),
     ];
     results.contains(&true)
 }
 
-/// Reads the frames of a query connection, and checks that the firewall's guard stops where the
-/// reader does. Returns whether `bytes` consist of complete frames.
+/// Reads the frames of a query connection. Returns whether `bytes` consist of complete frames.
 pub fn query_frames(bytes: &[u8]) -> bool {
     let mut stream: BoxStream = Box::new(io::Cursor::new(bytes.to_vec()));
     let mut offset = 0;
-    let error = loop {
-        match block_on(query_frame::read_frame(&mut stream, MAX_QUERY_BYTES)) {
-            Ok(frame) => {
-                assert!(bytes[offset + 4..].starts_with(&frame));
-                offset += 4 + frame.len();
-            }
-            Err(error) => break error,
-        }
-    };
-    let relayed = [&QUERY_HEADER[..], bytes].concat();
-    let passed = QueryGuard::new(MAX_QUERY_BYTES as u64).check(&relayed);
-    assert_eq!(passed.is_none(), error.kind() == io::ErrorKind::InvalidData);
+    while let Ok(frame) = block_on(query_frame::read_frame(&mut stream, MAX_QUERY_BYTES)) {
+        assert!(bytes[offset + 4..].starts_with(&frame));
+        offset += 4 + frame.len();
+    }
     offset == bytes.len()
 }
 

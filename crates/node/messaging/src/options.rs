@@ -10,7 +10,7 @@ use quorate_identity::X500Name;
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 16 * 1024;
 /// The bytes by which a query's response may exceed a message. A transaction that arrived in a message
 /// must fit together with a 65-byte ticket for each of up to 8,192 parents.
-pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 528 * 1024;
+const RESPONSE_OVERHEAD_BYTES: usize = 528 * 1024;
 /// The default of [`Options::idle_timeout`], after which a silent connection is considered dead.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses that are kept for one peer.

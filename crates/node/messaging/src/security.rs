@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_identity::tls::validate_peer_path;
-use quorate_identity::{
-    CertificatePath, Clock, NodeKeys, PeerError, TlsParty, X500Name, server_name,
-};
+use quorate_identity::{CertificatePath, Clock, NodeKeys, TlsParty, X500Name, server_name};
 use rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::TlsConnector;
 
@@ -69,8 +66,8 @@ impl Security {
     }
 
     /// Routes all peer connections through firewall bridges. The node's listening port then accepts
-    /// bridges instead of peers. The TLS key stays on the node, which signs the firewall's
-    /// handshakes on request.
+    /// bridges instead of peers. The firewall only relays the node's TLS connections with
+    /// its peers.
     ///
     /// If `link` is given, a bridge must present a certificate that `link` trusts. Otherwise, a
     /// bridge must use a copy of the node's own TLS key.
@@ -116,13 +113,9 @@ impl Security {
         self.party.client_config(Some(expected), self.clock.clone())
     }
 
-    /// Validates the certificates that a peer presented to the firewall.
-    pub(crate) fn validate_peer(
-        &self,
-        certificates: &[Vec<u8>],
-    ) -> Result<CertificatePath, PeerError> {
-        validate_peer_path(self.party.trust(), certificates, (self.clock)())?;
-        CertificatePath::from_ders(certificates).map_err(PeerError::Certificate)
+    /// Returns the TLS configuration for a peer that a bridge has forwarded.
+    pub(crate) fn peer_server_config(&self) -> Arc<ServerConfig> {
+        self.party.server_config(self.clock.clone())
     }
 
     /// Returns whether the current CRLs still permit a path that was validated earlier.

@@ -82,7 +82,7 @@ impl Messaging {
             dialing: Semaphore::new(options.max_dialing),
             pending: Slots::new(options.max_pending_handshakes),
             connections: ConnectionLimiter::new(options.max_connections),
-            bridges: tunnel::node::hub(&options, &security),
+            bridges: tunnel::node::hub(&security),
             peers: Peers::new(),
             open: OpenConnections::default(),
             options,

@@ -91,15 +91,13 @@ pub fn server_name(name: &X500Name) -> ServerName<'static> {
 /// One endpoint of a mutual TLS connection: the identity that it presents and the roots that it
 /// trusts.
 ///
-/// A node builds its `TlsParty` from its keys. Other processes either have their own key and a root
-/// that only a few processes share, or present a node's certificates and have that node sign the
-/// handshake.
+/// A node builds its `TlsParty` from its keys. Other processes have their own key and a root that
+/// only a few processes share.
 #[derive(Debug, Clone)]
 pub struct TlsParty {
     identity: Identity,
     trust: TrustStore,
     served_names: Vec<X500Name>,
-    versions: &'static [&'static SupportedProtocolVersion],
 }
 
 impl TlsParty {
@@ -107,7 +105,7 @@ impl TlsParty {
     /// peers with `trust`.
     #[must_use]
     pub fn new(identity: Identity, trust: TrustStore) -> Self {
-        Self { identity, trust, served_names: Vec::new(), versions: PROTOCOL_VERSIONS }
+        Self { identity, trust, served_names: Vec::new() }
     }
 
     /// Creates a node's TLS endpoint from its TLS key, its trust store and the legal
@@ -122,14 +120,6 @@ impl TlsParty {
     #[must_use]
     pub fn with_served_names(mut self, names: Vec<X500Name>) -> Self {
         self.served_names = names;
-        self
-    }
-
-    /// Restricts the endpoint to TLS 1.3. Its signed handshake data is recognisable, so a process
-    /// that signs handshakes for another can check what it signs. See [`certificate_verify_side`].
-    #[must_use]
-    pub fn tls13_only(mut self) -> Self {
-        self.versions = TLS13_ONLY;
         self
     }
 
@@ -159,7 +149,7 @@ impl TlsParty {
             hosts: self.served_names.iter().map(X500Name::sni_hash).collect(),
             certified: Arc::new(certified_key(&self.identity)),
         });
-        let mut config = server_builder(self.versions, clock)
+        let mut config = server_builder(PROTOCOL_VERSIONS, clock)
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(resolver);
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -177,20 +167,15 @@ impl TlsParty {
             expected: expected.map(<[X500Name]>::to_vec),
         };
         let certified = certified_key(&self.identity);
-        let mut config = client_builder(self.versions, clock, verifier)
+        let mut config = client_builder(PROTOCOL_VERSIONS, clock, verifier)
             .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
         config.resumption = Resumption::disabled();
         Arc::new(config)
     }
 }
 
-/// Validates a peer's certificates (DER, leaf first) by the rules of a TLS handshake and returns
-/// the peer's legal name. The certificates may come from a handshake that another process
-/// performed.
-///
-/// # Errors
-/// Returns an error if the certificates are not a valid TLS path under `trust` at `now`.
-pub fn validate_peer_path(
+/// Validates a peer's certificates (DER, leaf first), and returns the peer's legal name.
+fn validate_peer_path(
     trust: &TrustStore,
     certificates: &[impl AsRef<[u8]>],
     now: UnixTime,
@@ -222,36 +207,6 @@ pub fn tls_client_config(
     clock: Clock,
 ) -> Arc<ClientConfig> {
     TlsParty::from_node_keys(keys).client_config(Some(expected), clock)
-}
-
-/// The client or server side of a TLS handshake.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HandshakeSide {
-    /// The side that initiates the connection.
-    Client,
-    /// The side that accepts the connection.
-    Server,
-}
-
-/// Returns which side signs `message` if it is the content of a TLS 1.3 CertificateVerify signature
-/// (RFC 8446, section 4.4.3), and `None` otherwise.
-///
-/// A process that signs handshakes for another process must check this first. A signature over such
-/// a message only proves possession of the key for one side of one handshake and is useless
-/// elsewhere.
-#[must_use]
-pub fn certificate_verify_side(message: &[u8]) -> Option<HandshakeSide> {
-    const PADDING: [u8; 64] = [b' '; 64];
-    const SERVER: &[u8] = b"TLS 1.3, server CertificateVerify\0";
-    const CLIENT: &[u8] = b"TLS 1.3, client CertificateVerify\0";
-    /// The lengths of SHA-256 and SHA-384, the hashes of all supported cipher suites.
-    const HASH_BYTES: [usize; 2] = [32, 48];
-    let rest = message.strip_prefix(&PADDING)?;
-    let (side, hash) = match rest.strip_prefix(SERVER) {
-        Some(hash) => (HandshakeSide::Server, hash),
-        None => (HandshakeSide::Client, rest.strip_prefix(CLIENT)?),
-    };
-    HASH_BYTES.contains(&hash.len()).then_some(side)
 }
 
 /// Returns the legal name of the peer of an established connection, given the certificates that it
@@ -286,8 +241,6 @@ pub fn peer_rejection(error: &rustls::Error) -> Option<&PeerError> {
 
 pub(crate) const PROTOCOL_VERSIONS: &[&SupportedProtocolVersion] =
     &[&rustls::version::TLS13, &rustls::version::TLS12];
-
-const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 const PROVIDER_IS_COMPLETE: &str = "the provider supports TLS 1.3 and 1.2";
 

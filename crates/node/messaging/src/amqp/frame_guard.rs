@@ -15,9 +15,6 @@ use std::sync::{Arc, Mutex};
 
 use quorate_runtime::tasks::lock;
 
-use crate::options::RESPONSE_OVERHEAD_BYTES;
-use crate::transport::query_frame::{MAX_QUERY_BYTES, QUERY_HEADER, QueryGuard};
-
 /// Maximum AMQP frame size in bytes, in both directions. It is small enough for heartbeats and
 /// dispositions to interleave with a large message, and large enough for the framing overhead to be
 /// negligible.
@@ -131,9 +128,8 @@ pub(crate) struct FrameGuard {
     side: Side,
     /// Maximum size in bytes of an encoded message, as announced when the AMQP link was attached.
     max_message: u64,
-    /// The sizes of the messages that the AMQP library has buffered. `None` in a firewall, which
-    /// only relays frames to a node that validates them again.
-    read_ahead: Option<Arc<ReadAhead>>,
+    /// The sizes of the messages that the AMQP library has buffered.
+    read_ahead: Arc<ReadAhead>,
     protocol_headers: u8,
     opened: bool,
     has_session: bool,
@@ -142,8 +138,6 @@ pub(crate) struct FrameGuard {
     detached: bool,
     /// The progress of the message whose frames are currently arriving.
     delivery: Option<Delivery>,
-    /// Set if a firewall relays a query connection, whose bytes never reach the AMQP library.
-    query: Option<QueryGuard>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -155,23 +149,16 @@ struct Delivery {
 
 impl FrameGuard {
     pub(crate) fn new(side: Side, max_message: u64, read_ahead: Arc<ReadAhead>) -> Self {
-        Self { read_ahead: Some(read_ahead), ..Self::relay(side, max_message) }
-    }
-
-    /// Creates an AMQP frame validator for a firewall, which relays frames without modifying them.
-    /// Link credit is enforced by the final receiver.
-    pub(crate) fn relay(side: Side, max_message: u64) -> Self {
         Self {
             side,
             max_message,
-            read_ahead: None,
+            read_ahead,
             protocol_headers: 0,
             opened: false,
             has_session: false,
             link: None,
             detached: false,
             delivery: None,
-            query: None,
         }
     }
 
@@ -181,17 +168,6 @@ impl FrameGuard {
     ///
     /// This may modify the idle timeout in an open frame. See [`FrameGuard::check_open`].
     pub(crate) fn check(&mut self, bytes: &mut [u8]) -> GuardResult<usize> {
-        let is_start_of_relay = self.read_ahead.is_none() && self.protocol_headers == 0;
-        if is_start_of_relay && self.query.is_none() && bytes.starts_with(&QUERY_HEADER) {
-            self.query = Some(QueryGuard::new(match self.side {
-                Side::Sender => self.max_message.saturating_add(RESPONSE_OVERHEAD_BYTES as u64),
-                Side::Receiver => MAX_QUERY_BYTES as u64,
-            }));
-        }
-        if let Some(query) = &mut self.query {
-            let checked = query.check(bytes);
-            return checked.ok_or(ProtocolError("an oversized query frame"));
-        }
         let mut offset = 0;
         loop {
             let rest = &mut bytes[offset..];
@@ -316,15 +292,13 @@ impl FrameGuard {
                 Err(ProtocolError("an idle timeout that is too short"))
             }
             Some(millis) => {
-                if self.read_ahead.is_some() {
-                    let interval = match self.side {
-                        Side::Sender => millis / 2,
-                        Side::Receiver => millis.min(RECEIVER_HEARTBEAT_MILLIS),
-                    };
-                    let (start, end) = fields.range(4).expect("the field was read above");
-                    let digits = end - start - 1;
-                    body[start + 1..end].copy_from_slice(&interval.to_be_bytes()[4 - digits..]);
-                }
+                let interval = match self.side {
+                    Side::Sender => millis / 2,
+                    Side::Receiver => millis.min(RECEIVER_HEARTBEAT_MILLIS),
+                };
+                let (start, end) = fields.range(4).expect("the field was read above");
+                let digits = end - start - 1;
+                body[start + 1..end].copy_from_slice(&interval.to_be_bytes()[4 - digits..]);
                 Ok(())
             }
         }
@@ -378,10 +352,7 @@ impl FrameGuard {
         if delivery.body_remaining > 0 {
             return Err(ProtocolError("a message shorter than its declared body"));
         }
-        match &self.read_ahead {
-            Some(read_ahead) => read_ahead.add(delivery.received_bytes),
-            None => Ok(()),
-        }
+        self.read_ahead.add(delivery.received_bytes)
     }
 }
 

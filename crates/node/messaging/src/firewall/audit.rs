@@ -3,7 +3,8 @@
 //!
 //! The log is a separate file, rotated daily, with one JSON object per line. It never contains
 //! message content. Unauthenticated clients could flood the log, so rejections above a rate limit
-//! are only counted.
+//! are only counted. A node connects to itself every few seconds to check its addresses, so those
+//! connections are left out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,6 @@ use quorate_runtime::{Clock, Metrics};
 use serde_json::{Map, Value, json};
 
 use crate::status::Direction;
-use crate::tunnel::frame::PEER_REVOKED;
 use crate::tunnel::relay::RelaySummary;
 
 /// Maximum number of rejected connections that are logged individually per minute.
@@ -135,10 +135,9 @@ impl AuditLog {
             rejections.logged += 1;
             std::mem::take(&mut rejections.suppressed)
         };
-        // Unauthenticated clients, probes and revoked peers connect constantly, so only failures of
-        // other peers are logged at info level.
+        // Unauthenticated clients connect constantly, so their failures are logged at debug level.
         let label = label(direction);
-        match peer.filter(|_| reason != PEER_REVOKED) {
+        match peer {
             Some(peer) => {
                 tracing::info!(direction = label, address, %peer, "connection rejected: {reason}");
             }
@@ -156,7 +155,7 @@ impl AuditLog {
     }
 
     /// Records in the firewall's audit log that a peer has connected and its traffic is being
-    /// forwarded.
+    /// forwarded. Returns `None` for a node's connection to itself.
     pub(super) fn connected(
         &self,
         direction: Direction,
@@ -164,7 +163,10 @@ impl AuditLog {
         peer: &X500Name,
         identity: &X500Name,
         handshake_time: Duration,
-    ) -> AuditedConnection<'_> {
+    ) -> Option<AuditedConnection<'_>> {
+        if peer == identity {
+            return None;
+        }
         self.connected.fetch_add(1, Ordering::Relaxed);
         self.metrics.connections.with_label_values(&[label(direction)]).inc();
         self.metrics.open.inc();
@@ -180,7 +182,7 @@ impl AuditLog {
         };
         fields.insert("handshake_millis".into(), millis(handshake_time));
         self.write_record(fields);
-        connection
+        Some(connection)
     }
 
     /// Returns the connection and byte counters since the process started, for the periodic

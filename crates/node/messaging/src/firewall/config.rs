@@ -571,10 +571,10 @@ fn float_outer(section: Section<'_>, defaults: &Defaults<'_>) -> Option<FloatOut
     let expected = expected_subject(&section, "the bridges' certificates");
     let link = defaults.link(&section, "tunnelSSLConfiguration");
     if link.as_ref().is_some_and(|link| !link.has_own_keys) {
-        section.report_warning(
+        section.report_problem(
             "tunnelSSLConfiguration",
-            "is missing, so a TLS key of the Corda network is stored in the DMZ; generate \
-             dedicated keys for the link with quorate firewall \
+            "is missing, and with a node's TLS key a compromised float could impersonate that \
+             node; generate dedicated keys for the link with quorate firewall \
              generate-internal-tunnel-ssl-keystores",
         );
     }
@@ -606,7 +606,7 @@ fn check_address_list(section: &Section<'_>, key: &str, addresses: &[HostAndPort
 /// Handles Corda configuration keys that Quorate does not use. Harmless keys are accepted, so that
 /// existing files work, and keys that require an unsupported feature are rejected.
 fn check_unsupported_keys(root: &Section<'_>) {
-    let size_limit_reason = "the firewall receives the maximum message size from the nodes";
+    let size_limit_reason = "the node enforces the maximum message size";
     root.note_unneeded("networkParametersPath", size_limit_reason);
     root.note_unneeded(
         "haConfig",
@@ -615,7 +615,7 @@ fn check_unsupported_keys(root: &Section<'_>) {
     );
     root.note_unneeded(
         "p2pTlsSigningCryptoServiceConfig",
-        "nodes sign TLS handshakes themselves, using their own HSM",
+        "nodes perform their TLS handshakes themselves, using their own HSM",
     );
     root.note_unneeded("healthCheck", "health checks are served at operations.address");
     root.note_unneeded("p2pConfirmationWindowSize", "only the peer confirms a message");

@@ -1,46 +1,43 @@
 //! The float, which runs in the DMZ, accepts peer connections and forwards them to a bridge.
 //!
-//! The float is assumed to be open to compromise. It therefore holds no node key and requests
-//! handshake signatures through a bridge. It stores nothing, opens no connections, and forwards
-//! only AMQP and query frames from authenticated peers. It listens for peers only while it has an
-//! identity to serve, so that a load balancer can detect which floats are usable.
+//! The float is assumed to be open to compromise, so no security decision depends on it. It reads
+//! the server name in a client's first TLS message, and then relays encrypted bytes to that node. It
+//! stores nothing and opens no connections. It listens for peers only while it has an identity to
+//! serve, so that a load balancer can detect which floats are usable.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_identity::{Clock as CertificateClock, X500Name, peer_name};
+use quorate_identity::X500Name;
 use quorate_runtime::listener::{Listener, Slot, Slots};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, Tasks};
 use rustls::server::Acceptor;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::server::TlsStream;
 
 use super::audit::AuditLog;
-use crate::amqp::frame_guard::{FrameGuard, Side};
 use crate::status::Direction;
-use crate::transport::accept::{await_handshake, with_readable_reason};
+use crate::transport::accept::await_handshake;
 use crate::transport::configure_socket;
 use crate::transport::limiter::ConnectionLimiter;
-use crate::tunnel::control::remote_tls_party;
-use crate::tunnel::frame::{InboundPeer, OpenRequest, Service};
+use crate::tunnel::frame::{InboundPeer, OpenRequest};
 use crate::tunnel::hub::Hub;
-use crate::tunnel::relay::relay;
+use crate::tunnel::relay::Relay;
 
 /// Delay before the float retries binding the port on which it listens for peers.
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum size in bytes of the TLS records with a client's first message.
+const MAX_HELLO_BYTES: usize = 16 * 1024;
 
 /// The float's listener for peer connections.
 pub(super) struct Float {
     pub(super) listen: SocketAddr,
     pub(super) hub: Arc<Hub>,
-    pub(super) clock: CertificateClock,
     pub(super) audit: Arc<AuditLog>,
     pub(super) pending: Slots,
     pub(super) connections: ConnectionLimiter,
@@ -53,11 +50,11 @@ pub(super) struct Float {
     pub(super) listening: watch::Sender<Option<SocketAddr>>,
 }
 
-/// A peer that has completed its TLS handshake, with the node identity that it requested by SNI.
+/// A peer that has completed its TLS handshake with the node `identity`.
 struct AuthenticatedPeer {
-    tls: TlsStream<TcpStream>,
+    relay: Relay,
     name: X500Name,
-    service: Service,
+    identity: X500Name,
 }
 
 impl Float {
@@ -113,7 +110,7 @@ impl Float {
         };
         // Handshake errors are audited below, so they are wrapped in `Ok` to keep them out of
         // the process log.
-        let handshaking = async { Ok(self.handshake(tcp).await) };
+        let handshaking = async { Ok(self.handshake(tcp, from).await) };
         let limit = self.handshake_timeout;
         let peer = match await_handshake(slot, handshaking, limit, from, shutdown).await {
             Some(Ok(Some(peer))) => peer,
@@ -122,21 +119,29 @@ impl Float {
             Some(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return reject(None, "the client disconnected during the TLS handshake");
             }
-            Some(Err(error)) => return reject(None, &error_chain(&with_readable_reason(error))),
+            Some(Err(error)) => return reject(None, &error_chain(&error)),
             None => return reject(None, "the TLS handshake did not finish in time"),
         };
         let Some(_permit) = self.connections.try_acquire(&peer.name) else {
             return reject(Some(&peer.name), "the connection limit is reached");
         };
-        tokio::select! {
-            () = shutdown.requested() => {}
-            () = self.forward(peer, from, started, reject) => {}
+        let AuthenticatedPeer { relay, name, identity } = peer;
+        let elapsed = started.elapsed();
+        let connection =
+            self.audit.connected(Direction::Inbound, &address, &name, &identity, elapsed);
+        let summary = shutdown.run(relay.run(self.lifetime)).await;
+        if let Some((connection, summary)) = connection.zip(summary) {
+            connection.record_disconnect(&summary);
         }
     }
 
-    /// Performs the TLS handshake as the node identity that the client requests by SNI. Returns
-    /// `None` after responding to a health probe.
-    async fn handshake(&self, mut tcp: TcpStream) -> io::Result<Option<AuthenticatedPeer>> {
+    /// Relays the TLS handshake to the node that the client requests by SNI. Returns `None` after
+    /// responding to a health probe.
+    async fn handshake(
+        &self,
+        mut tcp: TcpStream,
+        from: SocketAddr,
+    ) -> io::Result<Option<AuthenticatedPeer>> {
         configure_socket(&tcp)?;
         if let Some(phrase) = &self.health_check_phrase
             && starts_with(&tcp, phrase.as_bytes()).await?
@@ -145,19 +150,20 @@ impl Float {
             tcp.shutdown().await?;
             return Ok(None);
         }
-        let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
-        let hello = start.client_hello();
-        let service = self.select_service(hello.server_name())?;
-        let party = remote_tls_party(&service, Arc::new(self.hub.clone()))?;
-        let tls = start.into_stream(party.server_config(self.clock.clone())).await?;
-        let name = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
-            .map_err(io::Error::other)?;
-        Ok(Some(AuthenticatedPeer { tls, name, service }))
+        let (hello, host) = read_hello(&mut tcp).await?;
+        let identity = self.select_node(host.as_deref())?;
+        let arrival = InboundPeer { from: from.to_string(), requested: identity.clone() };
+        let request = OpenRequest::InboundPeer(arrival);
+        let inside = self.hub.open(Some(&identity), &request).await.map_err(io::Error::other)?;
+        let mut relay = Relay::new(Box::new(tcp), inside);
+        relay.send_inward(&hello).await?;
+        let name = relay.handshake().await.map_err(io::Error::other)?;
+        Ok(Some(AuthenticatedPeer { relay, name, identity }))
     }
 
     /// Returns the node identity that matches the SNI host name. Without SNI, succeeds only if
     /// exactly one identity is served.
-    fn select_service(&self, host: Option<&str>) -> io::Result<Service> {
+    fn select_node(&self, host: Option<&str>) -> io::Result<X500Name> {
         let services = self.hub.services();
         let services = services.borrow();
         let found = match (host, services.as_slice()) {
@@ -165,42 +171,35 @@ impl Float {
             (None, [only]) => Some(only),
             (None, _) => None,
         };
-        found.cloned().ok_or_else(|| {
+        found.map(|service| service.identity.clone()).ok_or_else(|| {
             io::Error::other(match host {
                 Some(_) => "the client requested an identity that is not served here",
                 None => "the client did not request an identity (no SNI)",
             })
         })
     }
+}
 
-    async fn forward(
-        &self,
-        peer: AuthenticatedPeer,
-        from: SocketAddr,
-        started: Instant,
-        reject: impl Fn(Option<&X500Name>, &str),
-    ) {
-        let AuthenticatedPeer { tls, name, service } = peer;
-        let certificates = tls.get_ref().1.peer_certificates().unwrap_or_default();
-        let arrival = InboundPeer {
-            certificates: certificates.iter().map(|der| der.to_vec()).collect(),
-            from: from.to_string(),
-            requested: service.key(),
-        };
-        let request = OpenRequest::InboundPeer(arrival);
-        let (inside, _) = match self.hub.open(Some(service.key()), &request).await {
-            Ok(opened) => opened,
-            Err(error) => return reject(Some(&name), &error_chain(&error)),
-        };
-        let identity = service.path.name();
-        let audit = &self.audit;
-        let address = from.to_string();
-        let elapsed = started.elapsed();
-        let connection = audit.connected(Direction::Inbound, &address, &name, identity, elapsed);
-        let guard = FrameGuard::relay(Side::Receiver, service.max_message);
-        let summary = relay(tls, inside, guard, self.lifetime).await;
-        connection.record_disconnect(&summary);
+/// Reads until a well-formed TLS ClientHello has arrived. Returns the bytes, and its server name.
+async fn read_hello(tcp: &mut TcpStream) -> io::Result<(Vec<u8>, Option<String>)> {
+    let mut acceptor = Acceptor::default();
+    let mut bytes = vec![0; MAX_HELLO_BYTES];
+    let mut length = 0;
+    let mut parsed = 0;
+    while parsed < MAX_HELLO_BYTES {
+        if parsed == length {
+            length += tcp.read(&mut bytes[length..]).await?;
+        }
+        match acceptor.read_tls(&mut &bytes[parsed..length])? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            count => parsed += count,
+        }
+        if let Some(accepted) = acceptor.accept().map_err(|(error, _)| io::Error::other(error))? {
+            bytes.truncate(length);
+            return Ok((bytes, accepted.client_hello().server_name().map(str::to_owned)));
+        }
     }
+    Err(io::Error::other("the client's first TLS message is too large"))
 }
 
 /// Returns whether the stream starts with `phrase`, without consuming any bytes. Returns as soon as

@@ -1,15 +1,14 @@
 //! A node's firewall, which runs in one or two separate processes: a float in the DMZ and a bridge
 //! in the internal network.
 //!
-//! The float accepts peers, completes their TLS handshakes, checks every AMQP frame and forwards
-//! the frames to a bridge. The bridge opens the connections for this in advance, so no connection
-//! is ever opened from the DMZ to the internal network. The bridge validates the peer again and
-//! forwards the frames to the node. It also dials outbound connections, optionally through a proxy.
-//! Floats and bridges can serve many nodes, and several of each can be active at the same time.
+//! The float accepts peers and relays their connections to a bridge. The bridge opens the
+//! connections for this in advance, so no connection is ever opened from the DMZ to the internal
+//! network. The bridge relays them to the node. It also dials outbound connections, optionally
+//! through a proxy. Floats and bridges can serve many nodes, and several of each can be active at
+//! the same time.
 //!
-//! If the internal links have their own keys, the firewall holds none of the node's private keys.
-//! The node signs the firewall's TLS handshakes with peers, and nothing else for it. A link without
-//! its own keys uses a copy of the node's TLS key.
+//! TLS runs end to end between the node and its peer (decision 0060). A float holds none of the
+//! node's private keys. Nor does a bridge, if its link to the node has its own keys.
 //!
 //! Neither component stores messages or acknowledgements. Only the receiving node acknowledges a
 //! message, so to a peer the failure of a float or bridge is just a broken connection.
@@ -181,8 +180,7 @@ impl Firewall {
                     "inboundConfig.listeningAddress",
                     &inbound.listening_address,
                 )?,
-                hub: Hub::new(Vec::new(), None),
-                clock: certificate_clock.clone(),
+                hub: Hub::new(Vec::new()),
                 audit: audit.clone(),
                 pending: Slots::new(inbound.max_pending_handshakes),
                 connections: ConnectionLimiter::new(inbound.max_connections),
@@ -239,7 +237,6 @@ impl Firewall {
                 };
                 let bridge = Bridge::new(
                     outbound.proxy.clone(),
-                    certificate_clock.clone(),
                     audit.clone(),
                     configuration.connection_ttl,
                     float.is_some(),

@@ -9,11 +9,12 @@ mod link;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_identity::CertificatePath;
+use quorate_identity::{CertificatePath, X500Name};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Shutdown, Tasks};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 
 use crate::broker::Broker;
 use crate::context::Context;
@@ -21,7 +22,8 @@ use crate::query::QueryServer;
 use crate::transport::BoxStream;
 use crate::transport::accept::{TlsListener, accept_tls, await_handshake};
 use crate::transport::query_frame::QUERY_HEADER;
-use crate::tunnel::node::accept_peer;
+use crate::tunnel::hub::Hub;
+use crate::tunnel::node::{accept_client, report_handshake};
 
 /// The source of inbound connections.
 #[derive(Debug)]
@@ -76,6 +78,29 @@ async fn listen_on_broker(
     }
 }
 
+/// Handles a connection from `bridge`. If it carries a peer, authenticates that peer, and returns
+/// its stream, certificates and address.
+async fn accept_forwarded(
+    context: &Context,
+    hub: &Arc<Hub>,
+    stream: BoxStream,
+    bridge: &X500Name,
+    from: SocketAddr,
+    shutdown: &Shutdown,
+) -> Option<(BoxStream, CertificatePath, SocketAddr)> {
+    let security = &context.security;
+    let (stream, from) = accept_client(hub, security, stream, bridge, from, shutdown).await?;
+    let acceptor = TlsAcceptor::from(security.peer_server_config());
+    let handshake = async {
+        let accepted = acceptor.accept(stream).into_fallible().await;
+        report_handshake(accepted.map(Into::into)).await
+    };
+    let slot = context.pending.acquire();
+    let limit = context.options.handshake_timeout;
+    let (stream, path) = await_handshake(slot, Box::pin(handshake), limit, from, shutdown).await?;
+    Some((stream, path, from))
+}
+
 async fn serve(
     context: Arc<Context>,
     queries: Option<Arc<QueryServer>>,
@@ -85,9 +110,7 @@ async fn serve(
     from: SocketAddr,
 ) {
     let peer = match &context.bridges {
-        Some(hub) => {
-            accept_peer(hub, &context.security, stream, client.name(), from, &shutdown).await
-        }
+        Some(hub) => accept_forwarded(&context, hub, stream, client.name(), from, &shutdown).await,
         None => Some((stream, client, from)),
     };
     let Some((stream, path, from)) = peer else {

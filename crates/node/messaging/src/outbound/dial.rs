@@ -24,6 +24,7 @@ use crate::transport::accept::{peer_path, with_readable_reason};
 use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
 use crate::tunnel::frame::{DialRequest, OpenRequest};
 use crate::tunnel::hub::OpenError;
+use crate::tunnel::node::report_handshake;
 
 /// How long a connection attempt runs before another one starts in parallel. The first attempt then
 /// no longer counts against `Options::max_dialing`.
@@ -172,14 +173,21 @@ pub(crate) async fn connect_tls(
         let request = OpenRequest::Dial(DialRequest {
             address: address.to_string(),
             requested: peer.clone(),
-            expected: expected.clone(),
-            max_message: context.options.max_encoded_bytes(),
+            identity: context.options.own_name.clone(),
         });
-        let (stream, certificates) = bridges
+        let tunnel = bridges
             .open(None, &request)
             .await
             .map_err(|error| DialError::Firewall(address.clone(), error))?;
-        (stream, expected, security.validate_peer(&certificates))
+        let connector = TlsConnector::from(security.client_config(&expected));
+        let handshake = async {
+            let connected = connector.connect(server_name(peer), tunnel).into_fallible().await;
+            report_handshake(connected.map(Into::into)).await
+        };
+        let (stream, path) = Box::pin(handshake)
+            .await
+            .map_err(|error| DialError::Tls(address.clone(), with_readable_reason(error)))?;
+        (stream, expected, Ok(path))
     } else {
         let tcp = connect(address).await?;
         let expected = security.serving_names(peer);
@@ -190,7 +198,7 @@ pub(crate) async fn connect_tls(
         let found = peer_path(tls.get_ref().1);
         (Box::new(tls) as BoxStream, expected, found)
     };
-    // The TLS verifier, here or in the bridge, has already rejected other names. This independent
+    // The TLS verifier has already rejected other names. This independent
     // second check exists because sending one organisation's messages to another would be the worst
     // possible failure here.
     let found = match found {

@@ -242,9 +242,7 @@ async fn connect(
     let mut stream = loop {
         let dialled = timeout(context.options.connect_timeout, connect_tls(context, peer, address));
         match dialled.await {
-            Ok(Err(DialError::Firewall(_, OpenError::NoBridge | OpenError::NotAnnounced)))
-                if Instant::now() < deadline =>
-            {
+            Ok(Err(DialError::Firewall(_, OpenError::NoBridge))) if Instant::now() < deadline => {
                 sleep(BRIDGE_POLL_INTERVAL).await;
             }
             Ok(dialled) => break dialled?,

@@ -98,6 +98,14 @@ pub(crate) fn with_readable_reason(error: io::Error) -> io::Error {
     }
 }
 
+/// Describes a handshake's error as [`with_readable_reason`] does.
+pub(crate) fn readable_reason(error: &io::Error) -> String {
+    match rejection(error) {
+        Some(reason) => error_chain(reason),
+        None => error_chain(error),
+    }
+}
+
 /// Waits for a connection's TLS handshake. Returns `None` on shutdown, or after logging that the
 /// handshake failed, timed out or was evicted.
 pub(crate) async fn await_handshake<T>(

@@ -6,7 +6,7 @@
 use std::io;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::{Certificate, CertificatePath, SecureHash, TlsParty, TrustStore, X500Name};
+use quorate_identity::{TlsParty, X500Name};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -17,12 +17,9 @@ const VERSION: u16 = 1;
 /// The magic bytes at the start of a bridge's connection, which let other protocols be rejected
 /// early.
 const MAGIC: [u8; 4] = *b"QTUN";
-/// Maximum size of a firewall tunnel frame in bytes. It fits the certificates of many nodes.
+/// Maximum size of a firewall tunnel frame in bytes. A frame therefore starts with a zero byte,
+/// which no TLS record does.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
-/// Maximum number of roots in all services that a bridge or node announces. They fit in one frame.
-pub(crate) const MAX_ANNOUNCED_ROOTS: usize = 256;
-/// The reason with which a node rejects a revoked peer that the firewall has forwarded.
-pub(crate) const PEER_REVOKED: &str = "the peer's certificate is revoked";
 
 /// The first frame that a firewall bridge sends on a connection to a float or node.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
@@ -39,7 +36,7 @@ pub(crate) type SessionId = [u8; 16];
 /// The purpose of a bridge's connection to a float or node, as declared in its first frame.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum Purpose {
-    /// The bridge's control connection, for node identities, signing requests and heartbeats.
+    /// The bridge's control connection, for node identities and heartbeats.
     Control { session: SessionId },
     /// An idle connection that the bridge opens in advance, for the float or node to use for a
     /// peer.
@@ -48,15 +45,13 @@ pub(crate) enum Purpose {
     InboundPeer(InboundPeer),
 }
 
-/// An inbound peer connection that has completed its TLS handshake at the float.
+/// An unauthenticated inbound connection, as the float describes it.
 #[derive(Debug, Clone, BorshSerialize, BorshDeserialize)]
 pub(crate) struct InboundPeer {
-    /// The DER certificates that the peer presented, leaf first.
-    pub(crate) certificates: Vec<Vec<u8>>,
-    /// The peer's IP address and port.
+    /// The client's IP address and port. It is only logged.
     pub(crate) from: String,
-    /// The node identity that the peer requested, as the fingerprint of its TLS certificate.
-    pub(crate) requested: SecureHash,
+    /// The legal name of the node that the client requested.
+    pub(crate) requested: X500Name,
 }
 
 /// A float's or node's request to carry a peer's traffic on an idle connection that the bridge
@@ -73,21 +68,24 @@ pub(crate) enum OpenRequest {
 pub(crate) struct DialRequest {
     /// The peer's address, as `host:port`.
     pub(crate) address: String,
-    /// The legal name of the party that the bridge requests from the peer by TLS SNI.
+    /// The legal name of the party that the node dials, for the audit log.
     pub(crate) requested: X500Name,
-    /// The legal names that the peer's certificate may have.
-    pub(crate) expected: Vec<X500Name>,
-    /// The network's maximum message size in bytes, including the message overhead.
-    pub(crate) max_message: u64,
+    /// The node's own legal name, for the audit log.
+    pub(crate) identity: X500Name,
 }
 
+/// The result of a node's TLS handshake with a peer: the peer's name, or the reason for the failure.
+///
+/// The node sends this frame between two TLS records, and the firewall does not pass it to the peer.
+/// The firewall needs it for its audit log and its connection limits.
+pub(crate) type HandshakeReport = Result<X500Name, String>;
+
 /// The response to a request to carry a peer connection through the firewall, such as an
-/// [`OpenRequest`]. After `Opened`, the connection carries only that peer's traffic.
+/// [`OpenRequest`]. After `Opened`, the connection carries that peer's TLS records and one
+/// [`HandshakeReport`].
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum OpenResponse {
-    /// The peer connection through the firewall is open. For a dialled peer, this holds its
-    /// certificates, leaf first. For an inbound peer, the list is empty.
-    Opened { certificates: Vec<Vec<u8>> },
+    Opened,
     /// The peer connection could not be opened through the firewall. Holds the reason.
     Failed(String),
 }
@@ -108,62 +106,21 @@ pub(crate) enum ControlFrame {
     /// Lists all node identities that the sending node or bridge serves, replacing its previous
     /// list.
     Announce(Vec<Service>),
-    /// Requests a TLS handshake signature.
-    Sign { id: u64, key: SecureHash, message: Vec<u8> },
-    /// The response to the TLS signing request with the same `id`: a signature, or an error text.
-    Signed { id: u64, outcome: Result<Vec<u8>, String> },
 }
 
-/// A node identity that the firewall serves: the certificates that it presents to peers, and the
-/// roots that peers may chain to.
-#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+/// A node identity that the firewall serves.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Service {
-    /// The certificate path of the node's TLS key, leaf first.
-    pub(crate) path: CertificatePath,
-    /// The root certificates that the node trusts, in DER.
-    pub(crate) roots: Vec<Vec<u8>>,
+    /// The node's legal name.
+    pub(crate) identity: X500Name,
     /// The legal names by which peers can request this node identity from the firewall.
     pub(crate) names: Vec<X500Name>,
-    /// Maximum message size in bytes, including the message overhead.
-    pub(crate) max_message: u64,
 }
 
 impl Service {
     /// Creates the description of a node's identity that is announced to the firewall.
-    pub(crate) fn from_party(party: &TlsParty, max_message: u64) -> Self {
-        Self {
-            path: party.identity().path().clone(),
-            roots: party.trust().roots().iter().map(|root| root.der().to_vec()).collect(),
-            names: party.served_names().to_vec(),
-            max_message,
-        }
-    }
-
-    /// Combines the services that have the same TLS certificate into one with all their roots.
-    pub(crate) fn merge(services: impl IntoIterator<Item = Self>) -> Vec<Self> {
-        let mut unique: Vec<Self> = Vec::new();
-        for mut service in services {
-            match unique.iter_mut().find(|it| it.key() == service.key()) {
-                Some(known) => {
-                    service.roots.retain(|root| !known.roots.contains(root));
-                    known.roots.append(&mut service.roots);
-                }
-                None => unique.push(service),
-            }
-        }
-        unique
-    }
-
-    /// Returns the node's roots. The store has no CRLs, because the node checks those itself.
-    pub(crate) fn trust(&self) -> io::Result<TrustStore> {
-        let roots = self.roots.iter().map(|der| Certificate::from_der(der));
-        let roots = roots.collect::<Result<_, _>>().map_err(io::Error::other)?;
-        TrustStore::new(roots).map_err(io::Error::other)
-    }
-
-    /// Returns the fingerprint of the node's TLS certificate, which identifies it to the firewall.
-    pub(crate) fn key(&self) -> SecureHash {
-        self.path.leaf().fingerprint()
+    pub(crate) fn from_party(party: &TlsParty) -> Self {
+        Self { identity: party.identity().name().clone(), names: party.served_names().to_vec() }
     }
 
     /// Returns whether the SNI host name `host` refers to this node identity.
@@ -273,12 +230,12 @@ mod tests {
     #[test]
     fn frames_round_trip() {
         let mut bytes = Vec::new();
-        let frame =
-            ControlFrame::Sign { id: 7, key: SecureHash::sha256(b"key"), message: vec![1, 2, 3] };
-        block_on(write_frame(&mut bytes, &frame)).unwrap();
+        let identity: X500Name = "O=Bank, L=Osaka, C=JP".parse().unwrap();
+        let services = vec![Service { names: vec![identity.clone()], identity }];
+        block_on(write_frame(&mut bytes, &ControlFrame::Announce(services.clone()))).unwrap();
         match read::<ControlFrame>(&bytes).unwrap() {
-            ControlFrame::Sign { id: 7, message, .. } => assert_eq!(message, [1, 2, 3]),
-            other => panic!("{other:?}"),
+            ControlFrame::Announce(decoded) => assert_eq!(decoded, services),
+            ControlFrame::Heartbeat => panic!("another frame was decoded"),
         }
         for length in 0..bytes.len() {
             assert!(
@@ -308,6 +265,7 @@ mod tests {
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let _ = read::<ControlFrame>(&bytes);
             let _ = read::<OpenRequest>(&bytes);
+            let _ = read::<HandshakeReport>(&bytes);
             let _ = block_on(Greeting::read(&mut &bytes[..]));
         }
     }

@@ -3,17 +3,17 @@
 //! A bridge is linked for as long as its control connection is open. Each link's spare connections
 //! are used in FIFO order, and the links are used round-robin.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::X500Name;
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::STEP_TIMEOUT;
-use super::control::{Control, ControlHandler, SignError, SignFuture, Signer};
+use super::control::{Control, ControlHandler};
 use super::frame::{
     FrameError, Greeting, InboundPeer, OpenRequest, OpenResponse, Purpose, Service, SessionId,
     read_frame, write_frame,
@@ -25,18 +25,14 @@ const MAX_LINKS: usize = 32;
 /// Maximum number of pre-opened idle connections that a float or node keeps per bridge.
 const MAX_SPARES: usize = 64;
 
-/// The reason for which a bridge that has only just connected rejects a request to dial.
-pub(crate) const NOT_ANNOUNCED: &str = "the node has not announced its identity to the bridge yet";
-
 /// Tracks the bridges connected to a float or node, and the idle connections they opened for peers.
 pub(crate) struct Hub {
     links: Mutex<Links>,
     /// Notified when a bridge opens an idle connection for peers, connects or disconnects.
     ready: Notify,
     services: watch::Sender<Vec<Service>>,
-    /// The node TLS identities that this process announces to bridges. Empty for a float.
+    /// The node identities that this process announces to bridges. Empty for a float.
     own_services: Vec<Service>,
-    signer: Option<Box<dyn Signer>>,
 }
 
 #[derive(Default)]
@@ -48,7 +44,6 @@ struct Links {
 struct Link {
     name: X500Name,
     from: String,
-    control: Arc<Control>,
     services: Vec<Service>,
     spares: VecDeque<BoxStream>,
 }
@@ -62,23 +57,19 @@ pub(crate) enum OpenError {
     NoSpare,
     #[error("the firewall bridge did not respond in time to a request for a connection")]
     Timeout,
-    #[error("{NOT_ANNOUNCED}")]
-    NotAnnounced,
     #[error("{0}")]
     Rejected(String),
 }
 
 impl Hub {
-    /// Creates a registry of bridges that announces the node identities `own_services` to them and
-    /// serves their TLS signing requests with `signer`. A float holds no node identity, so it
-    /// passes no services and no signer.
-    pub(crate) fn new(own_services: Vec<Service>, signer: Option<Box<dyn Signer>>) -> Arc<Self> {
+    /// Creates a registry of bridges that announces the node identities `own_services` to them. A
+    /// float passes none.
+    pub(crate) fn new(own_services: Vec<Service>) -> Arc<Self> {
         Arc::new(Self {
             links: Mutex::default(),
             ready: Notify::new(),
             services: watch::Sender::default(),
             own_services,
-            signer,
         })
     }
 
@@ -94,7 +85,7 @@ impl Hub {
 
     /// Handles a new connection from an authenticated bridge. A control connection is served until
     /// it closes, and an idle connection is stored for a later peer. A connection for an inbound
-    /// peer is returned, and the caller must send the [`OpenResponse`].
+    /// peer is returned.
     pub(crate) async fn receive(
         self: &Arc<Self>,
         mut stream: BoxStream,
@@ -149,7 +140,6 @@ impl Hub {
             let link = Link {
                 name: name.clone(),
                 from: from.to_owned(),
-                control: control.clone(),
                 services: Vec::new(),
                 spares: VecDeque::new(),
             };
@@ -179,16 +169,15 @@ impl Hub {
         });
     }
 
-    /// Sends `request` on an idle connection from a bridge. If `key` is given, the bridge must
-    /// serve the node with that certificate fingerprint. Returns the connection, which then carries
-    /// the peer's traffic, and the peer's certificates if it was dialled.
+    /// Sends `request` on an idle connection from a bridge. If `node` is given, the bridge must
+    /// serve that node. Returns the connection, which then carries the peer's traffic.
     pub(crate) async fn open(
         &self,
-        key: Option<SecureHash>,
+        node: Option<&X500Name>,
         request: &OpenRequest,
-    ) -> Result<(BoxStream, Vec<Vec<u8>>), OpenError> {
+    ) -> Result<BoxStream, OpenError> {
         loop {
-            let spare = timeout(STEP_TIMEOUT, self.take_spare(key)).await;
+            let spare = timeout(STEP_TIMEOUT, self.take_spare(node)).await;
             let spare = spare.map_err(|_| OpenError::NoSpare)?;
             let mut stream = spare.ok_or(OpenError::NoBridge)?;
             let exchange = async {
@@ -196,10 +185,7 @@ impl Hub {
                 read_frame::<OpenResponse>(&mut stream).await
             };
             match timeout(2 * STEP_TIMEOUT, exchange).await {
-                Ok(Ok(OpenResponse::Opened { certificates })) => return Ok((stream, certificates)),
-                Ok(Ok(OpenResponse::Failed(reason))) if reason == NOT_ANNOUNCED => {
-                    return Err(OpenError::NotAnnounced);
-                }
+                Ok(Ok(OpenResponse::Opened)) => return Ok(stream),
                 Ok(Ok(OpenResponse::Failed(reason))) => {
                     return Err(OpenError::Rejected(sanitise(&reason)));
                 }
@@ -213,7 +199,7 @@ impl Hub {
 
     /// Waits for an idle connection from a bridge. Returns `None` if no suitable bridge is
     /// connected.
-    async fn take_spare(&self, key: Option<SecureHash>) -> Option<BoxStream> {
+    async fn take_spare(&self, node: Option<&X500Name>) -> Option<BoxStream> {
         loop {
             let ready = self.ready.notified();
             tokio::pin!(ready);
@@ -224,7 +210,7 @@ impl Hub {
                 links.round_robin = links.round_robin.wrapping_add(1);
                 let round_robin = links.round_robin;
                 let all = links.by_session.values_mut();
-                let mut eligible: Vec<_> = all.filter(|link| link.serves(key)).collect();
+                let mut eligible: Vec<_> = all.filter(|link| link.serves(node)).collect();
                 if eligible.is_empty() {
                     return None;
                 }
@@ -237,21 +223,11 @@ impl Hub {
             ready.await;
         }
     }
-
-    fn control_for(&self, key: SecureHash) -> Option<Arc<Control>> {
-        let mut links = lock(&self.links);
-        links.round_robin = links.round_robin.wrapping_add(1);
-        let all = links.by_session.values();
-        let serving: Vec<_> = all.filter(|link| link.serves(Some(key))).collect();
-        // Choose round-robin, because one bridge may be unresponsive.
-        let link = serving.get(links.round_robin % serving.len().max(1))?;
-        Some(link.control.clone())
-    }
 }
 
 impl Link {
-    fn serves(&self, key: Option<SecureHash>) -> bool {
-        key.is_none_or(|key| self.services.iter().any(|service| service.key() == key))
+    fn serves(&self, node: Option<&X500Name>) -> bool {
+        node.is_none_or(|node| self.services.iter().any(|service| service.identity == *node))
     }
 }
 
@@ -264,37 +240,17 @@ pub(crate) fn update_services(
     sender.send_if_modified(|services| {
         // Collect the identities while holding the channel's lock, so that a stale list cannot
         // overwrite a newer one.
-        let unique = Service::merge(served());
+        let unique = Vec::from_iter(BTreeSet::from_iter(served()));
         let changed = *services != unique;
         *services = unique;
         changed
     });
 }
 
-/// Forwards TLS signing requests to a bridge that is connected to the node that holds the key.
-impl Signer for Arc<Hub> {
-    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
-        let control = self.control_for(key);
-        Box::pin(async move {
-            let control = control.ok_or(SignError::NoBridge)?;
-            Control::sign(&control, key, message).await
-        })
-    }
-}
-
 /// Handles the control connection of one firewall bridge, on a float or node.
 struct BridgeSession<'a> {
     hub: &'a Arc<Hub>,
     session: SessionId,
-}
-
-impl Signer for BridgeSession<'_> {
-    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
-        match &self.hub.signer {
-            Some(signer) => signer.sign(key, message),
-            None => Box::pin(async { Err(SignError::NoKeys) }),
-        }
-    }
 }
 
 impl ControlHandler for BridgeSession<'_> {
@@ -317,31 +273,20 @@ impl ControlHandler for BridgeSession<'_> {
 mod tests {
     use std::thread;
 
-    use quorate_identity::{CertificateAuthority, CertificatePath};
-
     use super::*;
 
     /// Two bridges may announce their node identities at once. They do not repeat an announcement,
     /// so a lost update would leave a node unreachable for as long as both stay connected.
     #[test]
     fn concurrent_announcements_are_both_published() {
-        let ca = CertificateAuthority::development();
-        let root = ca.root();
-        let paths =
-            [ca.network_map().path().clone(), CertificatePath::new(vec![root.clone()]).unwrap()];
-        let services = paths.map(|path| Service {
-            path,
-            roots: Vec::new(),
-            names: Vec::new(),
-            max_message: 1,
-        });
+        let name = |organisation| X500Name::new(organisation, "Osaka", "JP").unwrap();
+        let services = ["One", "Two"].map(|it| Service { identity: name(it), names: Vec::new() });
         for _ in 0..200 {
-            let hub = Hub::new(Vec::new(), None);
+            let hub = Hub::new(Vec::new());
             for session in 0..2 {
                 let link = Link {
-                    name: ca.doorman().name().clone(),
+                    name: name("Bridge"),
                     from: String::new(),
-                    control: Control::new().0,
                     services: Vec::new(),
                     spares: VecDeque::new(),
                 };

@@ -6,20 +6,20 @@
 //! requests over connections that the bridge has opened in advance. There are three kinds of
 //! connection:
 //!
-//! * One *control* connection per link carries the served identities ([`frame::Service`]), signing
-//!   requests for TLS handshakes, and heartbeats.
+//! * One *control* connection per link carries the served identities ([`frame::Service`]) and
+//!   heartbeats.
 //! * A few *spare* connections stay idle until the listening side needs one, and the bridge then
-//!   opens a replacement. From then on, the connection carries the AMQP traffic of one peer and
+//!   opens a replacement. From then on, the connection carries the TLS records of one peer and
 //!   closes with it.
 //! * For each *inbound peer*, the bridge opens a new connection to the node.
 //!
 //! Each peer has its own connection instead of being multiplexed. TCP therefore provides flow
 //! control, connection shutdown and fairness, and a slow or malicious peer affects only its own
-//! connection. The tunnel stores and acknowledges nothing: AMQP's accepted disposition travels end
-//! to end, from the receiving node to the sending node.
+//! connection. TLS runs end to end between the two nodes, so the firewall can neither read nor forge
+//! messages and acknowledgements.
 //!
 //! [`hub::Hub`] is the listening end, and [`reconnect::Reconnector`] is the dialling end. [`node`]
-//! adds the checks and the signing that a node performs at its listening end.
+//! adds the checks and the handshake reports of a node at its listening end.
 
 pub(crate) mod control;
 pub(crate) mod frame;

@@ -202,9 +202,8 @@ fn errors_name_the_key_and_remedy() {
         assert!(error.contains(&format!("`{key}`")) && error.contains(expected), "{key}: {error}");
     }
     let (prefix, _) = FLOAT.split_once("tunnelSSLConfiguration").unwrap();
-    let float = parse(&format!("{prefix}}}")).unwrap();
-    assert!(!float.float_outer.unwrap().link.has_own_keys);
-    assert_eq!(float.findings.warnings.len(), 1);
+    let error = parse(&format!("{prefix}}}")).unwrap_err().to_string();
+    assert!(error.contains("could impersonate"), "{error}");
 }
 
 #[test]

@@ -56,6 +56,11 @@ impl Dmz {
         self.node.clone()
     }
 
+    /// Returns the only key that an attacker finds on a float.
+    pub(crate) fn float_link(&self) -> &TlsParty {
+        &self.links["float"]
+    }
+
     fn link(&self, store_name: &str) -> String {
         let path = self.directory.path();
         // Saved on first use, because each key store costs a key derivation.
@@ -176,11 +181,15 @@ impl FirewallProcess {
         self.handle.status().listening.unwrap()
     }
 
+    pub(crate) fn audit_records(&self) -> Vec<Value> {
+        let text = fs::read_to_string(&self.audit).unwrap_or_default();
+        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    }
+
     /// Waits for a matching line in the audit log, and returns it.
     pub(crate) async fn wait_for_audit(&self, direction: &str, event: &str, needle: &str) -> Value {
         let find = || {
-            let text = fs::read_to_string(&self.audit).unwrap_or_default();
-            text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()).find(|line| {
+            self.audit_records().into_iter().find(|line| {
                 line["direction"] == direction
                     && line["event"] == event
                     && line.to_string().contains(needle)

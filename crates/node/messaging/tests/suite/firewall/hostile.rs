@@ -9,11 +9,11 @@ use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme, TlsParty, X500Name, server_name,
 };
 use quorate_testkit::poll::until;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::dmz::{Dmz, FirewallProcess};
 use crate::support::{NOW, Party, Relay, TIMEOUT, assert_closed, keys, name};
@@ -130,7 +130,7 @@ async fn float_admits_only_members_to_served_nodes() {
     let outsider =
         NodeKeys::generate(&foreign, &name("Outsider"), SignatureScheme::Ed25519, NOW).unwrap();
     // The client presents its own certificate but trusts our root. Otherwise it would abort the
-    // handshake before the float could reject it.
+    // handshake before the node could reject it.
     let member = keys(&name("Member"));
     let party = TlsParty::new(outsider.tls().clone(), member.trust().clone());
     let target = fixture.inside.name.clone();
@@ -152,7 +152,7 @@ async fn float_admits_only_members_to_served_nodes() {
         let _ = tls.write_all(bytes).await;
         assert_closed(&mut tls).await;
     }
-    fixture.wait_for_audit("disconnected", "protocol violation by the peer").await;
+    fixture.wait_for_audit("disconnected", "Member").await;
     fixture.assert_serving().await;
 }
 
@@ -175,6 +175,49 @@ async fn float_accepts_only_expected_bridge() {
     assert!(fixture.connect(&member, &node.name).await.is_err());
     fixture.assert_serving().await;
     assert_eq!(fixture.bridge.handle.status().floats, 1);
+}
+
+async fn read_tunnel_frame(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
+    let mut frame = vec![0; stream.read_u32().await.unwrap() as usize];
+    stream.read_exact(&mut frame).await.unwrap();
+    frame
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compromised_float_cannot_speak_for_a_peer() {
+    const SPARE_GREETING: &[u8] = b"QTUN\x01\x00\x01";
+    const OPENED: &[u8] = &[0];
+    let dmz = Dmz::new();
+    let inside = Party::start_behind("Inside", Some(dmz.node_link()));
+    let attacker = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut float = dmz.float("").await;
+    float.tunnel = attacker.local_addr().unwrap();
+    let _bridge = dmz.bridge(&[&inside], &[&float], "").await;
+    let acceptor = TlsAcceptor::from(dmz.float_link().server_config(std::sync::Arc::new(|| NOW)));
+    let request = borsh::to_vec(&(0_u8, "192.0.2.1:1", &inside.name)).unwrap();
+    let mut others = Vec::new();
+    // A query and an AMQP connection, as the float would forward them after terminating TLS.
+    for header in [b"QUORATE\x01", b"AMQP\x03\x01\x00\x00"] {
+        let mut tunnel = loop {
+            let mut tunnel = acceptor.accept(attacker.accept().await.unwrap().0).await.unwrap();
+            if read_tunnel_frame(&mut tunnel).await.starts_with(SPARE_GREETING) {
+                tunnel.write_u32(request.len().try_into().unwrap()).await.unwrap();
+                tunnel.write_all(&request).await.unwrap();
+                tunnel.flush().await.unwrap();
+                if read_tunnel_frame(&mut tunnel).await == OPENED {
+                    break tunnel;
+                }
+            } else {
+                others.push(tunnel);
+            }
+        };
+        tunnel.write_all(header).await.unwrap();
+        tunnel.flush().await.unwrap();
+        let response = String::from_utf8_lossy(&assert_closed(&mut tunnel).await).into_owned();
+        assert!(response.contains("corrupt message"), "{response:?}");
+    }
+    assert_eq!(inside.handle.status().inbound_connections, 0);
+    drop(others);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
