@@ -108,6 +108,7 @@ impl Drop for Process {
 /// The base directory of the only node of a network.
 pub(crate) struct BaseDirectory {
     path: PathBuf,
+    p2p_port: u16,
     rpc_port: u16,
     _root: TestDir,
 }
@@ -138,8 +139,12 @@ impl BaseDirectory {
     /// A directory with only a configuration, for tests that start no node.
     pub(crate) fn without_keys(extra_config: &str) -> Self {
         let root = TestDir::new().unwrap();
-        let base =
-            Self { path: root.path().canonicalize().unwrap(), rpc_port: free_port(), _root: root };
+        let base = Self {
+            path: root.path().canonicalize().unwrap(),
+            p2p_port: free_port(),
+            rpc_port: free_port(),
+            _root: root,
+        };
         base.configure(extra_config);
         base
     }
@@ -156,6 +161,7 @@ impl BaseDirectory {
         for name in ["certificates", "additional-node-infos"] {
             directory::copy(&self.path.join(name), &second.path.join(name)).unwrap();
         }
+        second.check(&["node", "generate-node-info"], 0, &[]);
         second
     }
 
@@ -169,7 +175,7 @@ impl BaseDirectory {
              rpcSettings.address = \"{}\"\n\
              notary.validating = false\n\
              {extra_config}\n",
-            free_port(),
+            self.p2p_port,
             self.rpc_address()
         );
         fs::write(self.path.join("node.conf"), text).unwrap();
