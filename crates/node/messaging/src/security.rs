@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_identity::{CertificatePath, Clock, NodeKeys, TlsParty, X500Name, server_name};
+use quorate_identity::{CertificatePath, Clock, NodeKeys, TlsParty, X500Name};
 use rustls::{ClientConfig, ServerConfig};
-use tokio_rustls::TlsConnector;
 
 use crate::broker::Broker;
-use crate::transport::{HostAndPort, connect};
 
 type ServingNamesFor = dyn Fn(&X500Name) -> Vec<X500Name> + Send + Sync;
 
@@ -89,17 +87,6 @@ impl Security {
     pub fn behind_broker(mut self, link: Option<TlsParty>, broker: Broker) -> Self {
         self.broker = Some(broker);
         self.behind_firewall(link)
-    }
-
-    /// Dials `address` directly, and returns whether the server authenticates as this node. The
-    /// caller must set a timeout. Cancellation-safe.
-    pub async fn finds_own_identity(&self, address: &HostAndPort) -> bool {
-        let name = self.party.identity().name();
-        let connector = TlsConnector::from(self.client_config(std::slice::from_ref(name)));
-        match connect(address).await {
-            Ok(tcp) => connector.connect(server_name(name), tcp).await.is_ok(),
-            Err(_) => false,
-        }
     }
 
     /// Returns the TLS configuration of the node's port, which accepts either peers or bridges.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_messaging::HostAndPort;
+use quorate_messaging::{HostAndPort, probe_directly};
 use quorate_node_network::map::NetworkSnapshot;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -46,8 +46,10 @@ pub(super) async fn probe(prepared: &PreparedNode) -> Standing {
     let security = &prepared.messaging_security();
     let probes = configuration.advertised_addresses.iter().map(|it| async move {
         let address = HostAndPort { host: it.host().to_owned(), port: it.port() };
-        let found = timeout(PROBE_TIMEOUT, Box::pin(security.finds_own_identity(&address))).await;
-        (found == Ok(true)).then_some(address)
+        let addresses = std::slice::from_ref(&address);
+        let probe = Box::pin(probe_directly(security, &configuration.my_legal_name, addresses));
+        let is_served = matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(())));
+        is_served.then_some(address)
     });
     let served = join_all(probes).await.into_iter().flatten().next();
     served.map_or(Standing::Genuine, Standing::Duplicate)
