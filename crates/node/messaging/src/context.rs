@@ -28,6 +28,8 @@ pub(crate) struct Context {
     pub(crate) dialing: Semaphore,
     /// The inbound connections whose TLS handshake is in progress.
     pub(crate) pending: Slots,
+    /// Likewise, for the clients that a firewall forwards. They must not evict its bridges.
+    pub(crate) pending_forwarded: Slots,
     /// The authenticated inbound connections.
     pub(crate) connections: ConnectionLimiter,
     pub(crate) open: OpenConnections,

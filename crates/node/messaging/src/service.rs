@@ -81,6 +81,7 @@ impl Messaging {
             address,
             dialing: Semaphore::new(options.max_dialing),
             pending: Slots::new(options.max_pending_handshakes),
+            pending_forwarded: Slots::new(options.max_pending_handshakes),
             connections: ConnectionLimiter::new(options.max_connections),
             bridges: tunnel::node::hub(&security),
             peers: Peers::new(),
@@ -205,7 +206,8 @@ impl Handle {
     pub fn status(&self) -> Status {
         Status {
             listening: self.context.address,
-            pending_handshakes: self.context.pending.count(),
+            pending_handshakes: self.context.pending.count()
+                + self.context.pending_forwarded.count(),
             inbound_connections: self.context.connections.count(),
             peers: self.context.peers.statuses(),
         }

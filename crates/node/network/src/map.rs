@@ -233,7 +233,7 @@ impl NetworkMap {
         directory.poll(now, false);
         let listing = parameters.known().listing.as_ref();
         let mut announced = AnnouncedAddresses::new(base_directory, own);
-        announced.poll(&directory, listing, now.wall);
+        announced.poll(&directory, listing);
         // A new file would count as confirmed, and a cached listing may not show the conflict yet.
         let may_write = listing.is_none() && !announced.has_conflict();
         let published = own.generate(
@@ -243,7 +243,7 @@ impl NetworkMap {
             if may_write { Write::IfChanged } else { Write::Never },
         )?;
         if published.written {
-            announced.poll(&directory, listing, now.wall);
+            announced.poll(&directory, listing);
             tracing::info!(file = %published.path.display(),
                 "wrote a new node info for this node; distribute it to the other nodes of \
                  the network");
@@ -346,8 +346,7 @@ impl NetworkMap {
     /// Returns whether the addresses at which the network knows this node have changed.
     fn poll_announced(&mut self) -> bool {
         let listing = self.parameters.known().listing.as_ref();
-        let has_changed =
-            self.announced.poll(&self.directory, listing, poll_time(&self.clock).wall);
+        let has_changed = self.announced.poll(&self.directory, listing);
         if let Some(listing) = listing.filter(|_| has_changed) {
             // The node publishes confirmed addresses after a poll.
             listing.poll_requests.notify_one();

@@ -124,6 +124,13 @@ pub enum NodeError {
          stop this process or correct its addresses"
     )]
     AddressUnconfirmed(quorate_node_network::map::AddressConflict),
+    /// The network map lists this node, but its node info is unavailable. The instance waits.
+    #[error(
+        "the network map lists this node, but its node info cannot be fetched or is invalid, so \
+         this may be a copy of the node; if this lasts and no other process runs the node, run \
+         `quorate node generate-node-info` in this base directory"
+    )]
+    AddressUnknown,
     /// A process that is not a known instance of this node authenticates as this node.
     #[error(
         "another process already served this node at {0} when this one started, so one of the two \
@@ -416,7 +423,9 @@ impl NodeError {
                 FailureReason::permanent("notary-database")
             }
             Self::RestoreIncomplete { .. } => FailureReason::permanent("restore-incomplete"),
-            Self::AddressUnconfirmed(_) | Self::AlreadyServed(_) => FailureReason::COPIED,
+            Self::AddressUnconfirmed(_) | Self::AddressUnknown | Self::AlreadyServed(_) => {
+                FailureReason::COPIED
+            }
             Self::InstanceMismatch { .. } => FailureReason::permanent("instance-mismatch"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
             Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
@@ -444,7 +453,7 @@ impl NodeError {
     /// database, the disk or the broker, a quarantine, a suspected copy, or the loss of the lease.
     pub(crate) fn can_clear(&self) -> bool {
         match self {
-            Self::AddressUnconfirmed(_) | Self::AlreadyServed(_) => true,
+            Self::AddressUnconfirmed(_) | Self::AddressUnknown | Self::AlreadyServed(_) => true,
             _ if self.is_quarantine() => true,
             Self::Mark(_) | Self::NotaryNotInitialised { .. } | Self::Broker(_) => true,
             Self::DatabaseTimeout(_) | Self::AsynchronousReplication { .. } => true,

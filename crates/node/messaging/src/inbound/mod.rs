@@ -93,9 +93,10 @@ async fn accept_forwarded(
     let acceptor = TlsAcceptor::from(security.peer_server_config());
     let handshake = async {
         let accepted = acceptor.accept(stream).into_fallible().await;
-        report_handshake(accepted.map(Into::into)).await
+        // The firewall audits a rejection at a limited rate, so this kind keeps it out of the log.
+        report_handshake(accepted.map(Into::into)).await.map_err(std::io::Error::other)
     };
-    let slot = context.pending.acquire();
+    let slot = context.pending_forwarded.acquire();
     let limit = context.options.handshake_timeout;
     let (stream, path) = await_handshake(slot, Box::pin(handshake), limit, from, shutdown).await?;
     Some((stream, path, from))

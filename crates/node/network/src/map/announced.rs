@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{Party, UnixTime};
-use quorate_ledger::network::{NetworkHostAndPort, NodeInfo};
+use quorate_identity::Party;
+use quorate_ledger::network::{NetworkHostAndPort, NodeInfo, SignedNodeInfo};
 use quorate_runtime::tasks::error_chain;
 
 use super::directory::NodeInfoDirectory;
-use super::files::{FileFingerprint, node_info_file, read_node_info, write_public};
+use super::files::{FileFingerprint, node_info_file, read_signed, write_public};
 use super::listing::MapListing;
 use super::own_info::LocalNodeInfo;
 
@@ -81,13 +81,14 @@ impl AnnouncedAddresses {
         &mut self,
         directory: &NodeInfoDirectory,
         listing: Option<&MapListing>,
-        now: UnixTime,
     ) -> bool {
-        let is_own = |info: &NodeInfo| info.identities[0].party() == self.party;
+        let is_own =
+            |info: &NodeInfo| info.legal_identity().is_some_and(|it| it.party() == self.party);
         let fingerprint = FileFingerprint::of(&self.path);
         if std::mem::replace(&mut self.fingerprint, fingerprint) != fingerprint {
-            let read = read_node_info(&self.path, directory.trust(), now).ok();
-            self.in_file = read.map(|(_, info)| info).filter(is_own);
+            // The node's own file is not verified, so that it still counts after it has expired.
+            let decode = |bytes: &[u8]| SignedNodeInfo::decode(bytes)?.unverified();
+            self.in_file = read_signed(&self.path, "node info", decode, Ok).ok().filter(is_own);
         }
         let listed = listing.and_then(|it| it.nodes.get(&self.party.name));
         let listed = listed.filter(|it| is_own(&it.info));

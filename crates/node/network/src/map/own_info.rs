@@ -121,7 +121,9 @@ impl LocalNodeInfo<'_> {
         base_directory: &Path,
         now: Timestamp,
     ) -> Result<PublishedNodeInfo, LocalNodeInfoError> {
-        self.generate(base_directory, &[], now, Write::Always)
+        let distributed = base_directory.join(super::files::ADDITIONAL_NODE_INFOS_DIRECTORY);
+        let distributed = distributed.join(node_info_file(self.keys.name()));
+        self.generate(base_directory, &[distributed], now, Write::Always)
     }
 
     pub(super) fn generate(

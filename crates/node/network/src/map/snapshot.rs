@@ -153,6 +153,13 @@ impl NetworkSnapshot {
         self.announced.is_some()
     }
 
+    /// Returns whether the service lists this node, but no node info shows at which addresses.
+    #[must_use]
+    pub fn has_unknown_addresses(&self) -> bool {
+        let mut listings = self.known.listing.iter();
+        !self.is_announced() && listings.any(|it| it.missing.contains(&self.own))
+    }
+
     /// Returns the difference if the network knows this node at other than its configured addresses.
     #[must_use]
     pub fn address_conflict(&self) -> Option<AddressConflict> {

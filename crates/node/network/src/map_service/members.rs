@@ -25,6 +25,8 @@ struct Member {
     is_current: bool,
     /// The number of failed attempts to fetch the listed node info.
     failures: u64,
+    /// Whether the listed node info has arrived, even if it is invalid.
+    is_fetched: bool,
 }
 
 /// The members that the map lists, and the downloads of their node infos.
@@ -61,6 +63,7 @@ impl Members {
                     node: known.and_then(|member| member.node.clone()),
                     is_current: false,
                     failures: 0,
+                    is_fetched: false,
                 };
                 self.members.insert(name.clone(), member);
             }
@@ -116,9 +119,9 @@ impl Members {
         self.queue = wanted.map(|(name, it)| (name.clone(), it.listed)).collect();
     }
 
-    /// Returns whether the first attempt to fetch a member's listed node info has yet to finish.
+    /// Returns whether a member's listed node info has yet to arrive.
     pub(super) fn awaits(&self, name: &X500Name) -> bool {
-        self.members.get(name).is_some_and(|it| !it.is_current && it.failures == 0)
+        self.members.get(name).is_some_and(|it| !it.is_current && !it.is_fetched)
     }
 
     pub(super) fn is_downloading(&self) -> bool {
@@ -140,6 +143,9 @@ impl Members {
                 return;
             };
             self.downloading.remove(&hash);
+            if let Some(member) = self.members.get_mut(&name).filter(|it| it.listed == hash) {
+                member.is_fetched |= fetched.is_ok();
+            }
             if let Err(error) = fetched.and_then(|signed| self.add(&name, signed))
                 && let Some(member) = self.members.get_mut(&name)
             {

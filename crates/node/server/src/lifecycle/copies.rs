@@ -32,7 +32,11 @@ pub(super) enum Standing {
 
 /// Fails if the network knows this node at other addresses.
 pub(super) fn check_addresses(prepared: &PreparedNode) -> Result<(), NodeError> {
-    let conflict = prepared.network.borrow().address_conflict();
+    let network = prepared.network.borrow();
+    if network.has_unknown_addresses() {
+        return Err(NodeError::AddressUnknown);
+    }
+    let conflict = network.address_conflict();
     conflict.map_or(Ok(()), |conflict| Err(NodeError::AddressUnconfirmed(conflict)))
 }
 

@@ -10,7 +10,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 
-use crate::map_server::MapServer;
+use crate::map_server::{Fault, MapServer};
 use crate::metrics::metric_value;
 use crate::rollback::replace_database;
 use crate::world::*;
@@ -125,4 +125,29 @@ async fn copy_with_the_same_address_does_not_serve() {
     assert_eq!(copy.role().await, "standby");
     copy.stop().await;
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_download_does_not_let_a_copy_replace_the_node() {
+    let (server, world) = MapServer::start(vec![node_spec(NODE)]).await;
+    let node = world.start(NODE).await;
+    wait_until_listed(&node, true).await;
+    node.stop().await;
+    let moved = copy(&world, "moved", "p2pAddress");
+    let bare = copy(&world, "bare", "p2pAddress");
+    fs::remove_file(bare.join(node_info_file(&name(NODE)))).unwrap();
+    replace_database(&world.directory("missing"), &bare);
+    confirm_addresses(&moved);
+    let node = world.launch(NODE, &moved, world.apps(NODE)).await.unwrap();
+    let node = node.wait_until_active().await.unwrap();
+    wait_until_listed(&node, true).await;
+    let listed = server.state().map.node_infos[&name(NODE)];
+    server.state().faults.insert(format!("/node-info/{listed}"), Fault::Unavailable);
+
+    start_refused(&world, &bare, "cannot be fetched").await.stop().await;
+    // The directory from before the move has a node info with its own address.
+    let stale = world.start(NODE).await;
+    server.wait_for_polls(8).await;
+    assert_eq!(server.state().infos.len(), 2);
+    stop_all([node, stale]).await;
 }
