@@ -409,6 +409,7 @@ class FailoverHistory(TypedDict):
 
 FinishedFlow = TypedDict("FinishedFlow", {
     "clientId": "ClientId",
+    "user": "str",
     "flowId": "FlowId",
     "class": "str",
     "succeeded": "bool",
@@ -844,11 +845,11 @@ class Operations:
         route = Route("finishedFlowsWithClientIdsAsAdmin", "GET", "/api/v1/admin/client-ids", "url", True)
         return cast("list[FinishedFlow]", self._transport.call(route, {"after": after}))
 
-    def remove_client_id_as_admin(self, client_id: ClientId) -> bool:
+    def remove_client_id_as_admin(self, client_id: ClientId, *, user: str | None = None) -> bool:
         """Remove any user's client id and its stored result. Permission:
         InvokeRpc.removeClientIdAsAdmin."""
         route = Route("removeClientIdAsAdmin", "DELETE", "/api/v1/admin/client-ids/{clientId}", "url", True)
-        return cast("bool", self._transport.call(route, {"clientId": client_id}))
+        return cast("bool", self._transport.call(route, {"clientId": client_id, "user": user}))
 
     def installed_apps(self) -> InstalledApps:
         """List the installed applications and the rejected packages. Permission:

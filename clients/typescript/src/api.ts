@@ -340,6 +340,7 @@ export type Field = string;
 /** A finished flow whose outcome the node retains under its client id. */
 export interface FinishedFlow {
   clientId: ClientId;
+  user: string;
   flowId: FlowId;
   class: string;
   succeeded: boolean;
@@ -957,7 +958,7 @@ export class Operations {
 
   /** Remove any user's client id and its stored result. Permission:
   InvokeRpc.removeClientIdAsAdmin. */
-  removeClientIdAsAdmin(request: { clientId: ClientId }): Promise<boolean> {
+  removeClientIdAsAdmin(request: { clientId: ClientId; user?: string }): Promise<boolean> {
     return this.transport.call(["removeClientIdAsAdmin", "DELETE", "/api/v1/admin/client-ids/{clientId}", "url", true], request);
   }
 

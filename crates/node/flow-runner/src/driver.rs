@@ -44,7 +44,6 @@ pub use self::handle::command_channel;
 use self::handle::{CommandChannel, DriverCommand, MAX_PARKED_MESSAGES, ReadError, Restoration};
 use self::releases::Releases;
 pub use self::starts::StartError;
-pub use self::starts::is_owner;
 pub use self::starts::rpc_origin;
 use self::starts::{StartRegistry, StartRequest, StartedFlow};
 use self::transient_failures::RetryLog;
@@ -425,7 +424,7 @@ impl FlowDriver {
             }
             DriverCommand::FindByClientId(client_id, reply) => {
                 let found = self.starts.find_by_client_id(&client_id);
-                let _ = reply.send(found.filter(|(flow, _)| self.is_listed(*flow)));
+                let _ = reply.send(found.filter(|flow| self.is_listed(*flow)));
             }
         }
     }

@@ -9,7 +9,7 @@ use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClientId, ClientTag, FlowId};
+use crate::ids::{ClientId, ClientTag, FlowId, ScopedClientId};
 use crate::in_doubt::UnknownOutcome;
 use crate::message::Envelope;
 use crate::transfer::StagedWrites;
@@ -137,6 +137,13 @@ pub struct FlowStart {
 }
 
 impl FlowStart {
+    /// Returns the client ID together with the RPC user who supplied it.
+    pub fn scoped_client_id(&self) -> Option<ScopedClientId> {
+        let Origin::Rpc { user } = &self.origin else { return None };
+        let id = self.client_id.clone()?;
+        Some(ScopedClientId { user: user.clone(), id })
+    }
+
     /// Describes the start of the flow named `class` for a
     /// [`SchedulableState`](quorate_ledger::SchedulableState) that is due.
     pub fn scheduled(

@@ -105,16 +105,18 @@ sixteen_byte_id! {
 }
 
 sixteen_byte_id! {
-    /// A keyed hash of a [`ClientId`]. A flow sends it to its peers, which return it if this node
-    /// loses the flow in a database restore. Without the key, it reveals nothing about the ID.
+    /// A keyed hash of a [`ScopedClientId`]. A flow sends it to its peers, which return it if this
+    /// node loses the flow in a database restore. Without the key, it reveals nothing about the ID.
     ClientTag
 }
 
 #[cfg(not(target_family = "wasm"))]
 impl ClientTag {
     /// Derives the tag of `client_id` with the node's secret `key`.
-    pub fn new(key: &quorate_identity::HmacKey, client_id: &ClientId) -> Self {
-        Self::from_hash(&key.hash(client_id.as_str().as_bytes()))
+    pub fn new(key: &quorate_identity::HmacKey, client_id: &ScopedClientId) -> Self {
+        // A client ID has no control character, so the first NUL ends it.
+        let text = format!("{}\0{}", client_id.id, client_id.user);
+        Self::from_hash(&key.hash(text.as_bytes()))
     }
 }
 
@@ -172,6 +174,15 @@ impl ClientId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+/// A client ID of one RPC user. Equal client IDs of different users are unrelated.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ScopedClientId {
+    /// The name of the RPC user.
+    pub user: String,
+    /// The ID that this user has chosen.
+    pub id: ClientId,
 }
 
 impl TryFrom<String> for ClientId {

@@ -76,7 +76,8 @@ pub use context::{Context, Session};
 pub use error::{FlowError, HostError};
 pub use holding::Holding;
 pub use ids::{
-    ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
+    ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet,
+    ScopedClientId, SessionId,
 };
 pub use recovered::{Consent, Recovered};
 pub use registry::{

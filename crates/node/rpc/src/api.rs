@@ -346,6 +346,8 @@ pub struct FlowUpdates {
 pub struct FinishedFlow {
     /// The client id with which the flow was started.
     pub client_id: ClientId,
+    /// The user who started the flow.
+    pub user: String,
     /// The id of the flow.
     pub flow_id: FlowId,
     /// The name of the flow class.

@@ -46,8 +46,8 @@ use crate::error::{ErrorCode, RpcError, RpcResult};
 use crate::wire::{Wire, WireError, message, proto};
 
 methods! {
-    /// Starts a flow and returns once the start is durable. If the client id is already known,
-    /// returns the existing flow, whether it is running or finished.
+    /// Starts a flow and returns once the start is durable. If the caller has already used the
+    /// client id, returns the existing flow, whether it is running or finished.
     ///
     /// # Errors
     /// * `NOT_FOUND` if the flow class is not registered. The error suggests similar names.
@@ -57,7 +57,6 @@ methods! {
     ///   brought back its transaction. The error names the transaction.
     /// * `OUTCOME_UNKNOWN` if the request is a retry, the database has been restored since the first
     ///   attempt, and the client id is unknown.
-    /// * `PERMISSION_DENIED` if the client id belongs to another user.
     /// * `DRAINING` if the node is in draining mode.
     StartFlow {
         call: #[serde(transparent)] fn start_flow(request: api::StartFlow) -> api::FlowHandle,
@@ -125,16 +124,20 @@ methods! {
     }
 
     /// Like `removeClientId`, but the client id may belong to any user, or to a flow that was lost
-    /// in a database restore.
+    /// in a database restore. Without `user`, returns `CONFLICT` if several users have the id.
     RemoveClientIdAsAdmin {
-        call: fn remove_client_id_as_admin(client_id: api::ClientId) -> bool,
+        call: fn remove_client_id_as_admin(
+            client_id: api::ClientId,
+            /// The user whose client id it is. It is required for another user's lost flow.
+            user: Option<String>,
+        ) -> bool,
         name: "removeClientIdAsAdmin",
         help: "Remove any user's client id and its stored result",
         read_only: false,
         http: Delete "/admin/client-ids/{clientId}",
-        grpc: { RemoveClientIdAsAdmin(ClientIdRequest { client_id }) -> BoolReply },
+        grpc: { RemoveClientIdAsAdmin(UserClientIdRequest { client_id, user }) -> BoolReply },
         policy: custom,
-        usage: "clientId: <id>",
+        usage: "clientId: <id>, user?: <name>",
         admin_only: true,
     }
 

@@ -285,7 +285,7 @@ message!(api::FlowStatus => FlowStatus {
     result as result_json, error, owner,
 });
 message!(api::FlowUpdates => FlowUpdates { cursor, all, flows } without more);
-message!(api::FinishedFlow => FinishedFlow { client_id, flow_id, class, succeeded, finished_at });
+message!(api::FinishedFlow => FinishedFlow { client_id, user, flow_id, class, succeeded, finished_at });
 message!(api::HospitalRecord => HospitalRecord {
     flow_id, class, admitted_at, attempts, error, treatment, next_attempt_at,
 });

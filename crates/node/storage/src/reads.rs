@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, PartitionSet,
+    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin,
+    PartitionSet, ScopedClientId,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::{
@@ -390,17 +391,31 @@ impl Store {
         Ok(flows.await?.pop())
     }
 
-    /// Returns the flow that was started with the given client id.
+    /// Returns the flow that a user has started with a client id.
     pub async fn flow_by_client_id(
         &self,
-        client_id: &ClientId,
+        client_id: &ScopedClientId,
     ) -> Result<Option<FlowRecord>, Error> {
-        let flows = self.flows_where("client_id = $1", values![client_id.as_str()]);
-        Ok(flows.await?.pop())
+        let origin = serde_json::to_string(&Origin::Rpc { user: client_id.user.clone() });
+        let origin = origin.map_err(|error| Error::corrupt("flow origin", error))?;
+        let parameters = values![client_id.id.as_str(), origin];
+        Ok(self.flows_where("client_id = $1 AND origin = $2", parameters).await?.pop())
+    }
+
+    /// Returns up to `limit` flows that different users have started with the same client id.
+    pub async fn flows_by_client_id(
+        &self,
+        client_id: &ClientId,
+        limit: u32,
+    ) -> Result<Vec<FlowRecord>, Error> {
+        let parameters = values![client_id.as_str(), page_limit(limit)];
+        self.flows_where("client_id = $1 ORDER BY origin LIMIT $2", parameters).await
     }
 
     /// Returns finished flows that have a client id, ordered by client id and starting after
     /// `after`. If `origin` is given, only flows with that origin are returned.
+    ///
+    /// A page exceeds `limit` if more users have its last client id, which the next page skips.
     pub async fn finished_flows_with_client_ids(
         &self,
         origin: Option<&Origin>,
@@ -411,7 +426,11 @@ impl Store {
         let origin = origin.map_err(|error| Error::corrupt("flow origin", error))?;
         let after = after.map_or("", ClientId::as_str);
         let condition = "finished_at IS NOT NULL AND client_id > $1 AND ($2 IS NULL OR origin = $2)
-                         ORDER BY client_id LIMIT $3";
+            AND client_id <= (SELECT MAX(client_id) FROM (
+                SELECT client_id FROM flows
+                WHERE finished_at IS NOT NULL AND client_id > $1 AND ($2 IS NULL OR origin = $2)
+                ORDER BY client_id LIMIT $3) AS page)
+            ORDER BY client_id, origin";
         self.flows_where(condition, values![after, origin, page_limit(limit)]).await
     }
 

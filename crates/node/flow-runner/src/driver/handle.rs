@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, ClientId, Commitments, Envelope, FlowId, FlowStart, FlowStatus, FlowView,
-    HostError, InboxId, MessageError, NetworkView, Origin, PartitionSet, Reply, SessionMessage,
+    Checkpoint, Commitments, Envelope, FlowId, FlowStart, FlowStatus, FlowView, HostError, InboxId,
+    MessageError, NetworkView, Origin, PartitionSet, Reply, ScopedClientId, SessionMessage,
     StoredHeader, TraceContext,
 };
 use quorate_identity::X500Name;
@@ -110,7 +110,7 @@ pub(super) enum DriverCommand {
     Hospital(oneshot::Sender<Vec<FlowView>>),
     Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
     Statuses(oneshot::Sender<Vec<(FlowId, FlowStatus, Timestamp)>>),
-    FindByClientId(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
+    FindByClientId(ScopedClientId, oneshot::Sender<Option<FlowId>>),
 }
 
 /// A handle to the flow driver. Cheap to clone.
@@ -323,8 +323,8 @@ impl DriverHandle {
         self.views_of(vec![flow]).await.pop()
     }
 
-    /// Returns the id and origin of the running flow that has this client id.
-    pub async fn find_by_client_id(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
+    /// Returns the running flow that has this client id.
+    pub async fn find_by_client_id(&self, client_id: &ScopedClientId) -> Option<FlowId> {
         let command = |reply| DriverCommand::FindByClientId(client_id.clone(), reply);
         self.request(command).await.flatten()
     }

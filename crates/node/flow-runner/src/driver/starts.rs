@@ -1,7 +1,7 @@
 //! Tracks locally started flows, the callers waiting for each start to become durable, and the
 //! ownership of client ids.
 //!
-//! A client id is an idempotency key. It belongs to the user who first started a flow with it.
+//! A client id is an idempotency key. Each user has their own client ids.
 //! Repeating the same request returns that flow, whether it is still running or has finished and is
 //! stored in the database. If two instances start a flow for one client id, the database rejects
 //! the second commit, and that instance handles its requests again.
@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_flow::{
-    ClientId, FlowId, FlowStart, FlowStartError, Origin, PartitionSet, TraceContext,
+    FlowId, FlowStart, FlowStartError, Origin, PartitionSet, ScopedClientId, TraceContext,
 };
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{FlowRecord, Store};
@@ -44,8 +44,6 @@ pub enum StartError {
         /// The class of the existing flow, if it differs from the requested class.
         class: Option<String>,
     },
-    #[error("the client id belongs to another user's flow; use another client id")]
-    ClientIdOfOtherUser,
     /// The database could not look up the client id or record the start of the flow.
     #[error("cannot record the flow start: {0}")]
     Store(String),
@@ -77,10 +75,10 @@ pub(super) type LookupResult = Result<Option<FlowRecord>, quorate_storage::Error
 pub(super) struct StartRegistry {
     store: Store,
     flows: HashMap<FlowId, TrackedFlow>,
-    by_client: HashMap<ClientId, FlowId>,
-    lookups: FuturesUnordered<BoxFuture<'static, (ClientId, LookupResult)>>,
+    by_client: HashMap<ScopedClientId, FlowId>,
+    lookups: FuturesUnordered<BoxFuture<'static, (ScopedClientId, LookupResult)>>,
     /// The start requests that are waiting for a database lookup of their client id.
-    pending_lookups: HashMap<ClientId, Vec<StartRequest>>,
+    pending_lookups: HashMap<ScopedClientId, Vec<StartRequest>>,
 }
 
 impl StartRegistry {
@@ -105,8 +103,8 @@ impl StartRegistry {
         if matches!(start.origin, Origin::Peer { .. }) {
             return;
         }
-        if let Some(client_id) = &start.client_id {
-            self.by_client.insert(client_id.clone(), flow);
+        if let Some(client_id) = start.scoped_client_id() {
+            self.by_client.insert(client_id, flow);
         }
         let tracked = self
             .flows
@@ -120,7 +118,7 @@ impl StartRegistry {
         let tracked = self.flows.remove(&flow);
         // If two instances started flows with one client id, this instance may have adopted the
         // flow that was committed. Keep its entry when the rejected flow is removed.
-        if let Some(client_id) = tracked.and_then(|tracked| tracked.start.client_id)
+        if let Some(client_id) = tracked.and_then(|tracked| tracked.start.scoped_client_id())
             && self.by_client.get(&client_id) == Some(&flow)
         {
             self.by_client.remove(&client_id);
@@ -165,10 +163,9 @@ impl StartRegistry {
         self.flows.get(&flow).map(|tracked| &tracked.start)
     }
 
-    /// Returns the id and origin of the running flow that has this client id.
-    pub(super) fn find_by_client_id(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
-        let flow = *self.by_client.get(client_id)?;
-        Some((flow, self.get(flow)?.origin.clone()))
+    /// Returns the running flow that has this client id.
+    pub(super) fn find_by_client_id(&self, client_id: &ScopedClientId) -> Option<FlowId> {
+        self.by_client.get(client_id).copied()
     }
 
     /// Takes the callers waiting for the flow's start to become durable, with the original caller
@@ -184,7 +181,7 @@ impl StartRegistry {
     /// queued until the client id has been looked up in the database.
     pub(super) fn admit(&mut self, request: StartRequest) -> Option<StartRequest> {
         let request = self.reattach(request)?;
-        let Some(client_id) = request.start.client_id.clone() else {
+        let Some(client_id) = request.start.scoped_client_id() else {
             return Some(request);
         };
         let waiting = self.pending_lookups.entry(client_id.clone()).or_default();
@@ -240,8 +237,8 @@ impl StartRegistry {
     /// gets its reply once that flow's start is durable. Any other request is returned to the
     /// caller.
     fn reattach(&mut self, request: StartRequest) -> Option<StartRequest> {
-        let client_id = request.start.client_id.as_ref();
-        let Some(&flow) = client_id.and_then(|id| self.by_client.get(id)) else {
+        let client_id = request.start.scoped_client_id();
+        let Some(flow) = client_id.and_then(|id| self.find_by_client_id(&id)) else {
             return Some(request);
         };
         let Some(tracked) = self.flows.get_mut(&flow) else {
@@ -257,16 +254,13 @@ impl StartRegistry {
     }
 }
 
-/// Returns the existing flow for a reused client id if the start request has the same user, class
-/// and arguments, and an error otherwise. Arguments are compared as JSON values, not as text.
+/// Returns the existing flow for a reused client id if the start request has the same class and
+/// arguments, and an error otherwise. Arguments are compared as JSON values, not as text.
 fn match_existing(
     flow: FlowId,
     existing: &FlowStart,
     request: &FlowStart,
 ) -> Result<StartedFlow, StartError> {
-    if !is_owner(Some(&request.origin), &existing.origin) {
-        return Err(StartError::ClientIdOfOtherUser);
-    }
     if existing.class != request.class {
         let class = Some(existing.class.clone());
         return Err(StartError::ClientIdTaken { flow, class });
@@ -279,12 +273,6 @@ fn match_existing(
         return Err(StartError::ClientIdTaken { flow, class: None });
     }
     Ok(StartedFlow { flow, reattached: true })
-}
-
-/// Returns whether `requester` owns the client id of a flow with this origin. `None` stands for an
-/// administrator, who owns all client ids.
-pub fn is_owner(requester: Option<&Origin>, origin: &Origin) -> bool {
-    requester.is_none_or(|requester| requester == origin)
 }
 
 /// Returns the origin of flows started by an RPC user.

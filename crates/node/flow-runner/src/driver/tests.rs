@@ -526,7 +526,7 @@ async fn hanging_flow_is_released_and_resumes_after_adoption() {
     let released = tokio::time::timeout(TIMEOUT, node.flows.release(all));
     released.await.unwrap();
     assert_eq!(node.flows.views().await, []);
-    let client_id = ClientId::new("order 1").unwrap();
+    let client_id = flow_start("", "", "order 1").scoped_client_id().unwrap();
     assert_eq!(node.flows.find_by_client_id(&client_id).await, None);
     assert_eq!(node.perform("hang", "order 1").await.flow, flow);
     let refused = node.start(Recorder::NAME, NO_TRANSACTIONS, "order 3").await;

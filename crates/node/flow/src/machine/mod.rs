@@ -397,8 +397,8 @@ impl Machine {
                 if flows.get(flow).is_none() {
                     let mut header = FlowHeader::new(env.network.me.clone(), trace);
                     header.package = env.registry.current_package(&start.class).map(|it| it.hash());
-                    let keyed = self.client_tag_key.as_ref().zip(start.client_id.as_ref());
-                    header.client_tag = keyed.map(|(key, id)| ClientTag::new(key, id));
+                    let keyed = self.client_tag_key.as_ref().zip(start.scoped_client_id());
+                    header.client_tag = keyed.map(|(key, id)| ClientTag::new(key, &id));
                     let mailboxes = Mailboxes::default();
                     let instance = FlowInstance::start(flow, start, header, mailboxes, seed, env);
                     flows.insert(flow, instance);

@@ -18,8 +18,8 @@ use quorate_flow::standard::{MISSING_SIGNATURES, NOTARISE, StandardApp, VALIDATI
 use quorate_flow::{
     Action, App, Checkpoint, ClientId, ClientTag, Envelope, Event, FlowId, FlowRegistry, FlowStart,
     FlowStartError, FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine,
-    NetworkView, Origin, Owner, Partition, PartitionSet, Reply, RetryPolicy, SessionMessage,
-    StepCommit, StoredHeader,
+    NetworkView, Origin, Owner, Partition, PartitionSet, Reply, RetryPolicy, ScopedClientId,
+    SessionMessage, StepCommit, StoredHeader,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
@@ -1066,7 +1066,8 @@ impl World {
         let Request { node, client, .. } = &self.requests[number];
         let node = *node;
         let store = &self.nodes[node].store;
-        let tag = ClientTag::new(&host::client_tag_key(), client);
+        let scoped = ScopedClientId { user: "user".to_owned(), id: client.clone() };
+        let tag = ClientTag::new(&host::client_tag_key(), &scoped);
         if store.clients.contains_key(client) || store.recovered_tags.contains(&tag) {
             return;
         }

@@ -210,7 +210,12 @@ impl Call for RemoveClientId {
 
 impl Call for RemoveClientIdAsAdmin {
     fn log_subject(&self) -> Option<String> {
-        Some(self.client_id.to_string())
+        let id = &self.client_id;
+        Some(
+            self.user
+                .as_ref()
+                .map_or_else(|| id.to_string(), |user| format!("{id} of {user:.256}")),
+        )
     }
 }
 

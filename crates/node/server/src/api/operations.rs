@@ -1,15 +1,16 @@
 //! Implements the RPC methods that need an active instance: those that change state or query
 //! running flows. All other methods are delegated to [`Queries`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowView};
+use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowView, ScopedClientId};
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId, Timestamp};
 use quorate_node_api::{AuditedCall, Caller, NodeOperations, stopping_error, store_error};
 use quorate_node_flow_runner::catalog::Catalog;
-use quorate_node_flow_runner::driver::{DriverHandle, StartError, is_owner, rpc_origin};
+use quorate_node_flow_runner::driver::{DriverHandle, StartError, rpc_origin};
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_node_flow_runner::node_flows::{FoundFlow, NodeFlows, NodeFlowsError, Request};
 use quorate_node_network::agreement::ParametersAcceptor;
@@ -23,11 +24,14 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::queries::{
-    Queries, client_id, flow_id, flow_not_found, status_from_record, to_api_client_id,
-    to_api_flow_id, to_api_flow_state,
+    Queries, client_id, flow_id, flow_not_found, rpc_user, scoped_client_id, status_from_record,
+    to_api_client_id, to_api_flow_id, to_api_flow_state,
 };
 use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
+
+/// The maximum number of users that the error about an ambiguous client id lists.
+const MAX_NAMED_USERS: u32 = 10;
 
 /// The advice returned to a client whose flow was rejected because the node is draining.
 const DRAINING_REMEDY: &str = "to turn draining mode off, run \
@@ -60,30 +64,43 @@ impl ActiveOperations {
     async fn find_flow(&self, user: &str, key: &api::FlowKey) -> RpcResult<FlowId> {
         match key {
             api::FlowKey::Flow(id) => flow_id(id),
-            api::FlowKey::Client(id) => match self.find_by_client_id(Some(user), id).await? {
-                Some((flow, _)) => Ok(flow),
-                None => {
-                    self.restored_ids.check(&client_id(id)?, None).await?;
-                    Err(flow_not_found(key))
+            api::FlowKey::Client(id) => {
+                let id = scoped_client_id(user, id)?;
+                if let Some((flow, _)) = self.find_by_client_id(&id).await? {
+                    return Ok(flow);
                 }
-            },
+                self.restored_ids.check(&id, None).await?;
+                Err(flow_not_found(key))
+            }
         }
     }
 
-    /// Returns the flow that has this client id, and whether it is still running. If `user` is set,
-    /// only that user's flows are considered.
-    async fn find_by_client_id(
-        &self,
-        user: Option<&str>,
-        id: &api::ClientId,
-    ) -> RpcResult<Option<(FlowId, bool)>> {
-        let id = client_id(id)?;
-        if let Some((flow, origin)) = self.flows.find_by_client_id(&id).await {
-            let requester = user.map(rpc_origin);
-            return Ok(is_owner(requester.as_ref(), &origin).then_some((flow, true)));
+    /// Returns the flow that has this client id, and whether it is still running.
+    async fn find_by_client_id(&self, id: &ScopedClientId) -> RpcResult<Option<(FlowId, bool)>> {
+        if let Some(flow) = self.flows.find_by_client_id(id).await {
+            return Ok(Some((flow, true)));
         }
-        let stored = self.queries.find_by_client_id(user, &id).await?;
+        let stored = self.queries.find_by_client_id(id).await?;
         Ok(stored.map(|record| (record.flow, record.outcome.is_none())))
+    }
+
+    /// Returns the client id of the only user who has `id`, or else the caller's. The users of
+    /// other recovered client ids are unknown, because their tags are hashes.
+    async fn infer_user(&self, caller: &Caller, id: &api::ClientId) -> RpcResult<ScopedClientId> {
+        let own = scoped_client_id(&caller.user, id)?;
+        let flows = self.queries.store.flows_by_client_id(&own.id, MAX_NAMED_USERS).await;
+        let flows = flows.map_err(store_error)?;
+        let mut users = BTreeSet::from_iter(flows.iter().filter_map(|flow| rpc_user(&flow.start)));
+        if users.is_empty() || self.restored_ids.recovered(&own).await?.is_some() {
+            users.insert(own.user.as_str());
+        }
+        match Vec::from_iter(users).as_slice() {
+            [user] => scoped_client_id(user, id),
+            users => {
+                let message = format!("several users have client id '{id}': {}", users.join(", "));
+                Err(RpcError::new(ErrorCode::Conflict, message).with_remedy("specify the user"))
+            }
+        }
     }
 
     fn status(&self, found: FoundFlow) -> api::FlowStatus {
@@ -160,12 +177,13 @@ impl ActiveOperations {
         }
     }
 
-    /// Deletes a flow's client id if it belongs to `user`, or to any user if `user` is `None`.
-    async fn forget_client_id(&self, user: Option<&str>, id: api::ClientId) -> RpcResult<bool> {
-        let Some((flow, is_running)) = self.find_by_client_id(user, &id).await? else {
+    /// Deletes the finished flow that has this client id.
+    async fn forget_client_id(&self, scoped: &ScopedClientId) -> RpcResult<bool> {
+        let Some((flow, is_running)) = self.find_by_client_id(scoped).await? else {
             return Ok(false);
         };
         if is_running {
+            let id = &scoped.id;
             let message = format!(
                 "the flow with client id '{id}' is still running; wait for it to finish, or kill it"
             );
@@ -272,7 +290,6 @@ fn start_error(error: StartError) -> RpcError {
             }
         },
         StartError::ClientIdTaken { .. } => ErrorCode::Conflict,
-        StartError::ClientIdOfOtherUser => ErrorCode::PermissionDenied,
         StartError::Store(_) => ErrorCode::Overloaded,
         StartError::Stopping => ErrorCode::NotReady,
     };
@@ -332,9 +349,9 @@ impl Operations<Caller> for ActiveOperations {
             origin: rpc_origin(&caller.user),
             started_at: self.queries.now(),
         };
-        if let Some((id, requested)) = start.client_id.as_ref().zip(request.client_id.as_ref())
-            && let Err(lost) = self.restored_ids.check(id, request.incarnation).await
-            && self.find_by_client_id(None, requested).await?.is_none()
+        if let Some(id) = start.scoped_client_id()
+            && let Err(lost) = self.restored_ids.check(&id, request.incarnation).await
+            && self.find_by_client_id(&id).await?.is_none()
         {
             return Err(lost);
         }
@@ -368,12 +385,21 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn remove_client_id(&self, caller: &Caller, id: api::ClientId) -> RpcResult<bool> {
-        self.forget_client_id(Some(&caller.user), id).await
+        self.forget_client_id(&scoped_client_id(&caller.user, &id)?).await
     }
 
-    async fn remove_client_id_as_admin(&self, _: &Caller, id: api::ClientId) -> RpcResult<bool> {
-        let recovered = self.restored_ids.recovered(&client_id(&id)?).await?;
-        let had_flow = self.forget_client_id(None, id).await?;
+    async fn remove_client_id_as_admin(
+        &self,
+        caller: &Caller,
+        id: api::ClientId,
+        user: Option<String>,
+    ) -> RpcResult<bool> {
+        let id = match user {
+            Some(user) => scoped_client_id(&user, &id)?,
+            None => self.infer_user(caller, &id).await?,
+        };
+        let recovered = self.restored_ids.recovered(&id).await?;
+        let had_flow = self.forget_client_id(&id).await?;
         if let Some((tag, _)) = recovered {
             let mut unit = UnitOfWork::new();
             unit.forgotten_client_tags.push(tag);

@@ -8,13 +8,16 @@ mod state_reader;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, PartitionSet, describe_entry};
+use quorate_flow::{
+    ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet, ScopedClientId,
+    describe_entry,
+};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, Page, VaultQuery, VaultUpdate};
 use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_node_api::{Caller, check_cursor, store_error};
 use quorate_node_flow_runner::applications::Applications;
-use quorate_node_flow_runner::driver::{failure_message, is_owner, rpc_origin};
+use quorate_node_flow_runner::driver::{failure_message, rpc_origin};
 use quorate_node_flow_runner::node_flows::is_draining;
 use quorate_node_network::agreement::{AgreementFollower, accepted_hash};
 use quorate_node_network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
@@ -79,16 +82,12 @@ impl Queries {
     }
 
     /// Looks up the flow with this client id in the database. The flow may have finished or be
-    /// running on another instance. If `user` is set, only that user's flows are considered.
+    /// running on another instance.
     pub(crate) async fn find_by_client_id(
         &self,
-        user: Option<&str>,
-        id: &ClientId,
+        id: &ScopedClientId,
     ) -> RpcResult<Option<FlowRecord>> {
-        let found = self.store.flow_by_client_id(id).await;
-        let found = found.map_err(store_error)?;
-        let requester = user.map(rpc_origin);
-        Ok(found.filter(|record| is_owner(requester.as_ref(), &record.start.origin)))
+        self.store.flow_by_client_id(id).await.map_err(store_error)
     }
 
     /// Returns the status of a flow as stored in the database.
@@ -172,6 +171,7 @@ impl Queries {
         let finished = records.into_iter().filter_map(|record| {
             Some(api::FinishedFlow {
                 client_id: to_api_client_id(record.start.client_id.as_ref()?)?,
+                user: rpc_user(&record.start)?.to_owned(),
                 flow_id: to_api_flow_id(record.flow),
                 class: record.start.class,
                 succeeded: record.status == FlowStatus::Completed,
@@ -627,6 +627,18 @@ pub(crate) fn flow_id(id: &api::FlowId) -> RpcResult<FlowId> {
 
 pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
     ClientId::new(id.as_str()).map_err(|e| RpcError::invalid(e.to_string()))
+}
+
+pub(crate) fn scoped_client_id(user: &str, id: &api::ClientId) -> RpcResult<ScopedClientId> {
+    Ok(ScopedClientId { user: user.to_owned(), id: client_id(id)? })
+}
+
+/// Returns the RPC user who has started a flow.
+pub(crate) fn rpc_user(start: &FlowStart) -> Option<&str> {
+    match &start.origin {
+        Origin::Rpc { user } => Some(user),
+        _ => None,
+    }
 }
 
 fn query_error(error: quorate_storage::Error) -> RpcError {

@@ -12,7 +12,7 @@ use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::{Shutdown, ShutdownReason};
 use tokio::time::{Instant, sleep};
 
-use super::queries::{Queries, client_id, flow_id, flow_not_found};
+use super::queries::{Queries, flow_id, flow_not_found, scoped_client_id};
 
 /// How often a read-only node polls the database while a client waits for an update.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,8 +41,8 @@ impl ReadOnlyOperations {
         let flow = match &key {
             api::FlowKey::Flow(id) => flow_id(id)?,
             api::FlowKey::Client(id) => {
-                let id = client_id(id)?;
-                let found = self.queries.find_by_client_id(Some(user), &id).await?;
+                let id = scoped_client_id(user, id)?;
+                let found = self.queries.find_by_client_id(&id).await?;
                 found.ok_or_else(|| flow_not_found(&key))?.flow
             }
         };

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_flow::{ClientId, ClientTag};
+use quorate_flow::{ClientTag, ScopedClientId};
 use quorate_identity::HmacKey;
 use quorate_ledger::TxId;
 use quorate_node_api::store_error;
@@ -44,7 +44,10 @@ impl RestoredIds {
     }
 
     /// Returns the tag of a client id and its transaction, if ledger recovery brought them back.
-    pub(super) async fn recovered(&self, id: &ClientId) -> RpcResult<Option<(ClientTag, TxId)>> {
+    pub(super) async fn recovered(
+        &self,
+        id: &ScopedClientId,
+    ) -> RpcResult<Option<(ClientTag, TxId)>> {
         let Some(key) = &self.key else {
             return Ok(None);
         };
@@ -55,15 +58,20 @@ impl RestoredIds {
 
     /// Fails if a lost flow had or may have had this client id. `first_seen` is the incarnation
     /// that a retry carries. The error does not apply if the database still has the flow.
-    pub(super) async fn check(&self, id: &ClientId, first_seen: Option<u64>) -> RpcResult<()> {
-        if let Some((_, tx)) = self.recovered(id).await? {
+    pub(super) async fn check(
+        &self,
+        scoped: &ScopedClientId,
+        first_seen: Option<u64>,
+    ) -> RpcResult<()> {
+        let id = &scoped.id;
+        if let Some((_, tx)) = self.recovered(scoped).await? {
             let message = format!(
                 "client id '{id}' belongs to a flow that was lost when the database was restored; \
                  that flow made transaction {tx}, which may be final or cancelled"
             );
             return Err(RpcError::new(ErrorCode::Conflict, message).with_remedy(
                 "look up the transaction instead of repeating the request; \
-                 removeClientIdAsAdmin frees the client id",
+                 removeClientIdAsAdmin, given the user, frees the client id",
             ));
         }
         if first_seen.is_some_and(|incarnation| incarnation != self.incarnation) {

@@ -210,7 +210,14 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup(
     assert_contains(&ended, "outcome unknown");
     let repeated = start(&client_a, &lost_id).await.unwrap_err();
     assert_contains(&repeated, lost["tx"].as_str().unwrap());
-    let freed = client_a.remove_client_id_as_admin(lost_id.clone()).await;
+    // The recovered client id belongs to its user alone.
+    let colleague = a.client_as("colleague", "secret").await.unwrap();
+    let nap = json!({ "millis": 0 });
+    let nap = colleague.start_flow_with_client_id(lost_id.clone(), "test.Nap", nap).await;
+    nap.unwrap().result(TIMEOUT).await.unwrap();
+    assert_contains(&start(&client_a, &lost_id).await.unwrap_err(), lost["tx"].as_str().unwrap());
+    assert!(colleague.remove_client_id(lost_id.clone()).await.unwrap());
+    let freed = colleague.remove_client_id_as_admin(lost_id.clone(), Some("admin".into())).await;
     assert!(freed.unwrap());
     let unknown = client_a.reattach_flow_with_client_id(lost_id).await;
     assert_eq!(unknown.unwrap_err().code(), Some(quorate_rpc::ErrorCode::NotFound));

@@ -101,7 +101,6 @@ async fn client_id_is_private_to_its_user() {
             assert!(own.kill_flow(started.id().clone()).await.unwrap());
             assert!(started.result(TIMEOUT).await.is_err());
         }
-        assert_code(start(&other).await, ErrorCode::PermissionDenied);
         let unknown = other.reattach_flow_with_client_id(id.clone()).await;
         assert_code(unknown, ErrorCode::NotFound);
         assert!(!other.remove_client_id(id.clone()).await.unwrap());
@@ -113,10 +112,20 @@ async fn client_id_is_private_to_its_user() {
     let all = all.unwrap();
     assert_eq!((all.len(), &all[0].client_id), (1, &id));
     assert_eq!(own.finished_flows_with_client_ids().await.unwrap(), all);
-    assert!(other.remove_client_id_as_admin(id.clone()).await.unwrap());
-    // Once removed, the id is available to any user.
-    assert!(!start(&other).await.unwrap().handle().reattached);
-    assert_code(start(&own).await, ErrorCode::PermissionDenied);
+
+    // Another user has a flow of their own under the same id.
+    let second = start(&other).await.unwrap();
+    assert!(!second.handle().reattached);
+    assert_eq!(start(&other).await.unwrap().id(), second.id());
+    assert!(other.kill_flow(second.id().clone()).await.unwrap());
+    assert!(second.result(TIMEOUT).await.is_err());
+    let all = own.finished_flows_with_client_ids_as_admin().await.unwrap();
+    assert_eq!(Vec::from_iter(all.iter().map(|flow| flow.user.as_str())), ["admin", "colleague"]);
+    assert_code(own.remove_client_id_as_admin(id.clone(), None).await, ErrorCode::Conflict);
+    assert!(own.remove_client_id_as_admin(id.clone(), Some("colleague".into())).await.unwrap());
+    assert_eq!(start(&own).await.unwrap().id(), started.id());
+    assert!(other.remove_client_id_as_admin(id.clone(), None).await.unwrap());
+    assert!(!start(&own).await.unwrap().handle().reattached);
     a.stop().await;
 }
 

@@ -173,8 +173,6 @@ async fn client_id_is_visible_to_owner_and_admin() {
     let started = start(&app).await.unwrap();
     shared.finish(started.id(), Ok(json!("done")));
 
-    let rejected = start(&ops).await.unwrap_err();
-    assert_eq!(rejected.code(), Some(ErrorCode::PermissionDenied));
     let unknown = ops.reattach_flow_with_client_id(id()).await.unwrap_err();
     assert_eq!(unknown.code(), Some(ErrorCode::NotFound));
     assert!(!ops.remove_client_id(id()).await.unwrap());
@@ -187,14 +185,14 @@ async fn client_id_is_visible_to_owner_and_admin() {
         assert_eq!(error.code(), Some(ErrorCode::PermissionDenied));
         assert_contains(&error, permission);
     };
-    let removed = app.remove_client_id_as_admin(id()).await;
+    let removed = app.remove_client_id_as_admin(id(), None).await;
     lacks(removed.unwrap_err(), "InvokeRpc.removeClientIdAsAdmin");
     let finished = app.finished_flows_with_client_ids_as_admin().await;
     let permission = "InvokeRpc.finishedFlowsWithClientIdsAsAdmin";
     lacks(finished.unwrap_err(), permission);
     let finished = ops.finished_flows_with_client_ids_as_admin().await.unwrap();
     assert_eq!(finished[0].client_id, id());
-    assert!(ops.remove_client_id_as_admin(id()).await.unwrap());
+    assert!(ops.remove_client_id_as_admin(id(), None).await.unwrap());
     assert!(!app.remove_client_id(id()).await.unwrap());
 }
 

@@ -31,10 +31,8 @@ batch!(UPDATE_FLOWS, 3,
      FROM {{rows}} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0",
      timeline::assignments()));
 batch!(FORGET_FLOWS, 0, [flow: Bytes],
-    // The condition is not `client_id IS NULL`, because SQLite would then use the client id index
-    // and read every flow that has no client id.
     "DELETE FROM flows
-     WHERE COALESCE(client_id, '') = '' AND flow_id IN (SELECT d.flow FROM {rows})");
+     WHERE client_id IS NULL AND flow_id IN (SELECT d.flow FROM {rows})");
 // A finished flow is never resumed, so its checkpoint is replaced by the empty value in $4.
 batch!(FINISH_FLOWS, 4,
     [flow: Bytes, state: Text, result: Text, step: Text, events: Text, peers: Text],
@@ -243,7 +241,7 @@ pub(super) fn classify_error(error: Error, units: &[Arc<PreparedUnit>]) -> Batch
     };
     let is_duplicate = source.0.as_database_error().is_some_and(|error| {
         error.constraint() == Some("flows_client_id")
-            || error.message().ends_with("flows.client_id")
+            || error.message().ends_with("flows.client_id, flows.origin")
     });
     let mut steps = units.iter().flat_map(|unit| &unit.steps);
     let id: Option<&ClientId> = steps.find_map(|step| step.start.as_ref()?.client_id.as_ref());

@@ -347,9 +347,10 @@ CREATE TABLE flows (
     partition_id BIGINT NOT NULL,
     updated_at BIGINT NOT NULL,
     parties {text},
-    timeline {text} NOT NULL,
-    CONSTRAINT flows_client_id UNIQUE (client_id)
+    timeline {text} NOT NULL
 );
+-- Each user has their own client ids.
+CREATE UNIQUE INDEX flows_client_id ON flows (client_id, origin) WHERE client_id IS NOT NULL;
 CREATE INDEX flows_unfinished ON flows (flow_id) WHERE finished_at IS NULL;
 -- For the retention of finished flows. The condition is not IS NOT NULL, so that the queries by id
 -- or client id cannot use this index.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_flow::{
     ClientId, Envelope, Finality, FlowOutcome, FlowStatus, Origin, Partition, PartitionSet,
-    StatesToRecord, StepCommit,
+    ScopedClientId, StatesToRecord, StepCommit,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId};
@@ -55,7 +55,7 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     let sql = "SELECT LENGTH(checkpoint) AS n FROM flows";
     let checkpoints = node.store.ad_hoc_query(sql, 2).await.unwrap();
     assert_eq!(checkpoints, [r#"{"n":0}"#]);
-    let id = ClientId::new("payment-1").unwrap();
+    let id = ScopedClientId { user: "user1".into(), id: ClientId::new("payment-1").unwrap() };
     let record = node.store.flow_by_client_id(&id).await.unwrap().unwrap();
     let result = "42".into();
     assert_eq!(record.outcome, Some(FlowOutcome::Completed { result }));
@@ -115,6 +115,22 @@ async fn a_client_id_belongs_to_one_flow(#[values(Sqlite, Postgres)] engine: Eng
         matches!(&*rejection, RejectionError::ClientIdTaken(id) if id.as_str() == "same"),
         "{rejection}"
     );
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn page_has_all_users_of_its_last_client_id(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    for (number, user, id) in [(1, "a", "same"), (2, "b", "same"), (3, "a", "then")] {
+        let mut first = start(flow(number), Some(id));
+        first.start.as_mut().unwrap().origin = Origin::Rpc { user: user.into() };
+        node.commit(steps(vec![first, end(flow(number), "1")])).await;
+    }
+    let same = ClientId::new("same").unwrap();
+    for (after, expected) in [(None, vec![flow(1), flow(2)]), (Some(&same), vec![flow(3)])] {
+        let page = node.store.finished_flows_with_client_ids(None, after, 1).await.unwrap();
+        assert_eq!(Vec::from_iter(page.iter().map(|record| record.flow)), expected);
+    }
 }
 
 /// When many units share a transaction, only the invalid units are rejected, each as a whole.

@@ -75,8 +75,8 @@ pub(crate) fn entry(organisation: &str, serial: u64) -> NodeInfo {
 #[derive(Default)]
 struct Tables {
     flows: BTreeMap<FlowId, FlowStatus>,
-    /// The owning user and the flow of each client id.
-    by_client_id: BTreeMap<ClientId, (String, FlowId)>,
+    /// The flow of each client id and user.
+    by_client_id: BTreeMap<(ClientId, String), FlowId>,
     updates: Vec<VaultUpdate>,
     attachments: BTreeMap<AttachmentId, Vec<u8>>,
     /// A snapshot of the flow after each change.
@@ -87,11 +87,8 @@ struct Tables {
 }
 
 impl Tables {
-    /// Returns the flow with the client id. If `user` is given, the id must belong to that user.
-    fn flow_by_client_id(&self, user: Option<&str>, id: &ClientId) -> Option<&FlowStatus> {
-        let (owner, flow) = self.by_client_id.get(id)?;
-        let is_visible = user.is_none_or(|user| user == owner);
-        self.flows.get(flow).filter(|_| is_visible)
+    fn flow_by_client_id(&self, user: &str, id: &ClientId) -> Option<&FlowStatus> {
+        self.flows.get(self.by_client_id.get(&(id.clone(), user.to_owned()))?)
     }
 
     fn running(&self) -> Vec<FlowStatus> {
@@ -232,7 +229,7 @@ impl FakeNode {
         let find = |tables: &Tables| {
             let found = match &key {
                 FlowKey::Flow(id) => tables.flows.get(id),
-                FlowKey::Client(id) => tables.flow_by_client_id(Some(user), id),
+                FlowKey::Client(id) => tables.flow_by_client_id(user, id),
             };
             found.cloned()
         };
@@ -242,7 +239,7 @@ impl FakeNode {
         Ok(self.shared.wait(wait, ended).await.unwrap_or(now))
     }
 
-    fn forget_client_id(&self, user: Option<&str>, id: ClientId) -> RpcResult<bool> {
+    fn forget_client_id(&self, user: &str, id: ClientId) -> RpcResult<bool> {
         self.shared.change(|tables| {
             match tables.flow_by_client_id(user, &id) {
                 None => return Ok(false),
@@ -251,8 +248,8 @@ impl FakeNode {
                 }
                 Some(_) => {}
             }
-            let removed = tables.by_client_id.remove(&id);
-            Ok(removed.is_some_and(|(_, flow)| tables.flows.remove(&flow).is_some()))
+            let removed = tables.by_client_id.remove(&(id.clone(), user.to_owned()));
+            Ok(removed.is_some_and(|flow| tables.flows.remove(&flow).is_some()))
         })
     }
 
@@ -263,10 +260,11 @@ impl FakeNode {
         after: Option<ClientId>,
     ) -> RpcResult<Vec<FinishedFlow>> {
         let tables = self.shared.tables();
-        let finished = tables.by_client_id.keys().filter_map(|client_id| {
-            let flow = tables.flow_by_client_id(user, client_id)?;
+        let finished = tables.by_client_id.keys().filter_map(|(client_id, owner)| {
+            let flow = tables.flow_by_client_id(user.unwrap_or(owner), client_id)?;
             flow.state.is_finished().then(|| FinishedFlow {
                 client_id: client_id.clone(),
+                user: owner.clone(),
                 flow_id: flow.flow_id.clone(),
                 class: flow.class.clone(),
                 succeeded: flow.state == FlowState::Completed,
@@ -302,15 +300,11 @@ impl Operations<Caller> for FakeNode {
         assert!(!caller.user.is_empty());
         self.shared.change(|tables| {
             if let Some(id) = &request.client_id
-                && let Some(flow) = tables.flow_by_client_id(None, id)
+                && let Some(flow) = tables.flow_by_client_id(&caller.user, id)
             {
-                let reject = |code| Err(RpcError::new(code, "the client id is taken"));
-                if tables.flow_by_client_id(Some(&caller.user), id).is_none() {
-                    return reject(ErrorCode::PermissionDenied);
-                }
                 let requested = Some(request.arguments.to_string());
                 if (&flow.class, &flow.progress) != (&request.flow, &requested) {
-                    return reject(ErrorCode::Conflict);
+                    return Err(RpcError::new(ErrorCode::Conflict, "the client id is taken"));
                 }
                 return Ok(FlowHandle {
                     flow_id: flow.flow_id.clone(),
@@ -321,8 +315,7 @@ impl Operations<Caller> for FakeNode {
             let n = self.shared.started.fetch_add(1, Ordering::SeqCst) as u8;
             let id = FlowId::from_bytes([n; 16]);
             if let Some(client) = &request.client_id {
-                let entry = (caller.user.to_string(), id.clone());
-                tables.by_client_id.insert(client.clone(), entry);
+                tables.by_client_id.insert((client.clone(), caller.user.to_string()), id.clone());
             }
             let flow = FlowStatus {
                 flow_id: id.clone(),
@@ -364,11 +357,17 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn remove_client_id(&self, caller: &Caller, id: ClientId) -> RpcResult<bool> {
-        self.forget_client_id(Some(&caller.user), id)
+        self.forget_client_id(&caller.user, id)
     }
 
-    async fn remove_client_id_as_admin(&self, _: &Caller, id: ClientId) -> RpcResult<bool> {
-        self.forget_client_id(None, id)
+    async fn remove_client_id_as_admin(
+        &self,
+        _: &Caller,
+        id: ClientId,
+        user: Option<String>,
+    ) -> RpcResult<bool> {
+        let key = self.shared.tables().by_client_id.keys().find(|key| key.0 == id).cloned();
+        self.forget_client_id(&user.or(key.map(|key| key.1)).unwrap_or_default(), id)
     }
 
     async fn finished_flows(
