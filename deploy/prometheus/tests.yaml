@@ -523,7 +523,7 @@ tests:
       - series: quorate_own_certificate_revoked{job="node",instance="a",quorate="node"}
         values: 0+0x30
       - series: quorate_crl_expiration_timestamp{job="node",instance="a",quorate="node"}
-        values: 0+0x19 700000+0x10
+        values: 0+0x19 453600+0x10
       - series: quorate_network_map_last_success_timestamp{job="node",instance="a",quorate="node"}
         values: 0+60x9 540+0x15 1560+60x4
       - series: quorate_network_map_poll_failures_total{job="node",instance="a",quorate="node",reason="refused"}
@@ -555,7 +555,7 @@ tests:
       - series: quorate_own_certificate_revoked{job="node",instance="a",quorate="node"}
         values: 0+0x9 1+0x20
       - series: quorate_crl_expiration_timestamp{job="node",instance="a",quorate="node"}
-        values: 600000+0x30
+        values: 250000+0x30
       - series: quorate_network_map_last_success_timestamp{job="node",instance="a",quorate="node"}
         values: 0+0x30
       - series: quorate_network_map_poll_failures_total{job="node",instance="a",quorate="node",reason="refused"}
@@ -593,7 +593,7 @@ tests:
       - series: quorate_network_services_map_expiration_timestamp{job="network",instance="a",quorate="network"}
         values: 0+0x19 64800+0x10
       - series: quorate_network_services_crl_expiration_timestamp{job="network",instance="a",quorate="network"}
-        values: 0+0x19 1944000+0x10
+        values: 0+0x19 453600+0x10
       - series: quorate_network_services_pending_requests{job="network",instance="a",quorate="network"}
         values: 3+0x30
     promql_expr_test:
@@ -613,7 +613,7 @@ tests:
       - series: quorate_network_services_map_expiration_timestamp{job="network",instance="a",quorate="network"}
         values: 43500+0x30
       - series: quorate_network_services_crl_expiration_timestamp{job="network",instance="a",quorate="network"}
-        values: 1200000+0x30
+        values: 340000+0x30
       - series: quorate_network_services_pending_requests{job="network",instance="a",quorate="network"}
         values: 0+50x30
     promql_expr_test:

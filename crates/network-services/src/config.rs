@@ -149,7 +149,7 @@ fn decode(
         csr_token: secret("csrToken"),
         polling_interval,
         map_validity: root.duration_or("mapValidity", "seconds", DAY, range.clone()),
-        crl_validity: root.duration_or("crlValidity", "seconds", DAY * 30, range),
+        crl_validity: root.duration_or("crlValidity", "seconds", DAY * 7, range),
         limits: limits(&root.section("limits")),
         findings: DecodeSummary::default(),
         // These come last, because keys that are never read are reported as unknown.

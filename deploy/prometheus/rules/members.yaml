@@ -12,12 +12,12 @@ groups:
           runbook_url: https://book.example/how-to/alerts.html#quoratenoderevoked
 
       - alert: QuorateNodeCrlExpiresSoon
-        expr: (quorate_crl_expiration_timestamp > 0) - time() < 7 * 86400
+        expr: (quorate_crl_expiration_timestamp > 0) - time() < 3 * 86400
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "A CRL of {{ $labels.instance }} of {{ $labels.job }} expires within 7 days or has expired."
+          summary: "A CRL of {{ $labels.instance }} of {{ $labels.job }} expires within 3 days or has expired."
           runbook_url: https://book.example/how-to/alerts.html#quoratenodecrlexpiressoon
 
       - alert: QuorateNodeMapStale

@@ -31,12 +31,12 @@ groups:
           runbook_url: https://book.example/how-to/alerts.html#quoratenetworkmapexpiressoon
 
       - alert: QuorateNetworkCrlExpiresSoon
-        expr: max by (job) (quorate_network_services_crl_expiration_timestamp > 0) - time() < 14 * 86400
+        expr: max by (job) (quorate_network_services_crl_expiration_timestamp > 0) - time() < 4 * 86400
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "A CRL of {{ $labels.job }} expires within 14 days or has expired."
+          summary: "A CRL of {{ $labels.job }} expires within 4 days or has expired."
           runbook_url: https://book.example/how-to/alerts.html#quoratenetworkcrlexpiressoon
 
       - alert: QuorateNetworkRequestBacklog

@@ -2,8 +2,8 @@
 
 use futures::future::join_all;
 use quorate_identity::{
-    CertRole, CertificatePath, Crl, Identity, KeyPair, Revocation, SecureHash, SigningKey,
-    TrustStore,
+    CertRole, CertificatePath, Crl, CrlPolicy, Identity, KeyPair, Revocation, SecureHash,
+    SigningKey, TrustStore,
 };
 use quorate_ledger::network::{SignedNodeInfo, SignedParametersAck};
 use quorate_ledger::notary_history::Index;
@@ -202,7 +202,7 @@ async fn silent_node_is_dropped_unless_the_service_was_down(database: Database) 
     let wait = async |days: u32| {
         network.time.advance(DAY * days);
         a.registry.refresh().await.unwrap();
-        let trust = network.ca.trust().with_strict(true);
+        let trust = network.ca.trust().with_crl_policy(CrlPolicy::Strict);
         let serial = network.poll(&trust).await.serial;
         trust.check_revocation(alice.path(), network.now()).unwrap();
         b.registry.refresh().await.unwrap();

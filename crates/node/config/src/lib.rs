@@ -47,7 +47,7 @@ use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD,
 };
 use quorate_identity::obfuscation::{self, ObfuscationKey};
-use quorate_identity::{NodeKeys, X500Name};
+use quorate_identity::{CrlPolicy, NodeKeys, X500Name};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_flow_runner::http::HttpEndpoint;
 use quorate_node_flow_runner::monitor::FlowMonitorOptions;
@@ -92,6 +92,9 @@ const DEFAULT_NODE_INFO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The default time for which coin selection waits for soft-locked states.
 const DEFAULT_SOFT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The default time after the expiry of a doorman's CRL for which its members are still accepted.
+const DEFAULT_CRL_SOFT_FAIL_PERIOD: Duration = Duration::from_hours(7 * 24);
+
 /// The maximum number of P2P addresses that a node may advertise.
 const MAX_ADVERTISED_ADDRESSES: usize = 16;
 
@@ -105,8 +108,8 @@ pub struct NodeConfiguration {
     pub my_legal_name: X500Name,
     /// Whether the node generates development certificates and accepts the well-known passwords.
     pub dev_mode: bool,
-    /// Whether peers are accepted while a CRL is missing or has expired.
-    pub crl_check_soft_fail: bool,
+    /// Whether and for how long peers are accepted without a current CRL.
+    pub crl_policy: CrlPolicy,
     /// The names of the built-in applications to install, or `None` if `builtInApps` is not set. In
     /// development mode, the default is all of them.
     pub built_in_apps: Option<Vec<String>>,
@@ -434,7 +437,7 @@ fn decode(
     let configured_dev_mode = root.boolean_or("devMode", false);
     let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
     let built_in_apps = built_in_apps(root, &options.built_in_apps, dev_mode);
-    let crl_check_soft_fail = root.boolean_or("crlCheckSoftFail", true);
+    let crl_policy = crl_policy(root);
     let cordapps = cordapps::decode(root);
     let app_settings = apps::decode(root);
     let http_endpoints = http_endpoints::decode(root, base);
@@ -563,7 +566,7 @@ fn decode(
         base_directory: base.to_owned(),
         my_legal_name: my_legal_name?,
         dev_mode,
-        crl_check_soft_fail,
+        crl_policy,
         built_in_apps,
         cordapps,
         app_settings,
@@ -619,6 +622,16 @@ fn built_in_apps(root: &Section<'_>, known: &[String], dev_mode: bool) -> Option
         root.report_problem(KEY, reason);
     }
     Some(names)
+}
+
+fn crl_policy(root: &Section<'_>) -> CrlPolicy {
+    const PERIOD: &str = "crlSoftFailPeriod";
+    if !root.boolean_or("crlCheckSoftFail", true) {
+        root.warn_ignored(PERIOD, "crlCheckSoftFail is false");
+        return CrlPolicy::Strict;
+    }
+    let range = Duration::ZERO..=Duration::from_hours(365 * 24);
+    CrlPolicy::SoftFail(root.duration_or(PERIOD, "seconds", DEFAULT_CRL_SOFT_FAIL_PERIOD, range))
 }
 
 fn is_wildcard(address: &NetworkHostAndPort) -> bool {

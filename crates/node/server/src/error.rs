@@ -43,10 +43,11 @@ pub enum NodeError {
          whether it may register again with `quorate node initial-registration --replace-keys`"
     )]
     CertificateRevoked,
-    /// `crlCheckSoftFail` is off, and a CRL of the node's own CAs is missing or has expired.
+    /// A CRL of the node's own CAs is missing or older than the configuration allows.
     #[error(
-        "a CRL of the network is missing or has expired, so this node refuses its peers; get a \
-         current CRL from the network's operator, or set crlCheckSoftFail = true"
+        "a CRL of the network is missing or has expired, so this node refuses its peers; restore \
+         access to the network map, or accept the risk of missed revocations with \
+         crlCheckSoftFail = true and a longer crlSoftFailPeriod"
     )]
     CrlUnavailable,
     /// An HSM failed the active instance's test signature, for the given reason.

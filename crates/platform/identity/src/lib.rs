@@ -70,5 +70,5 @@ pub use {
     tls::{
         Clock, PeerError, TlsParty, peer_name, server_name, tls_client_config, tls_server_config,
     },
-    trust::{TrustError, TrustStore, validate_path},
+    trust::{CrlPolicy, TrustError, TrustStore, validate_path},
 };

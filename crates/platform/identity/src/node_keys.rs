@@ -17,7 +17,7 @@ use crate::name::X500Name;
 use crate::party::Party;
 use crate::path::PathError;
 use crate::signing::{RemoteError, SigningKey};
-use crate::trust::{TrustStore, validate_path};
+use crate::trust::{CrlPolicy, TrustStore, validate_path};
 
 /// The name of the key store file for the node CA, the legal identity and the notary service
 /// identity.
@@ -287,7 +287,7 @@ impl NodeKeys {
     /// Returns an error for the first path that is not valid at `now`.
     pub fn validate(&self, now: UnixTime) -> Result<(), PathError> {
         // A node must be able to start in order to fetch CRLs.
-        let trust = &self.trust.clone().with_strict(false);
+        let trust = &self.trust.clone().with_crl_policy(CrlPolicy::Lenient);
         let identity = self.legal_identity.path();
         validate_path(identity, trust, now, CertRole::LegalIdentity)?;
         let tls_name = validate_path(self.tls.path(), trust, now, CertRole::Tls)?;

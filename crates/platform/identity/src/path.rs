@@ -147,10 +147,11 @@ pub enum PathError {
         /// The serial number of the revoked certificate.
         serial: SerialNumber,
     },
-    /// The trust store is strict, and a required CRL is missing or has expired.
+    /// A CRL that the trust store's policy requires is missing or too old.
     #[error(
         "cannot check the certificate of {subject}: the CRL of {issuer} is missing or has \
-         expired, and crlCheckSoftFail is false; obtain a current CRL from the network operator"
+         expired, and crlCheckSoftFail is false or crlSoftFailPeriod has passed; obtain a current \
+         CRL from the network operator"
     )]
     CrlUnavailable {
         /// The subject of the certificate whose status is unknown.

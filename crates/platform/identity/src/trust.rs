@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 
 use crate::certificate::{
     CertRole, Certificate, CertificateName, CertificatePath, SerialNumber, UnixTime,
@@ -43,19 +44,57 @@ pub enum TrustError {
     NotARoot(CertificateName),
 }
 
+/// How a trust store treats a member's path without a current CRL. A revoked path is always
+/// refused. The paths of network map signers need no CRL, because they deliver the CRLs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CrlPolicy {
+    /// Accepts the path.
+    Lenient,
+    /// Refuses the path once its [doorman's CRL](TrustStore::doorman_crl) has been expired for this
+    /// long. A network that has never had a CRL is not affected.
+    SoftFail(Duration),
+    /// Refuses the path without an unexpired CRL of its doorman, or with only expired CRLs of a CA
+    /// above it.
+    Strict,
+}
+
+impl CrlPolicy {
+    /// Returns the last time at which a doorman's CRL is recent enough, if there is a limit.
+    #[must_use]
+    pub fn deadline(self, crl: &Crl) -> Option<UnixTime> {
+        let period = match self {
+            Self::Lenient => return None,
+            Self::SoftFail(period) => period.as_secs(),
+            Self::Strict => 0,
+        };
+        Some(UnixTime(crl.next_update().0.saturating_add_unsigned(period)))
+    }
+}
+
 /// A fixed list of roots and a growing set of revocations. All clones share the revocations, so a
 /// new CRL also applies to existing TLS configurations.
 #[derive(Clone)]
 pub struct TrustStore {
     roots: Arc<[Certificate]>,
     revocations: Arc<RwLock<Revocations>>,
-    strict: bool,
+    policy: CrlPolicy,
 }
 
 #[derive(Default)]
 struct Revocations {
     by_issuer_key: BTreeMap<SecureHash, IssuerRevocations>,
     version: u64,
+}
+
+impl Revocations {
+    fn doorman_crl(&self, doorman: &Certificate) -> Option<&Crl> {
+        let own = self.by_issuer_key.get(&doorman.key_hash()).and_then(|held| held.crls.first());
+        own.or_else(|| {
+            let all = self.by_issuer_key.values().filter_map(|held| held.crls.first());
+            let doormen = all.filter(|crl| crl.issuer().role() == Some(CertRole::DoormanCa));
+            doormen.max_by_key(|crl| crl.next_update())
+        })
+    }
 }
 
 #[derive(Default)]
@@ -108,7 +147,7 @@ impl TrustStore {
     }
 
     fn new_unchecked(roots: Vec<Certificate>) -> Self {
-        Self { roots: roots.into(), revocations: Arc::default(), strict: false }
+        Self { roots: roots.into(), revocations: Arc::default(), policy: CrlPolicy::Lenient }
     }
 
     /// Returns the roots in their original order. There is at least one.
@@ -123,14 +162,20 @@ impl TrustStore {
         find_root(path.certificates(), &self.roots)
     }
 
-    /// Sets whether this handle and its future clones are strict (`crlCheckSoftFail = false`).
-    ///
-    /// A strict store refuses a member's path while it has no unexpired CRL of the doorman, or only
-    /// expired CRLs of a CA above it. Network map signers are exempt, because they deliver CRLs.
+    /// Sets the policy of this handle and its future clones. The default is lenient.
     #[must_use]
-    pub fn with_strict(mut self, strict: bool) -> Self {
-        self.strict = strict;
+    pub fn with_crl_policy(mut self, policy: CrlPolicy) -> Self {
+        self.policy = policy;
         self
+    }
+
+    /// Returns the latest CRL of the doorman in `path`, or else that of any other doorman. That shows
+    /// when CRLs last arrived, so blocking them does not exempt the members of a new doorman.
+    #[must_use]
+    pub fn doorman_crl(&self, path: &CertificatePath) -> Option<Crl> {
+        let doorman =
+            path.certificates().iter().find(|it| it.role() == Some(CertRole::DoormanCa))?;
+        self.read().doorman_crl(doorman).cloned()
     }
 
     /// Applies a CRL, even an expired one. A later CRL cannot undo its revocations. Returns whether
@@ -142,7 +187,7 @@ impl TrustStore {
     pub fn add_crl(&self, crl: &Crl, now: UnixTime) -> Result<bool, CrlError> {
         let chain = Chain::new(crl.issuer_path(), &self.roots)?;
         chain.validate(now)?;
-        self.check_chain(&chain, now, false)?;
+        self.check_chain(&chain, now, CrlPolicy::Lenient)?;
         let key = crl.issuer().key_hash();
         let mut state = self.revocations.write().unwrap_or_else(PoisonError::into_inner);
         let issuers = &mut state.by_issuer_key;
@@ -176,14 +221,19 @@ impl TrustStore {
     /// no signature, unless the path omits its root and several roots have that name.
     ///
     /// # Errors
-    /// Returns [`PathError::Revoked`], [`PathError::CrlUnavailable`] if the store is strict, or
+    /// Returns [`PathError::Revoked`], [`PathError::CrlUnavailable`] under the [`CrlPolicy`], or
     /// [`PathError::UntrustedRoot`] if the path belongs to another trust store.
     pub fn check_revocation(&self, path: &CertificatePath, now: UnixTime) -> Result<(), PathError> {
         let chain = Chain::new(path.certificates(), &self.roots)?;
-        self.check_chain(&chain, now, self.strict)
+        self.check_chain(&chain, now, self.policy)
     }
 
-    fn check_chain(&self, chain: &Chain<'_>, now: UnixTime, strict: bool) -> Result<(), PathError> {
+    fn check_chain(
+        &self,
+        chain: &Chain<'_>,
+        now: UnixTime,
+        policy: CrlPolicy,
+    ) -> Result<(), PathError> {
         let state = self.read();
         let mut outcome = Ok(());
         let mut is_member = false;
@@ -197,7 +247,17 @@ impl TrustStore {
             }
             let is_doorman = ca.role() == Some(CertRole::DoormanCa);
             is_member |= is_doorman;
-            if strict && is_member && held.map_or(is_doorman, |held| !held.is_current(now)) {
+            let is_unavailable = match policy {
+                CrlPolicy::Strict => is_member && held.map_or(is_doorman, |it| !it.is_current(now)),
+                // Higher CAs are exempt. Their CRLs arrive together with the doorman's, and an
+                // operator who forgets to renew one by hand must not stop the network.
+                CrlPolicy::SoftFail(_) if is_doorman => {
+                    let deadline = state.doorman_crl(ca).and_then(|crl| policy.deadline(crl));
+                    deadline.is_some_and(|deadline| now > deadline)
+                }
+                CrlPolicy::SoftFail(_) | CrlPolicy::Lenient => false,
+            };
+            if is_unavailable {
                 // Continue, because a revocation further up takes precedence.
                 outcome = Err(PathError::CrlUnavailable { subject, issuer });
             }
@@ -221,7 +281,7 @@ impl fmt::Debug for TrustStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TrustStore")
             .field("roots", &self.roots)
-            .field("strict", &self.strict)
+            .field("policy", &self.policy)
             .finish_non_exhaustive()
     }
 }
@@ -242,6 +302,6 @@ pub fn validate_path(
     let chain = Chain::new(path.certificates(), &trust.roots)?;
     chain.check_leaf(expected)?;
     chain.validate(now)?;
-    trust.check_chain(&chain, now, trust.strict)?;
+    trust.check_chain(&chain, now, trust.policy)?;
     Ok(path.name().clone())
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use quorate_identity::{
-    CertificateAuthority, Crl, NodeKeys, Revocation, SignatureScheme, TrustStore, UnixTime,
+    CertificateAuthority, Crl, CrlPolicy, NodeKeys, Revocation, SignatureScheme, TrustStore,
+    UnixTime,
 };
 use quorate_messaging::{Broker, BrokerConfig, Messaging, Security};
 use quorate_runtime::tasks::error_chain;
@@ -87,9 +88,9 @@ async fn revoked_peer_is_cut_off_behind_the_firewall() {
 async fn expired_crl_suspends_connections_only_without_soft_fail() {
     let time = Arc::new(AtomicI64::new(NOW.0));
     let [mut strict, mut lenient] = ["Strict", "Lenient"].map(Party::start);
-    for (party, is_strict) in [(&mut strict, true), (&mut lenient, false)] {
+    for (party, policy) in [(&mut strict, CrlPolicy::Strict), (&mut lenient, CrlPolicy::Lenient)] {
         add_crl(party, &[], 1);
-        let trust = party.keys.trust().clone().with_strict(is_strict);
+        let trust = party.keys.trust().clone().with_crl_policy(policy);
         let time = Arc::clone(&time);
         let clock = Arc::new(move || UnixTime(time.load(Ordering::SeqCst)));
         let security = Security::from_node_keys(&party.keys.clone().with_trust(trust), clock);

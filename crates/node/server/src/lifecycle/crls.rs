@@ -1,14 +1,15 @@
 //! Stores CRLs in the node's database, so that they reach all instances and outlive their source,
-//! and reports them as metrics.
+//! and reports them as metrics and warnings.
 
 use std::collections::BTreeMap;
 
-use quorate_identity::{Crl, NodeKeys, PathError, TrustStore, UnixTime};
+use quorate_identity::{Crl, CrlPolicy, NodeKeys, PathError, TrustStore, UnixTime};
 use quorate_node_network::map::revoked_certificates;
 use quorate_runtime::Tasks;
 use quorate_storage::{Store, UnitOfWork, Writer};
 
 use super::prepared::PreparedNode;
+use super::warnings::{Warning, Warnings};
 use crate::error::NodeError;
 
 /// The prefix of the settings that hold CRLs, as PEM. The CRL's hash follows it.
@@ -57,8 +58,26 @@ pub(super) fn own_failure(keys: &NodeKeys, now: UnixTime) -> Option<NodeError> {
     })
 }
 
-/// Spawns a task that updates the CRL metrics, and logs when [`own_failure`] changes.
-pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
+/// Warns from the last quarter of the validity of the doorman's CRL. The network services renew it
+/// after the first quarter.
+fn overdue_warning(keys: &NodeKeys, policy: CrlPolicy, now: UnixTime) -> Option<Warning> {
+    let crl = keys.trust().doorman_crl(keys.tls().path())?;
+    let deadline = policy.deadline(&crl)?;
+    let issued = crl.this_update();
+    let expiry = crl.next_update();
+    (now.0 > expiry.0 - (expiry.0 - issued.0) / 4).then(|| {
+        let message = format!(
+            "The newest CRL was issued at {issued}, so this node may have missed revocations. \
+             Without a newer one, it refuses all peers after {deadline}."
+        );
+        let remedy = "Restore access to the network map, or contact the network's operator. \
+            `crlSoftFailPeriod` sets how long an expired CRL is tolerated.";
+        Warning::new(message, remedy)
+    })
+}
+
+/// Spawns a task that updates the metrics and the warning, and logs when [`own_failure`] changes.
+pub(super) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Tasks) {
     let revoked = prepared.metrics.gauge(
         "quorate_revoked_certificates",
         "Certificates on the CRLs that this instance holds.",
@@ -71,6 +90,8 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
         "Unix time at which the first CRL of this node's CAs expires, or 0 if none is held.",
     );
     let keys = prepared.p2p_keys();
+    let policy = prepared.configuration.crl_policy;
+    let warnings = warnings.clone();
     let clock = prepared.clock.clone();
     let interval = prepared.configuration.node_info_poll_interval;
     let shutdown = tasks.shutdown().clone();
@@ -83,7 +104,9 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
                 revoked.set(revoked_certificates(keys.trust()).try_into().unwrap_or(i64::MAX));
                 expiry.set(first_expiry(&keys).map_or(0, |time| time.0));
             }
-            let failure = own_failure(&keys, UnixTime(clock.now_seconds()));
+            let now = UnixTime(clock.now_seconds());
+            warnings.set("crl-overdue", overdue_warning(&keys, policy, now));
+            let failure = own_failure(&keys, now);
             own_revoked.set(matches!(failure, Some(NodeError::CertificateRevoked)).into());
             let failure = failure.map(|failure| failure.to_string());
             match &failure {

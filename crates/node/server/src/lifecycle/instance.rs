@@ -242,7 +242,7 @@ impl Node {
             legal_name: configuration.my_legal_name.clone(),
             started_at,
         };
-        let node = Self {
+        Ok(Self {
             prepared: PreparedNode {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
                 stop_when_drained: tokio::sync::watch::Sender::new(false),
@@ -283,9 +283,7 @@ impl Node {
             holder,
             control: NodeControl::new(exclusion.enabled),
             notary_log: options.notary_log,
-        };
-        super::crls::monitor(&node.prepared, &tasks);
-        Ok(node)
+        })
     }
 
     /// Returns the name and version of each installed application.

@@ -198,8 +198,7 @@ impl PreparedNode {
 
     /// Returns the node's keys with a trust store that follows `crlCheckSoftFail`.
     pub(super) fn p2p_keys(&self) -> NodeKeys {
-        let is_strict = !self.configuration.crl_check_soft_fail;
-        let trust = self.keys.trust().clone().with_strict(is_strict);
+        let trust = self.keys.trust().clone().with_crl_policy(self.configuration.crl_policy);
         self.keys.clone().with_trust(trust)
     }
 

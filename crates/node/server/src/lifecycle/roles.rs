@@ -115,6 +115,7 @@ impl Node {
         let warnings = self.prepared.warnings.clone();
         warnings.set("notary-closed", is_closed.then_some(closed));
         self.control.register_quarantine_check(&self.health);
+        super::crls::monitor(&self.prepared, &warnings, tasks);
         super::findings::monitor(&self.prepared, &warnings, tasks);
         super::deposit_warning::monitor(&self.prepared, &warnings, tasks);
         let operations = Arc::new(InstanceOperations::new(&self, warnings, tasks));

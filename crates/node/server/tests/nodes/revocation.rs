@@ -1,10 +1,11 @@
 //! Tests the effects of a CRL on running nodes.
 
-use quorate_identity::CertificateAuthority;
+use quorate_identity::{CertificateAuthority, Crl};
+use quorate_ledger::canonical;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
-use crate::map_server::MapServer;
+use crate::map_server::{MapServer, now};
 use crate::map_service::{crl, keys_in, knows, wait_until_known};
 use crate::notary_recovery::{recover, resume};
 use crate::world::*;
@@ -68,4 +69,35 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     recover(&world, "Notary", false).await;
     assert_contains(&resume(&world, "Notary").await.unwrap_err(), "not asked");
     stop_all([a, c]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overdue_crl_raises_a_warning_and_then_refuses_peers() {
+    let (server, world) = MapServer::start(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
+    let publish = |expires_in_days| {
+        let expiry = now().plus_days(expires_in_days);
+        let ca = CertificateAuthority::development();
+        let crl = Crl::issue(ca.doorman(), &[], 1, expiry.plus_days(-7), expiry).unwrap();
+        server.change(|it| it.map.crls = vec![canonical::encode(&crl)]);
+    };
+    publish(-8);
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    wait_for_response(&a, "/healthz", 503, "crlSoftFailPeriod").await;
+    // A restart would not help, so a liveness probe passes.
+    wait_for_response(&a, "/healthz?exclude=lease&exclude=p2p-address", 200, "crl-overdue").await;
+    let client = a.client().await;
+    wait_until_known(&client, "PartyB", true).await;
+    let request = serde_json::json!({ "peer": name("PartyB"), "millis": 0 });
+    let asking = start_flow(&client, "test.Ask", request).await;
+    assert!(asking.result(std::time::Duration::from_millis(500)).await.is_err());
+
+    publish(-6);
+    wait_for_response(&a, "/healthz", 200, "crl-overdue").await;
+    asking.result(TIMEOUT).await.unwrap();
+    publish(7);
+    until("the warning ends", async || {
+        !http(a.operations, "GET", "/healthz", None, "").await.1.contains("crl-overdue")
+    })
+    .await;
+    stop_all([a, b]).await;
 }

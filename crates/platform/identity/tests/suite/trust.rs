@@ -1,10 +1,12 @@
 //! Trust stores with several roots and with CRLs.
 
+use std::time::Duration;
+
 use quorate_identity::PathError::{CrlUnavailable, Revoked, UntrustedRoot};
 use quorate_identity::key_store::{Entry, read_trust_store, write_trust_store};
 use quorate_identity::{
-    CertRole, CertificateAuthority, CertificatePath, Crl, CrlError, Identity, KeyStore, NodeKeys,
-    PathError, Revocation, SignatureScheme, TrustError, TrustStore, validate_path,
+    CertRole, CertificateAuthority, CertificatePath, Crl, CrlError, CrlPolicy, Identity, KeyStore,
+    NodeKeys, PathError, Revocation, SignatureScheme, TrustError, TrustStore, validate_path,
 };
 
 use crate::tls::{NOW, generate_ca, keys, party_a, party_b};
@@ -100,7 +102,7 @@ fn forged_crl_is_rejected() {
 #[test]
 fn strict_store_requires_current_crls() {
     let (ca, a, b) = network();
-    let trust = a.trust().clone().with_strict(true);
+    let trust = a.trust().clone().with_crl_policy(CrlPolicy::Strict);
     let is_refused = |days| match status(&trust, &a, days) {
         Err(CrlUnavailable { .. }) => true,
         other => other.map(|()| false).unwrap(),
@@ -121,6 +123,26 @@ fn strict_store_requires_current_crls() {
         trust.add_crl(&crl(issuer, &[], 9), late).unwrap();
     }
     assert!(!is_refused(6));
+}
+
+#[test]
+fn soft_failure_ends_after_its_period() {
+    let (ca, a, _) = network();
+    let (new_ca, new_member, _) = network();
+    let trust = TrustStore::new(vec![ca.root().clone(), new_ca.root().clone()]).unwrap();
+    let trust = trust.with_crl_policy(CrlPolicy::SoftFail(Duration::from_hours(48)));
+    let is_refused = |member: &NodeKeys, days| {
+        let checked = trust.check_revocation(member.tls().path(), NOW.plus_days(days));
+        matches!(checked, Err(CrlUnavailable { .. })) || checked.map(|()| false).unwrap()
+    };
+    trust.add_crl(&crl(ca.root_identity(), &[], 1), NOW).unwrap();
+    assert!(!is_refused(&a, 100), "no doorman has issued a CRL");
+    trust.add_crl(&crl(ca.doorman(), &[], 5), NOW).unwrap();
+    for member in [&a, &new_member] {
+        assert_eq!([7, 8].map(|days| is_refused(member, days)), [false, true]);
+    }
+    trust.add_crl(&crl(new_ca.doorman(), &[], 9), NOW).unwrap();
+    assert_eq!([&a, &new_member].map(|member| is_refused(member, 8)), [true, false]);
 }
 
 #[test]
