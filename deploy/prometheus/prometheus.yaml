@@ -1,5 +1,7 @@
 # An example Prometheus configuration. The alert rules depend on how it divides the processes into
 # jobs, and on the label `quorate`. See docs/how-to/alerts.md.
+#
+# Replace each TOKEN with the operations.token of that job's processes, or use credentials_file.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -14,6 +16,7 @@ alerting:
 
 scrape_configs:
   - job_name: party-a
+    authorization: { credentials: TOKEN }
     static_configs:
       - targets:
           - node1.example.com:10006
@@ -22,6 +25,7 @@ scrape_configs:
           quorate: node
 
   - job_name: party-a-floats
+    authorization: { credentials: TOKEN }
     static_configs:
       - targets:
           - float1.example.com:10006
@@ -30,6 +34,7 @@ scrape_configs:
           quorate: firewall
 
   - job_name: party-a-bridges
+    authorization: { credentials: TOKEN }
     static_configs:
       - targets:
           - bridge1.example.com:10006
@@ -38,6 +43,7 @@ scrape_configs:
           quorate: firewall
 
   - job_name: network-services
+    authorization: { credentials: TOKEN }
     static_configs:
       - targets:
           - network1.example.com:10006

@@ -14,7 +14,7 @@ use quorate_messaging::firewall::{
 };
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::listener::Listener;
-use quorate_runtime::operations::{Health, Operations, Readiness, Version};
+use quorate_runtime::operations::{Health, Operations, Readiness, Version, require_token};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec, RollingFile};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
@@ -160,7 +160,8 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
             },
             clock: Clock::system(),
         };
-        http::serve(server, &tasks, operations.router());
+        let router = require_token(operations.router(), configuration.operations_token.as_ref());
+        http::serve(server, &tasks, router);
     }
     let audit_log = RollingFile::open_audit(&audit_file, u64::MAX)
         .with_context(|| format!("cannot open the audit log {}", audit_file.display()))?;

@@ -12,6 +12,7 @@ use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::password_hash::PasswordHash;
 use quorate_identity::{KeyStore, KeyStoreError, key_file, x509};
 use quorate_node_api::MAX_CREDENTIAL_BYTES;
+use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
 
 use crate::password_file;
 
@@ -241,6 +242,8 @@ fn hash_password(file: &Path) -> Result<()> {
         password.len() <= MAX_CREDENTIAL_BYTES,
         "the password is longer than {MAX_CREDENTIAL_BYTES} bytes; choose a shorter one"
     );
+    // A node cannot detect a weak password behind a hash.
+    ensure!(!is_weak_password(&password), "the password is easy to guess; {PASSWORD_RULE}");
     let hash = PasswordHash::generate(&password).context("cannot generate a random salt")?;
     Ok(crate::print(&format!("{hash}\n"))?)
 }

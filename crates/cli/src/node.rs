@@ -39,7 +39,7 @@ use quorate_node_api::ConsoleHost;
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::listener::Listener;
-use quorate_runtime::operations::{Health, Operations, Readiness, Version};
+use quorate_runtime::operations::{Health, Operations, Readiness, Version, require_token};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, in_use};
@@ -332,7 +332,8 @@ async fn serve(
             },
             clock: Clock::system(),
         };
-        console.serve_operations(server, &tasks, operations.router());
+        let router = require_token(operations.router(), configuration.operations_token.as_ref());
+        console.serve_operations(server, &tasks, router);
     }
     if let Some(services) = &configuration.network_services {
         let url = &services.network_map_url;

@@ -8,9 +8,11 @@ use quorate_node_config::{
 };
 use quorate_node_keys::hsm::HsmConfiguration;
 use quorate_runtime::config::{
-    DecodeSummary, Report, Section, apply_environment, expand_dotted_keys, substitution_variables,
+    DecodeSummary, Report, Section, Unprotected, apply_environment, expand_dotted_keys,
+    substitution_variables,
 };
-use quorate_runtime::{Secret, hocon};
+use quorate_runtime::operations::decode_token;
+use quorate_runtime::{Secret, hocon, net};
 
 use crate::error::Error;
 use crate::signers::SignerOptions;
@@ -33,6 +35,8 @@ pub struct Configuration {
     pub tls_files: Option<[PathBuf; 2]>,
     /// The listen address of the operations endpoint, if enabled.
     pub operations_address: Option<String>,
+    /// The bearer token that the operations endpoint requires for more than a probe's status.
+    pub operations_token: Option<Secret>,
     /// The file that names the newest map. It must not be restored together with the database.
     pub high_water_mark: PathBuf,
     /// The directory that holds the signing keys and their certificates.
@@ -128,8 +132,13 @@ fn decode(
             base.join(path.unwrap_or_default())
         })
     });
-    let secret = |key| {
-        let secret = root.secret(key);
+    root.accept_unprotected(false);
+    if tls_files.is_none() && address.as_deref().is_some_and(|it| !net::is_loopback(host(it))) {
+        root.report_unprotected("address", Unprotected::NETWORK_SERVICES_WITHOUT_TLS);
+    }
+    let operations = root.section("operations");
+    let operations_address = listen_address(&operations);
+    let not_empty = |key, secret: Option<Secret>| {
         if secret.as_ref().is_some_and(Secret::is_empty) {
             root.report_problem(key, "is empty; give it a value");
         }
@@ -141,12 +150,13 @@ fn decode(
     let database = decode_database(root, base);
     Some(Configuration {
         tls_files,
-        operations_address: listen_address(&root.section("operations")),
+        operations_token: decode_token(&operations, operations_address.as_deref().map(host)),
+        operations_address,
         high_water_mark: base.join("network-high-water-mark"),
         certificates_directory: base.join(root.text_or("certificatesDirectory", "certificates")),
-        key_store_password: secret("keyStorePassword"),
+        key_store_password: not_empty("keyStorePassword", root.store_password("keyStorePassword")),
         hsm: decode_hsm(root, report, base, options),
-        csr_token: secret("csrToken"),
+        csr_token: not_empty("csrToken", root.secret("csrToken")),
         polling_interval,
         map_validity: root.duration_or("mapValidity", "seconds", DAY, range.clone()),
         crl_validity: root.duration_or("crlValidity", "seconds", DAY * 7, range),
@@ -165,6 +175,10 @@ fn listen_address(section: &Section<'_>) -> Option<String> {
         section.report_problem("address", "must have the form host:port");
     }
     Some(address)
+}
+
+fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 fn limits(section: &Section<'_>) -> Limits {

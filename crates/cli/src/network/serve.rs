@@ -10,7 +10,7 @@ use quorate_network_services::config::Configuration;
 use quorate_network_services::server::{self, Monitoring};
 use quorate_network_services::{Error, Registry};
 use quorate_runtime::listener::Listener;
-use quorate_runtime::operations::{Operations, Version};
+use quorate_runtime::operations::{Operations, Version, require_token};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, LogControl, LogSpec};
 use quorate_runtime::{Clock, Tasks, http, in_use};
@@ -103,7 +103,8 @@ async fn start(
             },
             clock: Clock::system(),
         };
-        http::serve(listener, tasks, operations.router());
+        let router = require_token(operations.router(), configuration.operations_token.as_ref());
+        http::serve(listener, tasks, router);
     }
     let registry = Arc::new(Registry::open(configuration, Clock::system()).await?);
     let address = server::start(registry.clone(), tasks, monitoring).await?;

@@ -40,7 +40,8 @@ async fn database_is_never_shared_with_a_node(database: Database) {
 
 #[tokio::test]
 async fn every_key_and_metric_is_documented() {
-    let settings = "csrToken = a, keyStorePassword = b, operations.address = \":0\"";
+    let settings = "csrToken = a, keyStorePassword = store-password\n\
+        operations { address = \":0\", token = 0123456789abcdef0123456789abcdef }";
     let network = Network::start(Database::sqlite(), settings).await;
     for setting in &network.configuration.findings.settings {
         assert_contains(include_str!("../../../../docs/reference/network-conf.md"), &setting.key);
@@ -64,6 +65,13 @@ fn invalid_settings_are_refused() {
         ("ssl.keyPath = key.pem", "`ssl.certificatePath`: is missing"),
         ("mapValidity = 1m", "must be from 240s"),
         ("limits.maxPendingRequest = 1", "did you mean"),
+        ("address = \":1\"", "network-services-without-tls"),
+        ("operations.address = \"[::]:1\"", "open-operations-port"),
+        ("keyStorePassword = a", "weak-store-password"),
+        (
+            "dataSourceProperties.dataSource.url = \"postgres://a/b?ssl=false\"",
+            "unverified-database",
+        ),
     ] {
         assert_refused(Database::sqlite().configure(settings), reason);
     }

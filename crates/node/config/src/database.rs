@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_runtime::Secret;
-use quorate_runtime::config::Section;
+use quorate_runtime::config::{Section, Unprotected};
 use quorate_runtime::hocon::Value;
+use quorate_runtime::{Secret, net};
 use quorate_storage::{DatabaseUrl, Options, Tls, UrlError};
 
 use super::availability::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
@@ -169,15 +169,13 @@ pub(crate) fn decode(
         );
         root.report_warning("dataSourceProperties", reason);
     }
-    decode_sections(root, properties, base, dev_mode, cause.is_some())
+    decode_sections(root, properties, base, Use::Node { dev_mode }, cause.is_some())
 }
 
 /// Decodes `dataSourceProperties` and `database` for a server other than a node. Returns `None`
 /// only if it has reported a problem. `runMigration` defaults to `true` for the default SQLite file.
 pub fn decode_database(root: &Section<'_>, base: &Path) -> Option<DatabaseConfiguration> {
-    let properties = root.section("dataSourceProperties");
-    let is_default = !properties.is_present();
-    decode_sections(root, properties, base, is_default, false)
+    decode_sections(root, root.section("dataSourceProperties"), base, Use::OtherServer, false)
 }
 
 /// Decodes the database at `key` that a notary's workers share. H2 is never replaced here, because
@@ -188,7 +186,7 @@ pub(crate) fn decode_shared(
     base: &Path,
     dev_mode: bool,
 ) -> Option<DatabaseConfiguration> {
-    decode_sections(jpa, jpa.section(key), base, dev_mode, false)
+    decode_sections(jpa, jpa.section(key), base, Use::Node { dev_mode }, false)
 }
 
 /// Returns why Corda would run H2 in its own process, if it would. That is its default for a
@@ -215,13 +213,24 @@ fn embedded_h2_cause(properties: &Section<'_>) -> Option<&'static str> {
     selects_h2.then_some(cause)
 }
 
+/// The kind of server that uses a database, on which the defaults depend.
+#[derive(Clone, Copy)]
+enum Use {
+    Node { dev_mode: bool },
+    OtherServer,
+}
+
 fn decode_sections(
     root: &Section<'_>,
     properties: Section<'_>,
     base: &Path,
-    migrates_by_default: bool,
+    used_by: Use,
     replaces_h2: bool,
 ) -> Option<DatabaseConfiguration> {
+    let (dev_mode, migrates_by_default) = match used_by {
+        Use::Node { dev_mode } => (dev_mode, dev_mode),
+        Use::OtherServer => (false, !properties.is_present()),
+    };
     let source = properties.section("dataSource");
     let (class, found) = if replaces_h2 {
         (Some(Engine::Sqlite), UrlSetting::Missing)
@@ -236,7 +245,7 @@ fn decode_sections(
         };
         (engine_of_class(&properties), found)
     };
-    let url = match found {
+    let mut url = match found {
         UrlSetting::Valid(url) => Some(url),
         UrlSetting::Invalid => None,
         UrlSetting::Missing if !properties.is_present() || class == Some(Engine::Sqlite) => {
@@ -256,6 +265,12 @@ fn decode_sections(
             None
         }
     };
+    if !dev_mode && let Some(url) = &mut url {
+        match source.has("url") {
+            true => verify_if_remote(&source, "url", url),
+            false => verify_if_remote(&properties, "jdbcUrl", url),
+        }
+    }
     let is_sqlite = matches!(url, Some(DatabaseUrl::Sqlite { .. }));
     if url.is_some() && class.is_some_and(|class| (class == Engine::Sqlite) != is_sqlite) {
         properties.report_problem(
@@ -354,6 +369,26 @@ fn decode_sections(
         lease_intervals: (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL),
         command_args: format!(" -b {}", base.display()),
     })
+}
+
+/// Makes `verify-full` the default if any server is on another machine, and reports a weaker mode.
+fn verify_if_remote(section: &Section<'_>, key: &str, url: &mut DatabaseUrl) {
+    let DatabaseUrl::Postgres { servers, tls, .. } = url else { return };
+    if servers.iter().all(|server| net::is_loopback(&server.host)) {
+        return;
+    }
+    match tls {
+        None => {
+            *tls = Some(Tls::Verify { root: None });
+            section.report_note(
+                key,
+                "has no sslmode, so the database needs a certificate from one of the system's CAs \
+                 (verify-full); for a private CA, add sslrootcert=FILE",
+            );
+        }
+        Some(Tls::Verify { .. }) => {}
+        Some(_) => section.report_unprotected(key, Unprotected::UNVERIFIED_DATABASE),
+    }
 }
 
 /// Handles the settings of Corda's connection pool (`properties`) and JDBC driver (`source`).

@@ -1,7 +1,7 @@
 //! Decodes `node.conf`, a HOCON file with Corda's keys, into a [`NodeConfiguration`].
 //!
-//! The example files in Corda's documentation are accepted unchanged. Every Corda key falls into
-//! one of four groups:
+//! The example files in Corda's documentation are accepted, once their unprotected settings are
+//! named in `acceptUnprotected`. Every Corda key falls into one of four groups:
 //!
 //! * *Supported*: the key has the same meaning as in Corda.
 //! * *Not needed*: the key is accepted with a note.
@@ -59,10 +59,11 @@ use quorate_node_network::map::LocalNodeInfo;
 use quorate_node_network::services::NetworkServices;
 use quorate_runtime::Secret;
 use quorate_runtime::config::{
-    ConfigError, DecodeSummary, OnUnknownKeys, REDACTED, Report, Section, apply_environment,
-    expand_dotted_keys, substitution_variables,
+    ConfigError, DecodeSummary, OnUnknownKeys, REDACTED, Report, Section, Unprotected,
+    apply_environment, expand_dotted_keys, substitution_variables,
 };
 use quorate_runtime::hocon::{self, Environment, Kind, Value};
+use quorate_runtime::operations::decode_token;
 use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FILES, LogSpec};
 use quorate_runtime::traces::Endpoint;
 use quorate_storage::DatabaseUrl;
@@ -140,6 +141,8 @@ pub struct NodeConfiguration {
     pub web_address: Option<NetworkHostAndPort>,
     /// The listen address of the operations endpoint (health, metrics and log levels), if enabled.
     pub operations_address: Option<NetworkHostAndPort>,
+    /// The bearer token that the operations endpoint requires for more than a probe's status.
+    pub operations_token: Option<Secret>,
     /// The directory that holds the key stores and the trust store.
     pub certificates_directory: PathBuf,
     /// The network's doorman and network map, or `None` if the network is managed with files.
@@ -437,6 +440,7 @@ fn decode(
     let configured_dev_mode = root.boolean_or("devMode", false);
     let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
     let built_in_apps = built_in_apps(root, &options.built_in_apps, dev_mode);
+    root.accept_unprotected(dev_mode);
     let crl_policy = crl_policy(root);
     let cordapps = cordapps::decode(root);
     let app_settings = apps::decode(root);
@@ -480,11 +484,22 @@ fn decode(
         listen.or_else(|| NetworkHostAndPort::new("0.0.0.0", p2p.as_ref()?.port()).ok());
 
     let rpc = rpc::decode_settings(root, base);
-    let rpc_users = rpc::users(root);
     let oidc = oidc::decode(root, base);
     let web_address = root.parsed::<NetworkHostAndPort>("webAddress");
     let operations = root.section("operations");
     let operations_address = operations.parsed::<NetworkHostAndPort>("address");
+    let operations_token =
+        decode_token(&operations, operations_address.as_ref().map(NetworkHostAndPort::host));
+    // The operations port serves the console, which matters only if there are users.
+    let has_users = ["rpcUsers", "security", "oidc"].into_iter().any(|key| root.has(key));
+    let console_address = operations_address.as_ref().filter(|_| has_users);
+    let is_exposed = [
+        rpc.check_listener(root, "rpcSettings", rpc.address.as_ref()),
+        rpc.check_listener(root, "webAddress", web_address.as_ref()),
+        rpc.check_listener(&operations, "address", console_address),
+        !rpc.trusted_proxies.is_empty(),
+    ];
+    let rpc_users = rpc::users(root, is_exposed.contains(&true));
     operations.finish();
     check_distinct_ports(
         root,
@@ -579,6 +594,7 @@ fn decode(
         oidc,
         web_address,
         operations_address,
+        operations_token,
         certificates_directory: base.join(certificates),
         network_services,
         email_address,
@@ -663,19 +679,12 @@ fn password(
     dev_mode: bool,
     development_password: &str,
 ) -> Option<Secret> {
-    match root.secret(key) {
+    match root.store_password(key) {
         Some(password) if password.is_empty() => {
             root.report_problem(key, "is empty; choose a password");
             None
         }
-        Some(password) => {
-            if !dev_mode && password.expose() == development_password {
-                let reason =
-                    "is the development password, which is publicly known; choose another password";
-                root.report_warning(key, reason);
-            }
-            Some(password)
-        }
+        Some(password) => Some(password),
         None if dev_mode => Some(Secret::new(development_password)),
         None => {
             let reason =
@@ -784,8 +793,12 @@ fn telemetry(root: &Section<'_>) -> Option<Endpoint> {
              \"http://127.0.0.1:4318\"",
         );
     }
+    let endpoint = endpoint.filter(|_| on);
+    if endpoint.as_ref().is_some_and(|endpoint| !endpoint.is_loopback()) {
+        section.report_unprotected("endpoint", Unprotected::TELEMETRY_WITHOUT_TLS);
+    }
     section.finish();
-    endpoint.filter(|_| on)
+    endpoint
 }
 
 fn logging(root: &Section<'_>) -> LoggingConfiguration {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_node_network::services::NetworkServices;
-use quorate_runtime::config::Section;
+use quorate_runtime::config::{Section, Unprotected};
 use quorate_runtime::http_client::HttpUrl;
 
 /// The maximum length of `csrToken`, as in Corda.
@@ -23,15 +23,21 @@ pub(crate) fn decode(root: &Section<'_>, base: &Path) -> Option<NetworkServices>
     };
     let doorman_url = url("doormanURL");
     let network_map_url = url("networkMapURL");
+    for (section, key, url) in [
+        (root, ZONE, zone.as_ref()),
+        (&section, "doormanURL", doorman_url.as_ref()),
+        (&section, "networkMapURL", network_map_url.as_ref()),
+    ] {
+        if section.has(key) && url.is_some_and(|url| !url.is_https() && !url.is_loopback()) {
+            section.report_unprotected(key, Unprotected::NETWORK_SERVICES_WITHOUT_TLS);
+        }
+    }
     let csr_token = section.secret(TOKEN);
     if let Some(token) = &csr_token {
         let token = token.expose();
         if token.len() > MAX_TOKEN_BYTES || !token.chars().all(|c| matches!(c, ' '..='~')) {
             let reason = format!("must be at most {MAX_TOKEN_BYTES} printable ASCII characters");
             section.report_problem(TOKEN, reason);
-        }
-        if doorman_url.as_ref().is_some_and(|url| !url.is_https() && !url.is_loopback()) {
-            section.report_warning(TOKEN, "is sent unencrypted; use an https doormanURL");
         }
     }
     let ca_certificates = section.text("caCertificatesPath").map(|file| base.join(file));

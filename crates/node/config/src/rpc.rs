@@ -4,11 +4,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
+use quorate_identity::password_hash::PasswordHash;
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_api::{Permissions, RpcUser, Users};
 use quorate_rpc::{Method, Password};
-use quorate_runtime::Secret;
-use quorate_runtime::config::{Section, nearest};
+use quorate_runtime::config::{Section, Unprotected, is_weak_password, nearest};
+use quorate_runtime::{Secret, net};
 
 /// The maximum number of RPC users.
 const MAX_USERS: usize = 10_000;
@@ -29,6 +30,23 @@ pub struct RpcSettings {
     pub requires_client_certificate: bool,
     /// The networks from which the PROXY protocol is accepted.
     pub trusted_proxies: Vec<IpNet>,
+}
+
+impl RpcSettings {
+    /// Returns whether other machines can reach a listener on which users log in, and reports its
+    /// `key` if they can without TLS.
+    pub(crate) fn check_listener(
+        &self,
+        section: &Section<'_>,
+        key: &str,
+        address: Option<&NetworkHostAndPort>,
+    ) -> bool {
+        let is_exposed = address.is_some_and(|address| !net::is_loopback(address.host()));
+        if is_exposed && self.tls.is_none() {
+            section.report_unprotected(key, Unprotected::RPC_WITHOUT_TLS);
+        }
+        is_exposed
+    }
 }
 
 /// The files that hold the RPC server's certificate and private key.
@@ -77,7 +95,7 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     let use_ssl = section.boolean_or("useSsl", false);
     let ssl = section.section("ssl");
     let key_store = ssl.text("keyStorePath");
-    let password = ssl.secret("keyStorePassword");
+    let password = ssl.store_password("keyStorePassword");
     let pem = (ssl.text("certificatePath"), ssl.text("keyPath"));
     let tls = match (use_ssl, key_store, pem) {
         (false, ..) => {
@@ -130,7 +148,9 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     }
 }
 
-pub(crate) fn users(root: &Section<'_>) -> Vec<RpcUser> {
+/// `is_exposed` is whether clients on other machines can log in.
+pub(crate) fn users(root: &Section<'_>, is_exposed: bool) -> Vec<RpcUser> {
+    let user = |section| user(section, is_exposed);
     let mut users = Vec::from_iter(root.sections("rpcUsers").into_iter().filter_map(user));
     let security = root.section("security");
     let service = security.section("authService");
@@ -193,7 +213,7 @@ pub(crate) fn warn_unknown_operations(section: &Section<'_>, permissions: &[Stri
     }
 }
 
-fn user(section: Section<'_>) -> Option<RpcUser> {
+fn user(section: Section<'_>, is_exposed: bool) -> Option<RpcUser> {
     let user = section.text("user");
     let username = section.text("username");
     let password = section.secret("password");
@@ -208,6 +228,13 @@ fn user(section: Section<'_>) -> Option<RpcUser> {
     }
     if password.is_none() {
         section.report_problem("password", "is missing; give the user a password");
+    }
+    let exposed = password.as_ref().map(Secret::expose).filter(|_| is_exposed);
+    if let Some(text) = exposed.filter(|text| !text.starts_with(PasswordHash::PREFIX)) {
+        section.report_unprotected("password", Unprotected::CLEAR_TEXT_RPC_PASSWORD);
+        if is_weak_password(text) {
+            section.report_unprotected("password", Unprotected::WEAK_RPC_PASSWORD);
+        }
     }
     section.finish();
     Some(RpcUser { username: name?, password: Password::new(password?.expose()), permissions })

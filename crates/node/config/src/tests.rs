@@ -1,4 +1,5 @@
 mod corda;
+mod unprotected;
 
 use super::*;
 use proptest::prelude::*;
@@ -10,6 +11,8 @@ use quorate_node_maintenance::ProcessedMessageCleanup;
 use quorate_runtime::config::Problem;
 
 const BASE: &str = "/opt/quorate/PartyB";
+const PRODUCTION: &str =
+    "devMode = false, keyStorePassword = first-secret, trustStorePassword = second-secret";
 
 fn options(environment: &[(&str, &str)]) -> LoadOptions {
     LoadOptions {
@@ -77,12 +80,11 @@ fn assert_rejected(extra: &str, key: &str, expected_text: &str) {
 #[test]
 fn built_in_apps_need_the_key_or_development_mode() {
     let selected = |extra: &str| parse_valid(&minimal_with(extra)).built_in_apps;
-    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
     let cash = Some(vec!["cash".to_owned()]);
     assert_eq!(selected(""), cash);
     assert_eq!(selected("builtInApps = []"), Some(Vec::new()));
-    assert_eq!(selected(production), None);
-    assert_eq!(selected(&format!("{production}, builtInApps = [cash]")), cash);
+    assert_eq!(selected(PRODUCTION), None);
+    assert_eq!(selected(&format!("{PRODUCTION}, builtInApps = [cash]")), cash);
     assert_rejected(
         "builtInApps = [cash, bonds]",
         "builtInApps",
@@ -195,7 +197,9 @@ const HOT_COLD_VARIABLES: &[(&str, &str)] = &[
 
 #[test]
 fn corda_hot_cold_example_is_accepted() {
-    let config = parse_config(HOT_COLD_EXAMPLE, HOT_COLD_VARIABLES).unwrap();
+    let accepted = "[rpc-without-tls, clear-text-rpc-password, weak-store-password]";
+    let text = format!("{HOT_COLD_EXAMPLE}acceptUnprotected = {accepted}");
+    let config = parse_config(&text, HOT_COLD_VARIABLES).unwrap();
     assert_eq!(config.my_legal_name.to_string(), "O=Corda HA, L=London, C=GB");
     assert_eq!(config.advertised_addresses[0].to_string(), "lb.example.com:10002");
     assert_eq!(config.p2p_listen.to_string(), "0.0.0.0:10002");
@@ -214,7 +218,8 @@ fn corda_hot_cold_example_is_accepted() {
     assert_eq!(exclusion.update_interval, Duration::from_secs(20));
     assert_eq!(exclusion.wait_interval, Duration::from_secs(40));
     assert_eq!(exclusion.when_held, WhenHeld::Wait);
-    assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
+    let warnings = to_strings(&config.findings.warnings);
+    assert!(warnings.iter().all(|warning| warning.contains("(accepted as ")), "{warnings:#?}");
 
     // Neither the description nor the debug output reveals secrets.
     for text in [config.describe(), format!("{config:?}")] {
@@ -788,6 +793,7 @@ fn environment_and_flags_override_file() {
         ("corda.additionalP2PAddresses", "[\"c.example:1\"]"),
         ("QUORATE_BASE_DIRECTORY", "/elsewhere"),
         ("CORDA_SERVICE_HOST", "10.0.0.1"),
+        ("QUORATE_ACCEPTUNPROTECTED", "[rpc-without-tls, weak-store-password]"),
     ];
     let options = LoadOptions {
         dev_mode: Some(false),
@@ -801,9 +807,8 @@ fn environment_and_flags_override_file() {
     assert_eq!(config.mutual_exclusion.machine_name, "pod-0");
     assert_eq!(config.advertised_addresses.len(), 2);
     let warnings = to_strings(&config.findings.warnings);
-    assert_eq!(warnings.len(), 2, "{warnings:#?}");
-    let development = "`trustStorePassword`: is the development password";
-    assert_any_contains(&warnings, development);
+    assert_eq!(warnings.len(), 4, "{warnings:#?}");
+    assert_any_contains(&warnings, "`trustStorePassword`: is easy to guess");
     assert!(
         warnings
             .iter()

@@ -75,7 +75,7 @@ pub enum Error {
     /// No connection to the PostgreSQL server could be established.
     #[error(
         "cannot connect to the database {database}; check that it is running and accepts \
-         this user"
+         this user and the URL's TLS settings"
     )]
     Connect {
         /// The database URL, without credentials.

@@ -13,6 +13,7 @@ mod environment;
 mod nearest;
 mod section;
 mod units;
+mod unprotected;
 
 use std::cell::RefCell;
 use std::fmt;
@@ -26,6 +27,7 @@ use crate::hocon::{Environment, Origin};
 pub use environment::{apply_environment, expand_dotted_keys};
 pub use nearest::nearest;
 pub use section::Section;
+pub use unprotected::{PASSWORD_RULE, Unprotected, is_weak_password};
 
 /// The maximum number of configuration errors that one report keeps. The same limit applies
 /// separately to warnings and to notes. Further entries are dropped.
@@ -153,6 +155,7 @@ pub struct Report {
     settings: RefCell<Vec<Setting>>,
     secrets: RefCell<Vec<Secret>>,
     files: RefCell<Vec<PathBuf>>,
+    unprotected: RefCell<unprotected::Findings>,
 }
 
 /// The warnings, notes and effective values of a successfully decoded configuration.
@@ -237,6 +240,7 @@ impl Report {
     /// # Errors
     /// Returns all recorded problems if there is at least one.
     pub fn finish(self) -> Result<DecodeSummary, ConfigError> {
+        self.unprotected.take().add_to(&self);
         let mut problems = self.problems.into_inner();
         if problems.is_empty() {
             let mut settings = self.settings.into_inner();

@@ -4,7 +4,7 @@
 //! configuration. Timeouts and TLS are left to the caller.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -26,6 +26,14 @@ pub fn unbracketed(host: &str) -> &str {
 pub fn bracketed(host: &str) -> String {
     let host = unbracketed(host);
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
+/// Returns whether `host` is `localhost` or a loopback address. It resolves no name, because the
+/// result could change later.
+pub fn is_loopback(host: &str) -> bool {
+    let address = unbracketed(host).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost")
+        || address.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// Converts an IPv4-mapped address, which a dual-stack socket reports for an IPv4 peer, to IPv4.

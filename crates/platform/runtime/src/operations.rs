@@ -19,8 +19,11 @@
 //! sets the [`Readiness`] report. The endpoint is available in every role. It opens before the
 //! other listeners and closes after them.
 //!
-//! The node and the firewall serve [`Operations::router`]. The orderer dispatches requests itself,
-//! because Fabric's access rules and error responses differ, and calls the same handlers.
+//! The node and the firewall serve [`Operations::router`] behind [`require_token`]. The orderer
+//! dispatches requests itself, because Fabric's access rules and error responses differ, and calls
+//! the same handlers.
+
+mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,6 +39,7 @@ use axum::routing::get;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+pub use self::token::{decode_token, require_token};
 pub use crate::health::{CheckError, CheckResult, Health, describe_check};
 use crate::http::ClientAddress;
 use crate::listener::{BindError, Listener};

@@ -102,6 +102,13 @@ impl FromStr for Endpoint {
     }
 }
 
+impl Endpoint {
+    /// Returns whether the collector is on this machine.
+    pub fn is_loopback(&self) -> bool {
+        self.0.host().is_some_and(crate::net::is_loopback)
+    }
+}
+
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

@@ -20,7 +20,8 @@ async fn commands_migrate_a_notary_to_a_generated_cluster() {
     };
     let configuration = format!(
         r#"myLegalName = "O=Notary, L=Zurich, C=CH", notary.validating = false
-           keyStorePassword = first, trustStorePassword = second, database.runMigration = true
+           keyStorePassword = first-secret, trustStorePassword = second-secret
+           database.runMigration = true
            p2pAddress = "127.0.0.1:{}", rpcSettings.address = "127.0.0.1:{}""#,
         free_port(),
         free_port()

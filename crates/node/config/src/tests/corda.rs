@@ -2,8 +2,6 @@
 
 use super::*;
 
-const PRODUCTION: &str = "devMode = false, keyStorePassword = first, trustStorePassword = second";
-
 #[test]
 fn legal_names_are_accepted() {
     for (written, organisation) in [

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use quorate_identity::Clock;
 use quorate_identity::rpc_tls::rpc_client_config;
-use quorate_runtime::Secret;
-use quorate_runtime::config::Section;
+use quorate_runtime::config::{Section, Unprotected};
+use quorate_runtime::{Secret, net};
 use rustls::ClientConfig;
 
 use crate::transport::HostAndPort;
@@ -68,6 +68,9 @@ impl BrokerConfig {
         }
         let control_address = section.text_or("controlAddress", DEFAULT_CONTROL_ADDRESS);
         let trusted = section.text("trustedCertificates");
+        if trusted.is_none() && !addresses.iter().all(|address| net::is_loopback(&address.host)) {
+            parent.report_unprotected(Self::SECTION, Unprotected::BROKER_WITHOUT_TLS);
+        }
         section.finish();
         Some(Self {
             addresses,

@@ -16,6 +16,7 @@ use quorate_runtime::config::{
     expand_dotted_keys, substitution_variables,
 };
 use quorate_runtime::hocon::{self, Environment, Value};
+use quorate_runtime::operations::decode_token;
 use quorate_runtime::{Backoff, Secret};
 
 use super::proxy::{MAX_CREDENTIAL_BYTES, Proxy, ProxyVersion};
@@ -135,6 +136,8 @@ pub struct Configuration {
     pub health_check_phrase: Option<String>,
     /// The address of the operations endpoint for health, metrics and log levels, if it is enabled.
     pub operations_address: Option<HostAndPort>,
+    /// The bearer token that the operations endpoint requires for more than a probe's status.
+    pub operations_token: Option<Secret>,
     /// The warnings and notes from loading the configuration, and the effective value of every key.
     pub findings: DecodeSummary,
 }
@@ -284,6 +287,7 @@ impl Configuration {
 /// Decodes `firewall.conf`. Returns `None` only if it has recorded a configuration error.
 fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     check_unsupported_keys(root);
+    root.accept_unprotected(false);
     let mode = root.required::<FirewallMode>(
         "firewallMode",
         "specify SenderReceiver, BridgeInner or FloatOuter",
@@ -353,6 +357,8 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     }
     let operations = root.section("operations");
     let operations_address = operations.parsed::<HostAndPort>("address");
+    let operations_token =
+        decode_token(&operations, operations_address.as_ref().map(|it| it.host.as_str()));
     operations.finish();
     Some(Configuration {
         base_directory: base.to_owned(),
@@ -368,6 +374,7 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
         silenced_ips: root.parsed_list("silencedIPs"),
         health_check_phrase: phrase,
         operations_address,
+        operations_token,
         findings: DecodeSummary::default(),
     })
 }
@@ -386,7 +393,8 @@ impl<'a> Defaults<'a> {
             None => certificates.join(name),
         };
         let password = |key: &str, development: &str| {
-            root.secret(key).unwrap_or_else(|| Secret::new(development))
+            // The defaults open only the stores of a node in development mode.
+            root.store_password(key).unwrap_or_else(|| Secret::new(development))
         };
         let link = LinkFiles {
             key_store: file("sslKeystore", SSL_KEY_STORE),
@@ -417,7 +425,7 @@ impl LinkFiles {
         let trust_store =
             link.required::<String>("trustStoreFile", "specify the link's trust store");
         let secret = |key: &str| {
-            let secret = link.secret(key);
+            let secret = link.store_password(key);
             if secret.is_none() {
                 link.report_problem(key, "is missing; specify the password of the link's store");
             }

@@ -176,7 +176,8 @@ impl NetworkDir {
 }
 
 const DEVELOPMENT: &str = "devMode = true\n";
-const PRODUCTION: &str = "keyStorePassword = \"a secret\", trustStorePassword = \"another one\"\n";
+const PRODUCTION: &str =
+    "keyStorePassword = \"a long secret\", trustStorePassword = \"and another one\"\n";
 
 fn configuration(organisation: &str, port: u16, more: &str) -> String {
     format!(

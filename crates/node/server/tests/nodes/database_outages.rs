@@ -210,7 +210,8 @@ async fn startup_waits_for_server_but_not_for_unknown_database() {
 #[tokio::test(flavor = "multi_thread")]
 async fn notary_waits_while_replication_is_asynchronous() {
     let server = start_server(&["Notary"]);
-    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let production = "devMode = false, keyStorePassword = first-secret, \
+        trustStorePassword = second-secret";
     let spec = node_on("Notary", &[server.port()]).notary();
     let world = TestNetwork::new(vec![spec.with(production)]).await;
     let slot = "SELECT pg_create_physical_replication_slot('standby')";
@@ -232,7 +233,8 @@ async fn notary_waits_while_replication_is_asynchronous() {
 #[ignore = "full tier: waits for the grace period"]
 async fn active_notary_steps_down_when_replication_becomes_asynchronous() {
     let server = start_server(&["Notary"]);
-    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let production = "devMode = false, keyStorePassword = first-secret, \
+        trustStorePassword = second-secret";
     let spec = node_on("Notary", &[server.port()]).notary();
     let world = TestNetwork::new(vec![spec.with(production)]).await;
     let notary = launch_unhealthy(&world, "Notary", "quorate notary init").await;

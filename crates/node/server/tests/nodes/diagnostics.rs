@@ -51,6 +51,7 @@ dataSourceProperties.dataSource.url = "postgres://a:PLANTED%2Furl@127.0.0.1:{por
 dataSourceProperties.connectionTimeout = 100
 telemetry {{ openTelemetryEnabled = true, endpoint = "http://a:3/traces?token=PLANTED" }}
 cryptoServiceName = PKCS11, cryptoServiceConf = hsm.conf
+acceptUnprotected = [rpc-without-tls, clear-text-rpc-password, telemetry-without-tls]
 "#
     );
     let log = r#"first PLANTED"file PLANTED\"file PLANTED-include PLANTED-variable

@@ -81,7 +81,8 @@ impl Cluster {
             false => node_spec(worker).with(&notary),
         }));
         // Outside development mode, a database notary would need `quorate notary init`.
-        let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+        let production = "devMode = false, keyStorePassword = first-secret, \
+            trustStorePassword = second-secret";
         let specs = specs.into_iter().map(|spec| spec.with(production));
         let world = TestNetwork::new(specs.collect()).await;
         let keys = format!("# current\n\n{}\n", *SealingKey::generate().to_text());

@@ -266,7 +266,8 @@ async fn other_validating_worker_returns_a_withheld_spend() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn notary_signs_only_after_one_initialisation() {
-    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let production = "devMode = false, keyStorePassword = first-secret, \
+        trustStorePassword = second-secret";
     let specs = two_parties_and_notary().into_iter();
     let world = TestNetwork::new(specs.map(|spec| spec.with(production)).collect()).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
@@ -288,7 +289,8 @@ async fn notary_signs_only_after_one_initialisation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn notary_refuses_a_database_that_is_bound_to_another_key() {
-    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let production = "devMode = false, keyStorePassword = first-secret, \
+        trustStorePassword = second-secret";
     let spec = node_spec("Notary").notary().on_postgres();
     let world = TestNetwork::new(vec![spec.with(production)]).await;
     let launch = async || launch_unhealthy(&world, "Notary", "quorate notary init").await;

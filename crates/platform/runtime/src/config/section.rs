@@ -18,7 +18,7 @@ use crate::tasks::error_chain;
 /// A value that cannot be decoded is recorded as a problem in the [`Report`], and the getter
 /// behaves as if the key were absent. [`Report::finish`] then returns all problems together.
 pub struct Section<'a> {
-    report: &'a Report,
+    pub(super) report: &'a Report,
     path: String,
     members: Option<&'a Object>,
     origin: Option<Origin>,
@@ -130,6 +130,11 @@ impl<'a> Section<'a> {
         self.report.add_warning(self.origin(key), self.full_key(key), reason);
     }
 
+    /// Records a note about `key` of this section, with the key's source location.
+    pub fn report_note(&self, key: &str, reason: impl Into<String>) {
+        self.report.add_note(self.origin(key), self.full_key(key), reason);
+    }
+
     /// Warns that `key` has no effect, if the key is set. Use this for keys that are accepted only
     /// for compatibility with existing files.
     pub fn warn_ignored(&self, key: &str, explanation: &str) {
@@ -142,8 +147,7 @@ impl<'a> Section<'a> {
     /// existing files contain.
     pub fn note_unneeded(&self, key: &str, explanation: &str) {
         if self.has(key) {
-            let reason = format!("is not needed: {explanation}");
-            self.report.add_note(self.origin(key), self.full_key(key), reason);
+            self.report_note(key, format!("is not needed: {explanation}"));
         }
     }
 

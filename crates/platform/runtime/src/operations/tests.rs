@@ -146,6 +146,29 @@ async fn readyz_accepts_a_healthy_standby_on_request() {
 }
 
 #[tokio::test]
+async fn client_without_the_token_sees_only_the_status() {
+    let endpoint = endpoint().await;
+    endpoint.operations.health.register("database", || async { Err("db.example".into()) });
+    std::fs::write(endpoint.directory.path().join("logspec.token"), TOKEN).unwrap();
+    for token in [TOKEN, "another"] {
+        let listener = Listener::bind("test", "127.0.0.1:0").await.unwrap();
+        let address = listener.address();
+        let router = endpoint.operations.clone().router();
+        let router = require_token(router, Some(&crate::Secret::new(token)));
+        crate::http::serve(listener, &endpoint.tasks, router);
+        for path in ["/healthz", "/readyz?standby=ok"] {
+            let (status, body) = send_request(address, "GET", path, "").await;
+            assert_eq!((status, body.is_empty()), (503, token != TOKEN), "{path}");
+        }
+        for path in ["/metrics", "/healthz/detailed", "/logspec", "/version"] {
+            let (status, _) = send_request(address, "GET", path, "").await;
+            assert_eq!(status == 401, token != TOKEN, "{path}");
+        }
+        assert_eq!(send_request(address, "PUT", "/logspec", r#"{"spec":"info"}"#).await.0, 204);
+    }
+}
+
+#[tokio::test]
 async fn log_levels_are_read_and_changed() {
     let endpoint = endpoint().await;
     assert_eq!(endpoint.get("/logspec").await, (200, json!({"spec": "info"})));

@@ -77,7 +77,7 @@ fn signers_in_an_hsm_are_replaced_revoked_and_retired() {
         write("password", "root-password");
         write(
             "network.conf",
-            "address = \"127.0.0.1:0\"\nkeyStorePassword = password\n\
+            "address = \"127.0.0.1:0\"\nkeyStorePassword = store-password\n\
              cryptoServiceName = PKCS11\ncryptoServiceConf = hsm.conf",
         );
         let run = |line: &str| {

@@ -111,7 +111,8 @@ fn corrupt_database_file_is_not_a_connection_error() {
 #[test]
 fn cash_is_removed_only_explicitly() {
     let base = BaseDirectory::new("");
-    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let production = "devMode = false, keyStorePassword = first-secret, \
+        trustStorePassword = second-secret";
     let migrate = ["database", "execute-migration"];
 
     // A new production database has no cash tables. The node then stops at its development keys.

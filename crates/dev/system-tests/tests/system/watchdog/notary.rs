@@ -12,7 +12,7 @@ fn production_notary_is_initialised_once_and_resumes_on_request() {
             "myLegalName = \"O={organisation}, L=Osaka, C=JP\"\n\
              p2pAddress = \"127.0.0.1:{}\"\n\
              rpcSettings.address = \"127.0.0.1:{}\"\n\
-             keyStorePassword = first, trustStorePassword = second\n\
+             keyStorePassword = first-secret, trustStorePassword = second-secret\n\
              notary.validating = false, database.runMigration = {run_migration}\n",
             free_port(),
             free_port()

@@ -1,5 +1,5 @@
-//! Tests that Corda's example firewall configurations are accepted unchanged and that errors name
-//! the faulty key.
+//! Tests that Corda's example firewall configurations are accepted and that errors name the faulty
+//! key.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn parse(text: &str) -> Result<Configuration, ConfigurationError> {
     Configuration::parse(text, FILE_NAME, Path::new("/base"), &options)
 }
 
-/// The example configurations from Corda's firewall documentation, with only the names changed.
+/// The example configurations from Corda's firewall documentation, with other names and passwords.
 const FLOAT: &str = r#"
 firewallMode = FloatOuter
 inboundConfig {
@@ -18,8 +18,8 @@ floatOuterConfig {
     floatAddress = "dmzinternal1:12005"
     expectedCertificateSubject = "CN=bridge,O=Tunnel,L=London,C=GB"
     tunnelSSLConfiguration {
-        keyStorePassword = "floatpass"
-        trustStorePassword = "trustpass"
+        keyStorePassword = "float-password"
+        trustStorePassword = "trust-password"
         sslKeystore = "./floatcerts/float.jks"
         trustStoreFile = "./floatcerts/trust.jks"
     }
@@ -47,8 +47,8 @@ bridgeInnerConfig {
     floatAddresses = ["dmzinternal1:12005", "dmzinternal2:12005"]
     expectedCertificateSubject = "CN=float,O=Tunnel,L=London,C=GB"
     tunnelSSLConfiguration {
-        keyStorePassword = "bridgepass"
-        trustStorePassword = "trustpass"
+        keyStorePassword = "bridge-password"
+        trustStorePassword = "trust-password"
         sslKeystore = "./bridgecerts/bridge.jks"
         trustStoreFile = "./bridgecerts/trust.jks"
     }
@@ -89,11 +89,12 @@ fn corda_examples_are_accepted() {
     let notes = &bridge.findings.notes;
     assert_eq!(notes.len(), 2, "{notes:?}");
     let description = bridge.describe();
-    for secret in ["bridgepass", "artemisStorePass", "\"password\""] {
+    for secret in ["bridge-password", "artemisStorePass", "\"password\""] {
         assert!(!description.contains(secret), "{description}");
     }
 
-    let login = "outboundConfig.externalBroker { userName = u, password = hunter2 }";
+    let login = "outboundConfig.externalBroker { userName = u, password = hunter2 }\n\
+                 acceptUnprotected = [broker-without-tls]";
     let on_broker = parse(&format!("{BRIDGE}{login}")).unwrap();
     assert!(!on_broker.describe().contains("hunter2"));
     let outbound = on_broker.outbound.unwrap();
@@ -140,6 +141,22 @@ fn errors_name_the_key_and_remedy() {
             "SenderReceiver, BridgeInner, FloatOuter",
         ),
         (String::new(), "firewallMode", "is missing"),
+        (format!("{BOTH}keyStorePassword = a"), "keyStorePassword", "weak-store-password"),
+        (
+            format!("{FLOAT}floatOuterConfig.tunnelSSLConfiguration.keyStorePassword = a"),
+            "floatOuterConfig.tunnelSSLConfiguration.keyStorePassword",
+            "weak-store-password",
+        ),
+        (
+            format!("{FLOAT}operations.address = \"[::]:1\""),
+            "operations.address",
+            "open-operations-port",
+        ),
+        (
+            format!("{BOTH}outboundConfig.externalBroker {{ userName = u, password = p }}"),
+            "outboundConfig.externalBroker",
+            "broker-without-tls",
+        ),
         (
             "firewallMode = FloatOuter".to_owned(),
             "inboundConfig",
@@ -216,8 +233,9 @@ fn deployment_examples_load_without_warnings() {
         ("FLOAT1", "10.0.0.1"),
         ("NODE2", "10.0.0.2"),
         ("FLOAT2", "10.0.0.2"),
-        ("LINK_PASSWORD", "secret"),
-        ("LINK_TRUST_PASSWORD", "secret"),
+        ("LINK_PASSWORD", "link-password"),
+        ("LINK_TRUST_PASSWORD", "link-password"),
+        ("OPERATIONS_TOKEN", "0123456789abcdef0123456789abcdef"),
     ]);
     let options = LoadOptions { environment, ..LoadOptions::default() };
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/firewall");

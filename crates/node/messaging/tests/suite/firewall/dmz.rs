@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::support::{NOW, Party, free_address, name};
 
-const PASSWORD: &str = "linkpass";
+const PASSWORD: &str = "link-password";
 
 /// The DMZ of one organisation: the keys and files for its floats and bridges.
 pub(crate) struct Dmz {
