@@ -3,6 +3,7 @@
 import json
 import re
 import unittest
+import urllib.request
 from pathlib import Path
 
 import cluster
@@ -12,6 +13,8 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 CHART = DEPLOY / "helm/quorate"
 # It has characters that are special in HOCON.
 PASSWORD = '[pass"${word}#'
+TRUST_PASSWORD = "trust-password"
+TOKEN = "0123456789abcdef" * 2
 MODES = ["hot-cold", "hot-warm", "hot-hot"]
 servers = []
 
@@ -34,7 +37,7 @@ def identity(release):
     return f"""
         myLegalName = "{legal_name(release)}"
         p2pAddress = "{release}:10002"
-        trustStorePassword = trust
+        trustStorePassword = {TRUST_PASSWORD}
     """
 
 
@@ -56,12 +59,20 @@ def setUpModule():
     (WORK / "password").write_text(PASSWORD)
     for mode in MODES:
         write_config(f"network/{mode}_node.conf", identity(mode))
+    hosts = ",".join(f"DNS:{name}" for name in ["services", *(f"{mode}-rpc" for mode in MODES)])
     run(f"""
+        new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        $new -subj /CN=ca -keyout ca.key -out ca.crt
+        $new -subj /CN=server -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key \
+            -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{HOST},{hosts}
+
         PATH=$PATH:$(ls -d /usr/lib/postgresql/*/bin | tail -1)
         install -d -o postgres postgres /run/postgresql
         runuser -u postgres -- initdb --username owner --pwfile password postgres
-        echo host all all all password >>postgres/pg_hba.conf
-        runuser -u postgres -- pg_ctl start -D postgres -l postgres/log -o '-h {HOST}'
+        echo hostssl all all all password >>postgres/pg_hba.conf
+        install -o postgres -m 0600 tls.key postgres/server.key
+        cp tls.crt postgres/server.crt
+        runuser -u postgres -- pg_ctl start -D postgres -l postgres/log -o '-l -h {HOST}'
 
         quorate notary cluster generate --dir network --hosts notary-1,notary-2,notary-3
         quorate network bootstrap --dir network
@@ -74,8 +85,14 @@ def setUpModule():
     sql("ALTER DEFAULT PRIVILEGES GRANT USAGE, SELECT ON SEQUENCES TO server")
     for user in ["owner", "server"]:
         create("secrets", user, {"username": user.encode(), "password": PASSWORD.encode()})
-    passwords = {"key-store-password": PASSWORD.encode(), "trust-store-password": b"trust"}
-    create("secrets", "passwords", passwords)
+    passwords = {
+        "key-store-password": PASSWORD,
+        "trust-store-password": TRUST_PASSWORD,
+        "rpc-password-hash": run("quorate keys hash-password --password-file password").strip(),
+        "token": TOKEN,
+    }
+    create("secrets", "passwords", {key: text.encode() for key, text in passwords.items()})
+    create("secrets", "tls", files("tls.*", "ca.crt"))
     public = files("network/hot-hot/network-*", "network/hot-hot/additional-node-infos/*")
     create("configmaps", "network", public)
 
@@ -88,6 +105,7 @@ def helm(release, values, *arguments):
     """Installs a release, or changes the given values."""
     command = ["helm", "upgrade", "--install", "--reuse-values", release, CHART, "-f", "-"]
     common = "image.repository=quorate,serviceMonitor.enabled=true,minReadySeconds=1"
+    common += ",operations.secret=passwords"
     return run([*command, "--set", common, *arguments], input=json.dumps(values))
 
 
@@ -96,13 +114,18 @@ def keys_and_database(release, directory):
     create("secrets", release, files(f"{directory}/certificates/*.json"))
     return {
         "keys": {"secret": release, "passwordSecret": "passwords"},
-        "database": {"url": f"jdbc:postgresql://{HOST}/{release}", "secret": "server"},
+        "tls": {"secret": "tls"},
+        "database": {
+            "url": f"jdbc:postgresql://{HOST}/{release}",
+            "secret": "server",
+            "caSecret": "tls",
+        },
         "migration": {"databaseSecret": "owner"},
     }
 
 
 def node_values(release, mode, directory):
-    password = {"secretKeyRef": {"name": "passwords", "key": "key-store-password"}}
+    password = {"secretKeyRef": {"name": "passwords", "key": "rpc-password-hash"}}
     return keys_and_database(release, directory) | {
         "node": {"legalName": legal_name(release), "p2pAddress": f"{release}:10002", "mode": mode},
         "network": {"configMap": "network"},
@@ -112,7 +135,8 @@ def node_values(release, mode, directory):
 
 
 def shell(release, command):
-    return run(f"quorate shell -a {release}-rpc:10003 -u test --password-file password '{command}'")
+    login = "--tls-trust ca.crt -u test --password-file password"
+    return run(f"quorate shell -a {release}-rpc:10003 {login} '{command}'")
 
 
 def members(workload):
@@ -154,6 +178,10 @@ def scrape(workload):
     selector = ",".join(map("=".join, monitor["selector"]["matchLabels"].items()))
     [service] = api(f"{CORE}/services?labelSelector={selector}")["items"]
     [endpoint] = monitor["endpoints"]
+    headers = {}
+    if secret := endpoint.get("authorization", {}).get("credentials"):
+        token = cluster.read("secrets", secret["name"])[secret["key"]]
+        headers["Authorization"] = f"Bearer {token.decode()}"
     for ip, port in cluster.endpoints(service["metadata"]["name"], endpoint["port"]):
         labels = {
             "__meta_kubernetes_namespace": "default",
@@ -164,7 +192,8 @@ def scrape(workload):
             sources = [labels[name] for name in rule.get("sourceLabels", [])]
             joined = rule.get("separator", ";").join(sources)
             labels[rule["targetLabel"]] = rule.get("replacement", joined)
-        yield labels["job"], labels["quorate"], get(f"http://{ip}:{port}/metrics")
+        request = urllib.request.Request(f"http://{ip}:{port}/metrics", headers=headers)
+        yield labels["job"], labels["quorate"], get(request)
 
 
 class Chart(unittest.TestCase):
@@ -178,6 +207,9 @@ class Chart(unittest.TestCase):
     def check_targets(self, workload, jobs, label):
         found = [target[:2] for target in scrape(workload)]
         self.assertCountEqual(found, [(f"default/{job}", label) for job in jobs])
+        if label != "orderer":
+            with self.assertRaisesRegex(OSError, "401"):
+                get(f"http://{members(workload)[0].ip}:10006/metrics")
 
     def check_upgrade(self, release, values, *workloads):
         """Checks that an upgrade replaces all pods of each workload, and only one at a time."""
@@ -235,7 +267,7 @@ class Chart(unittest.TestCase):
         until(lambda: shell(mode, "run nodeInfo"))
         # No connection may go to a standby.
         for _ in range(10):
-            get(f"http://{mode}-rpc:10004/")
+            get(f"https://{mode}-rpc:10004/")
         self.check_targets(workload, [workload] * 2, "node")
         active = sum("\nquorate_ready 1" in metrics for _, _, metrics in scrape(workload))
         self.assertEqual(active, 2 if mode == "hot-hot" else 1)
@@ -311,7 +343,7 @@ class Chart(unittest.TestCase):
         until(lambda: pods["notary-worker-1"].exec("quorate node ping --notary"))
 
     def test_network_services(self):
-        write_config("services/network.conf", 'address = "0.0.0.0:10000"')
+        write_config("services/network.conf", 'address = "127.0.0.1:10000"')
         run("""
             quorate network root create --dir root --password-file password \
                 --name "CN=Root CA, O=Operator, L=Oslo, C=NO"
@@ -323,15 +355,18 @@ class Chart(unittest.TestCase):
         helm("services", values | {"config": "pollingInterval = 1s"}, "--wait")
         self.check_targets("services-network", ["services-network"] * 2, "network")
 
-        url = "http://services:10000"
-        write_config("member/node.conf", f'{identity("member")}compatibilityZoneURL = "{url}"')
+        url = "https://services:10000"
+        services = f'networkServices {{ doormanURL = "{url}", networkMapURL = "{url}" }}'
+        trust = "networkServices.caCertificatesPath"
+        write_config("member/node.conf", f'{identity("member")}{services}, {trust} = ../ca.crt')
         register = "quorate node -b member initial-registration -t root/network-root.pem"
         run(f"{register} --no-wait || [ $? = 3 ]")
         operator = members("services-network")[0]
         operator.exec(f"quorate network requests approve '{legal_name('member')}'")
         run(register)
         operator.exec("quorate network parameters set")
-        helm("member", node_values("member", "hot-hot", "member") | {"network": {"url": url}})
+        values = node_values("member", "hot-hot", "member") | {"network": {"url": url}}
+        helm("member", values | {"config": f"{trust} = /tls/ca.crt"})
         await_healthy("member-node", 2)
 
         self.check_upgrade("services", {"config": "pollingInterval = 2s"}, "services-network")
@@ -351,6 +386,8 @@ class Chart(unittest.TestCase):
             ("node.mode=hot", "must be one of"),
             ("node.replica=3", "'replica' not allowed"),
             ("keys.secret=", "set keys.secret"),
+            ("tls.secret=", "set tls.secret"),
+            ("operations.secret=", "set operations.secret"),
             ("network.url=http://services", "exactly one of"),
             ("database.url=jdbc:postgresql://db/a?password=b", "contains credentials"),
         ]:

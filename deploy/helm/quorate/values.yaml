@@ -51,10 +51,21 @@ keys:
   # A Secret with key-store-password and, for a node, trust-store-password.
   passwordSecret: ""
 
+tls:
+  # Required for a node and the network services. A Secret with tls.crt and tls.key, for RPC and the
+  # web console, or for the doorman and the network map.
+  secret: ""
+
+operations:
+  # Required. A Secret with `token`: at least 32 characters that Prometheus sends to read metrics.
+  secret: ""
+
 # Required for a node and the network services.
 database:
   # jdbc:postgresql://host:5432/database, without the password.
   url: ""
+  # A Secret with the ca.crt of the database's certificate. The default is the system's CAs.
+  caSecret: ""
   # A Secret with `username` and `password`.
   secret: ""
 

@@ -4,6 +4,9 @@
 {{- $url := required "set database.url" .Values.database.url }}
 {{- if regexMatch "(?i)password=|//[^/]*@" $url }}
 {{- fail "database.url contains credentials; move them to the Secret that database.secret names" }}
+{{- end }}
+{{- if .Values.database.caSecret }}
+{{- $url = printf "%s%ssslrootcert=/database/ca.crt" $url (contains "?" $url | ternary "&" "?") }}
 {{- end -}}
 dataSourceProperties.dataSource {
   url = {{ toRawJson $url }}
@@ -12,9 +15,18 @@ dataSourceProperties.dataSource {
 }
 {{- end }}
 
+{{/* It is empty if the operator does without a certificate, which the server then checks. */}}
+{{- define "quorate.config.ssl" -}}
+{{- if .Values.tls.secret -}}
+ssl { certificatePath = /tls/tls.crt, keyPath = /tls/tls.key }
+{{- else if not (contains "-without-tls" .Values.config) }}
+{{- fail "set tls.secret" }}
+{{- end }}
+{{- end }}
+
 {{- define "quorate.config.member" -}}
 logging.maxAuditFileSize = 5MiB
-operations.address = "0.0.0.0:10006"
+operations { address = "0.0.0.0:10006", token = ${OPERATIONS_TOKEN} }
 {{- with .Values.network }}
 {{- if eq (empty .url) (empty .configMap) }}
 {{- fail "set exactly one of network.url and network.configMap" }}
@@ -32,6 +44,9 @@ p2pAddress = {{ required "set node.p2pAddress" .Values.node.p2pAddress | toRawJs
 messagingServerAddress = "0.0.0.0:10002"
 rpcSettings.address = "0.0.0.0:10003"
 webAddress = "0.0.0.0:10004"
+{{- with include "quorate.config.ssl" . }}
+rpcSettings { useSsl = true, {{ . }} }
+{{- end }}
 {{- if ne .Values.node.mode "hot-hot" }}
 # Pods have no fixed addresses. A NetworkPolicy admits only the proxies to these two ports.
 rpcSettings.trustedProxies = [ "0.0.0.0/0", "::/0" ]
@@ -56,7 +71,8 @@ notary.maxDepositSize = {{ div (mul $bytes 3) 4 }}
 
 {{- define "quorate.config.network" -}}
 address = "0.0.0.0:10000"
-operations.address = "0.0.0.0:10006"
+{{ include "quorate.config.ssl" . }}
+operations { address = "0.0.0.0:10006", token = ${OPERATIONS_TOKEN} }
 keyStorePassword = ${KEY_STORE_PASSWORD}
 {{ include "quorate.config.database" . }}
 {{ .Values.config }}

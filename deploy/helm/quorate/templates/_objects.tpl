@@ -76,6 +76,10 @@ spec:
   endpoints:
     - port: operations
       interval: {{ $values.serviceMonitor.interval }}
+      {{- if .config }}
+      authorization:
+        credentials: { name: {{ quote $values.operations.secret }}, key: token }
+      {{- end }}
       relabelings:
         - { targetLabel: quorate, replacement: {{ .monitor }} }
         - { targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name] }

@@ -116,6 +116,10 @@ terminationMessagePolicy: FallbackToLogsOnError
 env:
   - name: POD_NAME
     valueFrom: { fieldRef: { fieldPath: metadata.name } }
+  {{- if .config }}
+  - name: OPERATIONS_TOKEN
+    valueFrom: { secretKeyRef: { name: {{ required "set operations.secret" $values.operations.secret | quote }}, key: token } }
+  {{- end }}
   {{- if ne $values.component "notary-cluster" }}
   {{- $database := required "set database.secret" $values.database.secret }}
   {{- if eq .name "migration" }}
@@ -150,6 +154,12 @@ volumeMounts:
   {{- end }}
   {{- if has .name (list "node" "network") }}
   - { name: keys, mountPath: /node/certificates, readOnly: true }
+  {{- if $values.tls.secret }}
+  - { name: tls, mountPath: /tls, readOnly: true }
+  {{- end }}
+  {{- end }}
+  {{- if $values.database.caSecret }}
+  - { name: database, mountPath: /database, readOnly: true }
   {{- end }}
   {{- if and $values.network.configMap (has .name (list "node" "worker")) }}
   - { name: network, mountPath: /node/additional-node-infos, readOnly: true }
@@ -186,6 +196,13 @@ volumeMounts:
       secret:
         secretName: {{ required "set keys.secret" $values.keys.secret | quote }}
         defaultMode: 0440
+    {{- with $values.tls.secret }}
+    - { name: tls, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
+    {{- end }}
+    {{- end }}
+    {{- with $values.database.caSecret }}
+    - name: database
+      secret: { secretName: {{ quote . }}, items: [{ key: ca.crt, path: ca.crt }] }
     {{- end }}
     {{- if and $values.network.configMap (has .name (list "node" "worker")) }}
     - { name: network, configMap: { name: {{ quote $values.network.configMap }} } }
