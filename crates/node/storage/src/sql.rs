@@ -27,7 +27,7 @@ use quorate_flow::PartitionSet;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{
-    Arguments, AssertSqlSafe, Column as _, Connection as _, Executor, Postgres, Row as _,
+    Arguments, AssertSqlSafe, Column as _, Executor, Postgres, Row as _,
     SqlSafeStr, SqlStr, Sqlite, TypeInfo as _, ValueRef as _,
 };
 
@@ -535,13 +535,9 @@ impl Connection {
 
     /// Closes a connection that may still be inside a transaction, without returning it to a pool.
     pub(crate) async fn discard(self) {
-        // The connection is being discarded, so an error from closing it does not matter.
         match self {
-            Self::Postgres(handle) => {
-                if let Some(connection) = handle.detach() {
-                    let _ = connection.close_hard().await;
-                }
-            }
+            // Not `close_hard`: over TLS, it first waits for data that an idle server never sends.
+            Self::Postgres(handle) => drop(handle.detach()),
             Self::Sqlite(_) => self.close().await,
         }
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Engine, Store, migrate};
@@ -69,6 +70,12 @@ async fn client_certificate_authenticates() {
     let with = |name: &str| format!("{url}&sslcert={dir}/{name}.crt&sslkey={dir}/{name}.key");
     let store = Store::connect(with(USER).parse().unwrap(), Vec::new()).await.unwrap();
     migrate::execute(&store).await.unwrap();
+    // A dump discards its connection, and the store closes the others. Neither may hang over TLS.
+    let dump_and_close = async {
+        store.dump(&mut Vec::new(), |_, _| ()).await.unwrap();
+        store.close().await;
+    };
+    tokio::time::timeout(Duration::from_secs(30), dump_and_close).await.unwrap();
     for (url, expected) in [
         (url.clone(), "requires a valid client certificate"),
         (with("server"), "certificate authentication failed"),
