@@ -40,6 +40,8 @@ pub const EXIT: &str = "cash.Exit";
 /// The prefix of this contract's command kinds. A transaction may also contain commands of other
 /// contracts.
 const COMMAND_PREFIX: &str = "cash.";
+/// The prefix of the command kinds of the application's other contract.
+pub(crate) const IOU_COMMAND_PREFIX: &str = "cash.IOU.";
 
 /// The name of the cash table's schema, by which vault queries for coin selection refer to it.
 pub(crate) const SCHEMA: &str = "cash";
@@ -345,6 +347,7 @@ impl CashCommands {
                 }
                 MOVE if command.data.is_empty() => found.moves.replace(signers).is_some(),
                 MOVE => return Err(ContractViolation::new("a cash.Move must have no data")),
+                other if other.starts_with(IOU_COMMAND_PREFIX) => false,
                 other => {
                     return Err(ContractViolation::new(format!(
                         "{other} is not a command of the cash contract"

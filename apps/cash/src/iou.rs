@@ -24,16 +24,14 @@ use quorate_ledger::{
 use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, AmountError, Currency};
-use crate::cash::{Cash, check_state_types};
+use crate::cash::{Cash, IOU_COMMAND_PREFIX, check_state_types};
 
 /// The kind of command that creates an IOU. Like all IOU commands, its data is an [`IouData`].
-pub const ISSUE: &str = "iou.Issue";
+pub const ISSUE: &str = "cash.IOU.Issue";
 /// The kind of command that transfers an IOU to another lender.
-pub const TRANSFER: &str = "iou.Transfer";
+pub const TRANSFER: &str = "cash.IOU.Transfer";
 /// The kind of command that settles an IOU in part or in full.
-pub const SETTLE: &str = "iou.Settle";
-/// The prefix of this contract's command kinds.
-const COMMAND_PREFIX: &str = "iou.";
+pub const SETTLE: &str = "cash.IOU.Settle";
 
 /// The name of the IOU table's schema, by which vault queries that look up an IOU refer to it.
 pub(crate) const SCHEMA: &str = "cash_iou";
@@ -189,7 +187,7 @@ impl Contract for IouContract {
         let mut before = by_id(tx.inputs_of()?)?;
         let mut after = by_id(tx.outputs_of()?)?;
         let mut settled = SettlementTotals::default();
-        for command in tx.commands_starting_with(COMMAND_PREFIX) {
+        for command in tx.commands_starting_with(IOU_COMMAND_PREFIX) {
             let IouData::V1 { id } = command.read()?;
             // Remove the states, so that a second command cannot cover them.
             let change = (before.remove(&id), after.remove(&id));
@@ -216,7 +214,7 @@ impl Contract for IouContract {
         }
         if let Some(id) = before.keys().chain(after.keys()).next() {
             return Err(ContractViolation::new(format!(
-                "no command covers IOU {id}: add an iou.Issue, iou.Transfer or iou.Settle"
+                "no command covers IOU {id}: add a cash.IOU.Issue, cash.IOU.Transfer or cash.IOU.Settle"
             )));
         }
         settled.verify(tx)

@@ -383,7 +383,7 @@ fn iou_transfer_rules() {
     let two_commands = change_to(&to_carol).command(transfer()).command(transfer());
     two_commands.assert_rejected("does not match its states");
     let unknown_command =
-        change_to(&to_carol).command(Command { kind: "iou.Sell".to_owned(), ..transfer() });
+        change_to(&to_carol).command(Command { kind: "cash.IOU.Sell".to_owned(), ..transfer() });
     unknown_command.assert_rejected("not a command of the IOU contract");
 }
 
