@@ -469,7 +469,7 @@ pub(crate) async fn build_and_sign(
     let builder = builder.submitter(ctx.me().owning_key);
     let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
     ctx.progress("Signing the transaction.");
-    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(failed)
 }
 

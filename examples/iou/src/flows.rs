@@ -221,7 +221,7 @@ async fn publish(ctx: &Context, builder: TransactionBuilder, iou: &Iou) -> Resul
 async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
     let builder = builder.submitter(ctx.me().owning_key);
     let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
-    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(failed)
 }
 

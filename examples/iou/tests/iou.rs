@@ -238,7 +238,7 @@ impl Flow for Propose {
             .add_command(Command::new(ISSUE, self.0.participants()));
         let builder = builder.submitter(ctx.me().owning_key);
         let wire = builder.build(ctx.entropy().await?).unwrap();
-        let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+        let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures).unwrap();
         let session = ctx.session_for(&party("Bob").name, Issue::NAME).await?;
         collect_signatures(&ctx, &signed, &[session]).await?;

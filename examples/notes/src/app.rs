@@ -85,7 +85,7 @@ impl Flow for Write {
             .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
-        let signatures = ctx.sign(wire.id(), note.participants()).await?;
+        let signatures = ctx.sign(&wire, note.participants()).await?;
         let signed = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         Ok(finalise(&ctx, &signed, &[]).await?.id())

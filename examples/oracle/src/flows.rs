@@ -70,7 +70,7 @@ impl Flow for Convert {
         };
         let tear_off = FilteredTransaction::build(&wire, is_shown).map_err(failed)?;
         let mut signatures: Vec<TransactionSignature> = session.send_and_receive(&tear_off).await?;
-        signatures.extend(ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?);
+        signatures.extend(ctx.sign(&wire, vec![ctx.me().owning_key]).await?);
         let signed = SignedTransaction::new(wire, signatures).map_err(failed)?;
         finalise(&ctx, &signed, &[]).await?;
         Ok(conversion)
@@ -120,7 +120,7 @@ impl Responder for Attest {
         if [notary, tear_off.submitter()].contains(&Some(&key)) {
             return Err(failed("the oracle cannot be the notary or the submitter"));
         }
-        let signatures = ctx.sign(tear_off.id(), vec![key]).await?;
+        let signatures = ctx.sign_tear_off(&tear_off, vec![key]).await?;
         session.send(&signatures).await
     }
 }

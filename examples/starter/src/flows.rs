@@ -146,6 +146,6 @@ async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransa
         .submitter(ctx.me().owning_key)
         .build(ctx.entropy().await?)
         .map_err(|error| FlowError::failed(error.to_string()))?;
-    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(|error| FlowError::failed(error.to_string()))
 }

@@ -219,6 +219,7 @@ static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
         revoked: Vec::new(),
         providers: BTreeMap::new(),
         app_settings: BTreeMap::new(),
+        grants: BTreeMap::new(),
         flow_timeout: Default::default(),
         backchain_limits: Default::default(),
         notaries: vec![NotaryInfo { identity: party("Other"), validating: false }],

@@ -140,7 +140,7 @@ impl Flow for Make {
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
 
-        let mine = ctx.sign(wire.id(), vec![maker.owning_key]).await?;
+        let mine = ctx.sign(&wire, vec![maker.owning_key]).await?;
         let signed = SignedTransaction::new(wire, mine)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let sessions = [ctx.session(&self.receiver).await?];
@@ -198,7 +198,7 @@ impl Flow for Keep {
             .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
-        let signed = SignedTransaction::new(wire.clone(), ctx.sign(wire.id(), vec![me]).await?)
+        let signed = SignedTransaction::new(wire.clone(), ctx.sign(&wire, vec![me]).await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let maker = ctx.session(&promise.maker.name).await?;
         let signed = finalise(&ctx, &signed, &[maker]).await?;

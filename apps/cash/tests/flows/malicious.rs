@@ -73,7 +73,7 @@ impl Contract for AnythingGoes {
 async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
     let builder = builder.submitter(ctx.me().owning_key);
     let wire = builder.build(ctx.entropy().await?).unwrap();
-    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     Ok(SignedTransaction::new(wire, signatures).unwrap())
 }
 

@@ -159,7 +159,7 @@ impl Flow for Set {
             .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
-        let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;
+        let signatures = ctx.sign(&wire, vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let mut sessions = Vec::new();

@@ -102,7 +102,7 @@ impl Flow for SendInvoice {
             .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
-        let signatures = ctx.sign(wire.id(), signers).await?;
+        let signatures = ctx.sign(&wire, signers).await?;
         let signed = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let session = ctx.session(&self.customer).await?;

@@ -71,7 +71,7 @@ impl Flow for SpendAgain {
             builder = builder.parameters(hash);
         }
         let wire = builder.build(ctx.entropy().await?).map_err(|error| failed(&error))?;
-        let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;
+        let signatures = ctx.sign(&wire, vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures).map_err(|error| failed(&error))?;
         notarise(&ctx, &signed).await?;
         Ok(signed.id())

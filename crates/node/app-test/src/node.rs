@@ -204,6 +204,7 @@ impl MockNode {
                 max_message_size: MAX_MESSAGE_BYTES,
                 contracts: BTreeMap::new(),
                 app_settings: BTreeMap::new(),
+                grants: BTreeMap::new(),
             }),
             store: Store::default(),
             process: None,

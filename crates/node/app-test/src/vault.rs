@@ -8,6 +8,7 @@ mod queries;
 use std::collections::BTreeMap;
 
 use quorate_flow::FlowId;
+use quorate_ledger::contract_policy::app_of;
 use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN};
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::schema::{ColumnKind, ColumnValue, MappedSchema, TableDescription};
@@ -170,6 +171,7 @@ impl Entry {
             Criteria::StateTypes(types) => types.contains(&state.state_type),
             Criteria::Refs(refs) => refs.contains(&self.state.reference),
             Criteria::Contracts(names) => names.contains(&state.contract.name),
+            Criteria::Apps(apps) => apps.iter().any(|it| it == app_of(&state.contract.name)),
             Criteria::ContractCodes(codes) => codes.contains(&state.contract.code),
             Criteria::Notaries(names) => names.contains(&state.notary.name),
             Criteria::Participants(keys) => keys.iter().any(|it| state.participants.contains(it)),

@@ -132,6 +132,20 @@ fn application_settings_come_from_one_file_or_section() {
 }
 
 #[test]
+fn grants_and_signers_name_applications() {
+    let valid = parse_valid(&minimal_with("cordapps.grants.deeds { sign = [cash] }"));
+    let expected = quorate_flow::Grants { sign: ["cash".to_owned()].into(), ..Default::default() };
+    assert_eq!(valid.cordapps.grants["deeds"], expected);
+    for (key, value, reason) in [
+        ("cordapps.grants.deeds.read", "[cash.Cash]", "cannot be granted"),
+        ("cordapps.grants.deeds.sign", "[quorate]", "cannot be granted"),
+        ("cordapps.signers.Deeds", "[]", "no package can have this name"),
+    ] {
+        assert_rejected(&format!("{key} = {value}"), key, reason);
+    }
+}
+
+#[test]
 fn http_endpoints_protect_credentials() {
     let endpoint = |extra| format!("httpEndpoints.a.b {{ url = \"https://host/v1\", {extra} }}");
     let valid = parse_valid(&minimal_with(&endpoint("secretHeaders.Cookie = hunter2")));

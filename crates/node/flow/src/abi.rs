@@ -13,7 +13,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Criteria, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, SignedTransaction, StateRef, TransactionState, TxId, WireTransaction,
+    AttachmentId, FilteredTransaction, SignedTransaction, StateRef, TransactionState, TxId,
+    WireTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -150,7 +151,7 @@ pub enum Call {
     /// `Context::record`.
     Record(Vec<SignedTransaction>, StatesToRecord, Finality),
     /// `Context::sign`.
-    Sign(TxId, Vec<PublicKey>),
+    Sign(Box<WireTransaction>, Vec<PublicKey>),
     /// `Context::verify_with`.
     Verify(SignedTransaction, Vec<SignedTransaction>, SignaturePolicy),
     /// `Context::missing_transactions`.
@@ -198,6 +199,8 @@ pub enum Call {
     ReceiveIdentities(SessionHandle),
     /// Runs the standard flow with this name and these JSON arguments. Returns JSON.
     StandardFlow(String, Json<serde_json::Value>),
+    /// `Context::sign_tear_off`.
+    SignTearOff(FilteredTransaction, Vec<PublicKey>),
 }
 
 /// Refers to one of the flow's own sessions. A module never sees a session ID.

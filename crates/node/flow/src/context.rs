@@ -3,15 +3,18 @@
 //! This module only builds requests and decodes their replies. The flow's [`SharedState`] performs
 //! or replays each request.
 
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest,
-    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
-    TransactionSignature, TxId,
+    Attachment, AttachmentId, ContractRef, FilteredTransaction, NotarisationMessage,
+    NotarisationRequest, NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef,
+    StateRef, Timestamp, TransactionSignature, TxId, WireTransaction,
 };
 
 use crate::availability::Backoff;
@@ -36,6 +39,7 @@ macro_rules! expect_reply {
     };
 }
 
+mod apps;
 pub(crate) mod deposits;
 mod owners;
 mod stages;
@@ -64,7 +68,22 @@ pub struct Session {
     /// When every receive times out, however many messages the peer has sent until then.
     deadline: Option<Timestamp>,
     is_informed: bool,
+    /// The sandbox's check of each transaction that the peer offers.
+    screen: Option<Screen>,
 }
+
+/// A transaction that a peer has offered and that is not verified yet.
+pub struct Offer {
+    /// The transaction.
+    pub transaction: SignedTransaction,
+    /// The applications of its inputs.
+    pub input_apps: BTreeSet<String>,
+    /// The applications of its reference states.
+    pub reference_apps: BTreeSet<String>,
+}
+
+pub(crate) type Screen = Arc<dyn Fn(Offer) -> Screening + Send + Sync>;
+type Screening = Pin<Box<dyn Future<Output = Result<(), FlowError>> + Send>>;
 
 /// The state that lets a session fail over between the nodes of a service, such as a notary.
 #[derive(Clone)]
@@ -266,8 +285,26 @@ impl Context {
         self.state.lock().record_deliveries(deliveries);
     }
 
-    /// Signs the transaction `id` with each key in `by`. This node must hold all of the keys.
+    /// Signs a transaction with each key in `by`. This node must hold all of the keys.
     pub async fn sign(
+        &self,
+        transaction: &WireTransaction,
+        by: Vec<PublicKey>,
+    ) -> Result<Vec<TransactionSignature>, FlowError> {
+        self.sign_id(transaction.id(), by).await
+    }
+
+    /// Like [`Self::sign`], for a transaction of which this node sees only a part. The signatures
+    /// cover the hidden parts too. A package needs the operator's grant `signTearOffs`.
+    pub async fn sign_tear_off(
+        &self,
+        tear_off: &FilteredTransaction,
+        by: Vec<PublicKey>,
+    ) -> Result<Vec<TransactionSignature>, FlowError> {
+        self.sign_id(tear_off.id(), by).await
+    }
+
+    async fn sign_id(
         &self,
         id: TxId,
         by: Vec<PublicKey>,
@@ -501,6 +538,7 @@ impl Context {
             timeout: None,
             deadline: None,
             is_informed: false,
+            screen: None,
         }
     }
 
@@ -606,6 +644,10 @@ impl Session {
     #[must_use]
     pub fn informed(&self) -> Self {
         Self { is_informed: true, ..self.clone() }
+    }
+
+    pub(crate) fn screen(&self) -> Option<&Screen> {
+        self.screen.as_ref()
     }
 
     pub(crate) fn is_informed(&self) -> bool {

@@ -414,6 +414,8 @@ pub(crate) enum Request {
     Contract(String),
     /// Looks up the settings of the named application.
     Settings(String),
+    /// Looks up the grants of the named application.
+    Grants(String),
     /// Starts a sequence of operations that has one journal entry.
     Round,
     Host(HostRequest),
@@ -442,6 +444,7 @@ impl Request {
             Self::Parameters => "parameters",
             Self::Contract(_) => "contract",
             Self::Settings(_) => "settings",
+            Self::Grants(_) => "grants",
             Self::Round => "round",
             Self::Host(request) => request.kind(),
         }
@@ -492,7 +495,9 @@ impl Request {
             }
             Self::Party(name) => fingerprint.text(name),
             Self::PartyOfKey(key) => fingerprint.text(key),
-            Self::Contract(name) | Self::Settings(name) => fingerprint.text(name),
+            Self::Contract(name) | Self::Settings(name) | Self::Grants(name) => {
+                fingerprint.text(name)
+            }
             Self::Host(request) => request.fingerprint(&mut fingerprint),
         };
         fingerprint.finish()

@@ -95,7 +95,7 @@ pub use {
         FlowStatus, InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit,
         TimelineEvent, TimelineKind,
     },
-    context::supervisor::Supervisor,
+    context::{Offer, supervisor::Supervisor},
     header::{API_VERSION, pinned_package},
     in_doubt::{Commitments, UnknownOutcome},
     journal::{ENTRY_VERSION, HostRequest, LockQuery, Reply, describe_entry},
@@ -104,7 +104,7 @@ pub use {
         StoredHeader, TransientFailure,
     },
     message::{Envelope, MessageError, Owner, SessionMessage},
-    network::{FlowTimeout, NetworkView},
+    network::{FlowTimeout, Grants, NetworkView},
     received_signatures::ReceivedSignatures,
     trace::{FlowTrace, TraceContext, TraceContextError},
     transfer::{

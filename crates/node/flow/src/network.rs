@@ -1,12 +1,13 @@
 //! The information about the network that flows can look up without I/O. The node builds a
 //! [`NetworkView`] from its network map and network parameters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
 use quorate_ledger::network::NotaryInfo;
+use serde::{Deserialize, Serialize};
 
 use crate::transfer::BackchainLimits;
 
@@ -41,6 +42,23 @@ pub struct NetworkView {
     pub contracts: BTreeMap<String, SecureHash>,
     /// The settings of each application in the node's configuration, keyed by application name.
     pub app_settings: BTreeMap<String, serde_json::Value>,
+    /// What the operator has granted to the packages of each application, keyed by its name.
+    pub grants: BTreeMap<String, Grants>,
+}
+
+/// What the flows of a package may do beyond using the states of their own application.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Grants {
+    /// The applications whose states they may read and send to peers.
+    pub read: BTreeSet<String>,
+    /// The applications whose states they may also lock, create, spend and add to the vault, and
+    /// whose commands they may sign.
+    pub sign: BTreeSet<String>,
+    /// Whether they may sign a transaction whose states are hidden from the node.
+    pub sign_tear_offs: bool,
+    /// Whether they may use the stored attachments, which belong to no application.
+    pub attachments: bool,
 }
 
 impl NetworkView {

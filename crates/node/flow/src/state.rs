@@ -730,6 +730,10 @@ impl FlowState {
                 let settings = self.network.app_settings.get(&app);
                 Reply::Json(settings.map_or_else(|| "{}".to_owned(), ToString::to_string))
             }
+            Request::Grants(app) => {
+                let grants = self.network.grants.get(&app).cloned().unwrap_or_default();
+                Reply::Json(serde_json::to_string(&grants).expect("grants serialise to JSON"))
+            }
             // Such a signature would count as notarisation without a double-spend check.
             Request::Host(HostRequest::Sign { by, .. })
                 if self.sessions.header().package.is_some()

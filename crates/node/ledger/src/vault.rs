@@ -128,6 +128,11 @@ pub enum Criteria {
     LinearIds(Vec<UniqueId>),
     /// Matches linear states that have any of these external IDs.
     ExternalIds(Vec<String>),
+    /// Matches the states of these applications. The node adds it to the queries of a package.
+    #[doc(hidden)]
+    #[serde(skip_deserializing)]
+    #[schemars(skip)]
+    Apps(Vec<String>),
 }
 
 impl Criteria {
@@ -233,7 +238,10 @@ impl Criteria {
             Self::All | Self::Status(_) | Self::RecordedBetween { .. } | Self::SoftLocked(_) => {
                 Ok(())
             }
-            Self::StateTypes(texts) | Self::Contracts(texts) | Self::ExternalIds(texts) => {
+            Self::StateTypes(texts)
+            | Self::Contracts(texts)
+            | Self::ExternalIds(texts)
+            | Self::Apps(texts) => {
                 if texts.iter().any(|text| text.contains('\0')) {
                     return Err(QueryError::Nul);
                 }

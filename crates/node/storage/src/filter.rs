@@ -124,6 +124,13 @@ impl Filter {
             Criteria::Status(StateStatus::Consumed) => "v.status = 1".into(),
             Criteria::StateTypes(types) => self.any_of("v.state_type", types.iter().cloned()),
             Criteria::Contracts(names) => self.any_of("v.contract", names.iter().cloned()),
+            Criteria::Apps(apps) => {
+                let conditions = apps.iter().map(|app| {
+                    let prefix = self.bind(format!("{app}."));
+                    format!("substr(v.contract, 1, length({prefix})) = {prefix}")
+                });
+                join(conditions.collect(), " OR ", FALSE)
+            }
             Criteria::ContractCodes(codes) => {
                 self.any_of(CONTRACT_CODE, codes.iter().map(|code| code.as_bytes()))
             }

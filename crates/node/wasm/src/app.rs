@@ -19,7 +19,8 @@ use quorate_ledger::{Contract, TransactionState};
 use serde_json::Value;
 
 use crate::contract::ContractModule;
-use crate::flow::{self, MAX_MEMORY_BYTES, decode, invalid_output, is_own_name};
+use crate::flow::{self, MAX_MEMORY_BYTES, decode, invalid_output};
+use crate::guard::{app_of_schema, is_own_name};
 use crate::package::Package;
 use crate::sandbox::{Instance, Module, ModuleKind, SandboxError, check_size, sanitise};
 
@@ -331,7 +332,7 @@ fn check_names(
 }
 
 fn check_schema(app: &str, schema: &MappedSchema) -> Result<(), LoadError> {
-    if schema.name.split('_').next() != Some(app) {
+    if app_of_schema(schema.name) != app {
         return Err(LoadError::ForeignName {
             kind: "schema",
             name: sanitise(schema.name),

@@ -2,7 +2,8 @@
 //!
 //! Each [`Call`] maps to the public flow API, so journalling and replay work as for a native flow.
 //! A replay runs a new instance with the same inputs. Every limit here therefore depends only on
-//! those inputs, and lowering one would hospitalise running flows. Start with [`run`].
+//! those inputs, and lowering one would hospitalise running flows. The [`Guard`] decides which data
+//! a call may use. Start with [`run`].
 
 use std::collections::BTreeSet;
 use std::future::{pending, poll_fn};
@@ -17,15 +18,15 @@ use quorate_flow::abi::{
 };
 use quorate_flow::standard::{self, ChangeNotary, UpgradeContract};
 use quorate_flow::{
-    Context, Finality, Flow, FlowError, FlowInput, Session, SignaturePolicy, Supervisor,
+    Context, Finality, Flow, FlowError, FlowInput, Selection, Session, SignaturePolicy, Supervisor,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::canonical::encode;
-use quorate_ledger::contract_policy::{PLATFORM_APP, app_of};
 use quorate_ledger::limits::MAX_TRANSACTION_BYTES;
 use quorate_ledger::{ContractRef, SignedTransaction};
 use serde_json::Value;
 
+use crate::guard::{Access, Guard, forbid, parse_arguments};
 use crate::package::Package;
 use crate::sandbox::{Instance, SandboxError, check_size, sanitise};
 
@@ -56,8 +57,6 @@ const MAX_SESSIONS: usize = 1_000;
 const MAX_NESTED_CHECKS: usize = 4;
 /// Maximum number of keys in one signing request.
 const MAX_SIGNING_KEYS: usize = 16;
-/// Maximum length of a name that an application chooses, in bytes.
-const MAX_NAME_BYTES: usize = 128;
 
 /// The reason why the node ends a flow without returning to its code.
 #[derive(Debug, thiserror::Error)]
@@ -90,7 +89,9 @@ pub(crate) async fn run(
     };
     let host_failed = &AtomicBool::new(false);
     let usage = Usage::default();
-    let mut guest = GuestFlow { package, ctx, instance, sessions, usage, fault: None, host_failed };
+    let guard = Guard::new(package.name(), ctx);
+    let mut guest =
+        GuestFlow { package, ctx, guard, instance, sessions, usage, fault: None, host_failed };
     let mut serving = guest.serve(Input::Start(start));
     let served = poll_fn(|context| match serving.as_mut().poll(context) {
         Poll::Pending if host_failed.load(Ordering::Relaxed) => {
@@ -122,6 +123,7 @@ pub(crate) async fn run(
 struct GuestFlow<'a> {
     package: &'a Package,
     ctx: &'a Context,
+    guard: Guard<'a>,
     instance: Instance,
     /// The sessions to which a [`SessionHandle`] can refer.
     sessions: Vec<Session>,
@@ -235,11 +237,11 @@ impl GuestFlow<'_> {
     }
 }
 
-// Authorising and performing calls.
+// Performing calls.
 impl GuestFlow<'_> {
-    async fn perform(&mut self, call: Call) -> Result<Vec<u8>, FlowError> {
+    async fn perform(&mut self, mut call: Call) -> Result<Vec<u8>, FlowError> {
+        self.guard.authorise(&mut call).await?;
         let ctx = self.ctx;
-        let app = self.package.name();
         match call {
             Call::Finish(_) | Call::Checked(_) => unreachable!("`serve` returns these calls"),
             Call::OpenSession(peer, flow) => reply(self.open_session(&peer, &flow).await),
@@ -256,13 +258,7 @@ impl GuestFlow<'_> {
             Call::NodesOf(party) => reply(ctx.nodes_of(&party).await),
             Call::NetworkParameters => reply(ctx.network_parameters().await),
             Call::Contract(name) => reply(self.contract(name).await),
-            Call::Settings(name) if name != app => {
-                Err(self.forbid(format!("read the settings of '{name}'")))
-            }
             Call::Settings(name) => reply(ctx.settings::<Value>(&name).await.map(Json)),
-            Call::SideEffect(name, _) if !is_own_name(app, &name) => {
-                Err(self.forbid(format!("use the side effect '{name}'")))
-            }
             Call::SideEffect(_, arguments) if arguments.len() > MAX_EFFECT_BYTES => {
                 Err(self.forbid(format!("pass more than {MAX_EFFECT_BYTES} bytes of JSON")))
             }
@@ -273,29 +269,46 @@ impl GuestFlow<'_> {
                 self.check_recording(&transactions, finality).await?;
                 reply(ctx.record(transactions, states, finality).await)
             }
-            Call::Sign(_, by) if by.len() > MAX_SIGNING_KEYS => {
+            Call::Sign(_, by) | Call::SignTearOff(_, by) if by.len() > MAX_SIGNING_KEYS => {
                 Err(self.forbid(format!("sign with more than {MAX_SIGNING_KEYS} keys")))
             }
             // The flow machine refuses a notary's key, here and in the standard flows.
-            Call::Sign(id, by) => reply(ctx.sign(id, by).await),
+            Call::Sign(tx, by) => reply(ctx.sign(&tx, by).await),
+            Call::SignTearOff(tear_off, by) => reply(ctx.sign_tear_off(&tear_off, by).await),
             Call::Verify(tx, parents, policy) => reply(ctx.verify_with(&tx, parents, policy).await),
             Call::MissingTransactions(ids) => reply(ctx.missing_transactions(ids).await),
             Call::Transactions(ids) => {
                 // A truncated list exceeds the flow's limit, so the guest never sees one.
                 let max_bytes = MAX_EXCHANGED_BYTES + MAX_TRANSACTION_BYTES;
-                reply(Supervisor(ctx).transactions_within(ids, max_bytes).await)
+                let found = Supervisor(ctx).transactions_within(ids, max_bytes).await?;
+                reply(self.guard.check_transactions(&found).await.map(|()| found))
             }
             // Repeating one large state would multiply the size of the response.
             Call::States(refs) if BTreeSet::from_iter(&refs).len() < refs.len() => {
                 Err(self.forbid("request a state twice in one call"))
             }
-            Call::States(refs) => reply(ctx.states(refs).await),
-            Call::Query(Json(query)) => reply(ctx.query(query).await.map(Json)),
+            Call::States(refs) => {
+                let found = ctx.states(refs).await?;
+                reply(self.guard.check_states(&found).await.map(|()| found))
+            }
+            Call::Query(Json(query)) => {
+                let page = ctx.query(query).await?;
+                self.guard.remember(page.states.iter().map(|it| &it.state));
+                reply(Ok(Json(page)))
+            }
             Call::Aggregate(Json(query)) => reply(ctx.aggregate(query).await.map(Json)),
             Call::LockStates(Json(criteria), target, max) => {
-                reply(ctx.lock_states(criteria, target, max).await)
+                let locked = ctx.lock_states(criteria, target, max).await?;
+                self.guard.remember(&locked);
+                reply(Ok(locked))
             }
-            Call::SelectStates(Json(request)) => reply(ctx.select_states(request).await),
+            Call::SelectStates(Json(request)) => {
+                let selection = ctx.select_states(request).await?;
+                if let Selection::Locked(selected) = &selection {
+                    self.guard.remember(&selected.states);
+                }
+                reply(Ok(selection))
+            }
             Call::AvoidStates(refs) => reply(ctx.avoid_states(refs).await),
             Call::MissingAttachments(ids) => reply(ctx.missing_attachments(ids).await),
             Call::Attachment(id) => reply(ctx.attachment(id).await),
@@ -309,9 +322,10 @@ impl GuestFlow<'_> {
                 reply(standard::send_transaction(ctx, &self.session(to)?, &tx).await)
             }
             Call::ReceiveTransaction(from, policy) => {
-                let received =
-                    standard::receive_transaction(ctx, &self.session(from)?, policy).await;
-                reply(received.map(|it| it.transaction))
+                let session = self.guard.screen(self.session(from)?, Access::Read);
+                let tx = standard::receive_transaction(ctx, &session, policy).await?.transaction;
+                self.guard.remember_outputs(tx.wire());
+                reply(Ok(tx))
             }
             Call::CollectSignatures(tx, from) => {
                 // The standard flow records the transaction as in flight.
@@ -359,11 +373,6 @@ impl GuestFlow<'_> {
         peer: &X500Name,
         flow: &str,
     ) -> Result<(SessionHandle, X500Name), FlowError> {
-        // Another application's name is allowed, because its flows can be linked in as sub-flows.
-        let app = app_of(flow);
-        if matches!(app, "" | PLATFORM_APP) || !is_own_name(app, flow) {
-            return Err(self.forbid(format!("open a session for the flow '{flow}'")));
-        }
         let session = self.ctx.session_for(peer, flow).await?;
         let index = self.sessions.len() as u32;
         let timeout = None;
@@ -376,6 +385,7 @@ impl GuestFlow<'_> {
         let Some(mut session) = self.sessions.get(handle.index as usize).cloned() else {
             return Err(self.forbid("use a session that it has not opened"));
         };
+        session = self.guard.screen(session, Access::Sign);
         if let Some(Micros(micros)) = handle.timeout {
             session = session.with_timeout(Duration::from_micros(micros));
         }
@@ -421,17 +431,8 @@ impl GuestFlow<'_> {
     }
 
     fn forbid(&self, action: impl AsRef<[u8]>) -> FlowError {
-        let app = self.package.name();
-        let action = sanitise(action);
-        FlowError::internal(format!("application {app} may not {action}"))
+        forbid(self.package.name(), action)
     }
-}
-
-/// Returns true if `name` is short, printable and in the namespace of `app`.
-pub(crate) fn is_own_name(app: &str, name: &str) -> bool {
-    name.len() <= MAX_NAME_BYTES
-        && name.bytes().all(|byte| byte.is_ascii_graphic())
-        && app_of(name) == app
 }
 
 /// Decodes the output of a guest.
@@ -441,10 +442,6 @@ pub(crate) fn decode<T: BorshDeserialize>(output: &[u8]) -> Result<T, SandboxErr
 
 pub(crate) fn invalid_output(reason: impl ToString) -> SandboxError {
     SandboxError::InvalidOutput(sanitise(reason.to_string()))
-}
-
-fn invalid_arguments(error: serde_json::Error) -> FlowError {
-    FlowError::internal(sanitise(format!("invalid arguments: {error}")))
 }
 
 fn reply(result: Result<impl BorshSerialize, FlowError>) -> Result<Vec<u8>, FlowError> {
@@ -457,6 +454,6 @@ fn signatures(result: Result<SignedTransaction, FlowError>) -> Result<Vec<u8>, F
 }
 
 async fn sub_flow<F: Flow>(ctx: &Context, arguments: Value) -> Result<Vec<u8>, FlowError> {
-    let flow: F = serde_json::from_value(arguments).map_err(invalid_arguments)?;
+    let flow: F = parse_arguments(&arguments)?;
     reply(ctx.sub_flow(flow).await.map(Json))
 }

@@ -10,6 +10,7 @@
 pub mod app;
 pub mod contract;
 mod flow;
+mod guard;
 pub mod package;
 pub mod sandbox;
 

@@ -124,7 +124,7 @@ impl Flow for Write {
             builder = builder.add_output(TransactionState::new(&note, code, notary.clone()));
         }
         let wire = builder.build(ctx.entropy().await?).expect("the transaction is valid");
-        let signatures = ctx.sign(wire.id(), vec![key]).await?;
+        let signatures = ctx.sign(&wire, vec![key]).await?;
         let signed = SignedTransaction::new(wire, signatures).expect("the signature is valid");
         finalise(&ctx, &signed, &[]).await?;
         Ok(RELEASE)

@@ -1,12 +1,16 @@
 //! The interface between the flow machine and the sandbox that runs a flow as WebAssembly.
 
+use std::collections::BTreeSet;
 use std::future;
+use std::sync::Arc;
 use std::task::Poll;
 
-use quorate_ledger::{SignedTransaction, TxId};
+use quorate_ledger::{SignedTransaction, StateRef, TxId};
 
-use super::Context;
+use super::{Context, Offer, Screen, Session, unexpected_reply};
 use crate::error::FlowError;
+use crate::journal::{Reply, Request};
+use crate::network::Grants;
 
 /// Lets a [`FlowPackage`](crate::FlowPackage) report and limit the resources of one flow.
 /// Applications do not use it.
@@ -39,6 +43,35 @@ impl Supervisor<'_> {
     /// final or in doubt, its result is then an [`UnknownOutcome`](crate::UnknownOutcome).
     pub fn abort(&self) {
         self.0.state.lock().guest().is_aborted = true;
+    }
+
+    /// Returns what the operator currently grants to `app`. The journal stores the result, so a
+    /// change applies to the flow's later operations, and does not make its replay diverge.
+    pub async fn grants(&self, app: &str) -> Result<Grants, FlowError> {
+        let reply = self.0.operation(Request::Grants(app.to_owned())).await?;
+        let json = expect_reply!(reply, Reply::Json, "grants")?;
+        serde_json::from_str(&json)
+            .map_err(|error| FlowError::NeedsOperator(format!("cannot decode the grants: {error}")))
+    }
+
+    /// Returns the applications of stored states. Fails if a state is unknown.
+    pub async fn apps_of(&self, states: &[StateRef]) -> Result<BTreeSet<String>, FlowError> {
+        self.0.apps_of(states, future::ready(Ok(Vec::new()))).await
+    }
+
+    /// Returns a copy of `session` in which the standard flows reject any transaction that `screen`
+    /// refuses. It runs before any contract, which could reveal a state in its error.
+    pub fn screened<F>(
+        &self,
+        session: Session,
+        screen: impl Fn(Context, Offer) -> F + Send + Sync + 'static,
+    ) -> Session
+    where
+        F: Future<Output = Result<(), FlowError>> + Send + 'static,
+    {
+        let ctx = self.0.clone();
+        let screen: Screen = Arc::new(move |offer| Box::pin(screen(ctx.clone(), offer)));
+        Session { screen: Some(screen), ..session }
     }
 
     /// Like [`Context::side_effect`], with JSON text. Parsed arguments would hold far more memory

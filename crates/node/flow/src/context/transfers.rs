@@ -1,4 +1,4 @@
-//! The operations that only backchain transfers use.
+//! Rounds, and the operations that only backchain transfers use.
 
 use std::collections::BTreeSet;
 

@@ -13,8 +13,8 @@ use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp,
-    TransactionSignature, TxId,
+    AttachmentId, ContractRef, FilteredTransaction, SignedTransaction, StateAndRef, StateRef,
+    Timestamp, TransactionSignature, TxId, WireTransaction,
 };
 use serde::de::DeserializeOwned;
 
@@ -176,10 +176,18 @@ impl Context {
 
     pub async fn sign(
         &self,
-        id: TxId,
+        transaction: &WireTransaction,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
-        call(Call::Sign(id, by)).await
+        call(Call::Sign(Box::new(transaction.clone()), by)).await
+    }
+
+    pub async fn sign_tear_off(
+        &self,
+        tear_off: &FilteredTransaction,
+        by: Vec<PublicKey>,
+    ) -> Result<Vec<TransactionSignature>, FlowError> {
+        call(Call::SignTearOff(tear_off.clone(), by)).await
     }
 
     pub async fn verify_with(

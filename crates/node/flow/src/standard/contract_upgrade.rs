@@ -223,7 +223,7 @@ impl Upgrader {
         let inputs = wire.inputs().to_vec();
         let count = batch.len() as u32;
         ctx.lock_states(Criteria::All, LockTarget::References(inputs), count).await?;
-        let signatures = ctx.sign(wire.id(), vec![me]).await?;
+        let signatures = ctx.sign(&wire, vec![me]).await?;
         let mut transaction = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::internal(error.to_string()))?;
         if !peers.is_empty() {

@@ -56,7 +56,7 @@ impl Flow for ChangeNotary {
         // The notary's signature would make the change final without spending its inputs. Another
         // participant could refuse the change, sign it in secret, and have each state twice.
         if !is_notary {
-            let signatures = ctx.sign(transaction.id(), vec![me.owning_key.clone()]).await?;
+            let signatures = ctx.sign(transaction.wire(), vec![me.owning_key.clone()]).await?;
             transaction = add_signatures(&transaction, signatures)?;
         }
         if transaction.wire().succession_source().is_some() {

@@ -136,7 +136,7 @@ where
         // A signature by the notary's key would count as notarisation without a double-spend check.
         Vec::new()
     } else {
-        ctx.sign(transaction.id(), vec![me.owning_key]).await?
+        ctx.sign(transaction.wire(), vec![me.owning_key]).await?
     };
     let encoded = canonical::encode(&signatures);
     let signed = add_signatures(&transaction, signatures)?;

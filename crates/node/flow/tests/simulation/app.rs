@@ -135,7 +135,7 @@ async fn build_and_sign(
     }
     let wire = builder.add_command(command).build(ctx.entropy().await?).map_err(failed)?;
     let unsigned = SignedTransaction::unsigned(wire);
-    let signatures = ctx.sign(unsigned.id(), vec![me]).await?;
+    let signatures = ctx.sign(unsigned.wire(), vec![me]).await?;
     unsigned.with_signatures(signatures).map_err(failed)
 }
 

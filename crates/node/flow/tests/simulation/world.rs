@@ -592,6 +592,7 @@ impl World {
             revoked: Vec::new(),
             providers: BTreeMap::new(),
             app_settings: BTreeMap::new(),
+            grants: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
             backchain_limits: quorate_flow::BackchainLimits::default(),
             notaries: vec![NotaryInfo {

@@ -171,7 +171,7 @@ async fn perform(
             Op::Notaries => format!("{}", ctx.notaries().await?.len()),
             Op::Parameters => format!("{:?}", ctx.network_parameters().await),
             Op::Contract(contract) => format!("{:?}", ctx.contract(&contract).await),
-            Op::Sign => count(ctx.sign(tx, vec![ctx.me().owning_key]).await),
+            Op::Sign => count(ctx.sign(transaction().wire(), vec![ctx.me().owning_key]).await),
             Op::Lock => {
                 let locked = ctx.lock_states(Criteria::All, LockTarget::Count(1), 1);
                 count(locked.await)
@@ -361,6 +361,7 @@ impl Harness {
             revoked: Vec::new(),
             providers: BTreeMap::new(),
             app_settings: BTreeMap::new(),
+            grants: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
             backchain_limits: quorate_flow::BackchainLimits::default(),
             notaries: vec![NotaryInfo { identity: party("Notary"), validating: false }],

@@ -334,6 +334,7 @@ impl NetworkSnapshot {
                 .unwrap_or(usize::MAX),
             contracts,
             app_settings: BTreeMap::new(),
+            grants: BTreeMap::new(),
         }
     }
 }

@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_identity::SecureHash;
+use quorate_node_config::CordappsConfiguration;
 use quorate_node_keys::describe_identity;
 use semver::Version;
 use serde::{Deserialize, Serialize};
@@ -124,6 +126,13 @@ impl Compatibility {
         });
         described.collect::<Vec<_>>().join(" and ")
     }
+}
+
+/// Hashes the signers and grants of packages. Instances may differ in them, so that a rolling
+/// restart can change them, but `grant_warning` reports the difference.
+pub(super) fn hash_grants(cordapps: &CordappsConfiguration) -> SecureHash {
+    let json = serde_json::to_vec(&(&cordapps.signers, &cordapps.grants));
+    SecureHash::sha256(&json.expect("the maps have only strings as keys"))
 }
 
 /// Returns whether two releases differ by at most one minor version.

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_identity::SecureHash;
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_config::{Mode, MutualExclusion, WhenHeld};
 use quorate_runtime::tasks::{error_chain, lock};
@@ -14,7 +15,7 @@ use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Mem
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
 
-use super::compatibility::Compatibility;
+use super::compatibility::{Compatibility, hash_grants};
 use super::copies::{self, Standing};
 use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, Yielding};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -41,6 +42,9 @@ pub(super) struct Profile {
     /// Whether the instance leaves the work to one with a better reach.
     #[serde(default)]
     yields: bool,
+    /// The hash of the configured signers and grants of packages.
+    #[serde(default)]
+    pub(super) grants: Option<SecureHash>,
 }
 
 impl Profile {
@@ -145,6 +149,7 @@ impl Membership {
             apps_revision: prepared.applications.catalog.revision(),
             reach: None,
             yields: false,
+            grants: Some(hash_grants(&prepared.configuration.cordapps)),
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
                 prepared,

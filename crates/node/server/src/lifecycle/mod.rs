@@ -27,6 +27,7 @@ mod database;
 mod departures;
 mod deposit_warning;
 mod findings;
+mod grant_warning;
 mod instance;
 mod instance_api;
 mod instances;

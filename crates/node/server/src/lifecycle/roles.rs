@@ -117,6 +117,7 @@ impl Node {
         self.control.register_quarantine_check(&self.health);
         super::crls::monitor(&self.prepared, &warnings, tasks);
         super::findings::monitor(&self.prepared, &warnings, tasks);
+        super::grant_warning::monitor(&self.prepared, &warnings, tasks);
         super::deposit_warning::monitor(&self.prepared, &warnings, tasks);
         let operations = Arc::new(InstanceOperations::new(&self, warnings, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;

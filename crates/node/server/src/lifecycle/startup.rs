@@ -96,9 +96,11 @@ fn network_view_builder(
     let codes = prepared.applications.contract_codes();
     let timeout = prepared.configuration.flow_timeout.clone();
     let app_settings = prepared.configuration.app_settings.clone();
+    let grants = prepared.configuration.cordapps.grants.clone();
     let backchain_limits = prepared.configuration.backchain_limits;
     move |snapshot: &NetworkSnapshot| NetworkView {
         app_settings: app_settings.clone(),
+        grants: grants.clone(),
         backchain_limits,
         ..snapshot.network_view(codes.clone(), timeout.clone())
     }

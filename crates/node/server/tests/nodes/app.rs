@@ -393,7 +393,7 @@ pub(crate) async fn sign(
 }
 
 async fn sign_wire(ctx: &Context, wire: WireTransaction) -> Result<SignedTransaction, FlowError> {
-    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(failed)
 }
 

@@ -62,7 +62,8 @@ fn code(package: &Package) -> SecureHash {
 }
 
 fn member(organisation: &'static str) -> NodeSpec {
-    node_spec(organisation).with("cordapps.replaceBuiltIn = [cash]")
+    let grant = "cordapps.grants.deeds.sign = [cash]";
+    node_spec(organisation).with("cordapps.replaceBuiltIn = [cash]").with(grant)
 }
 
 fn validating_notary() -> NodeSpec {
@@ -76,7 +77,7 @@ fn trust(app: &str, vendor: u8) -> String {
 
 impl TestNetwork {
     /// Copies a package to nodes that are stopped.
-    fn copy_package(&self, package: &Package, organisations: &[&str]) {
+    pub(crate) fn copy_package(&self, package: &Package, organisations: &[&str]) {
         for organisation in organisations {
             let directory = self.directory(organisation).join("cordapps");
             std::fs::create_dir_all(&directory).unwrap();
@@ -85,7 +86,7 @@ impl TestNetwork {
     }
 
     /// Overrides keys in the `cordapps` section of a node that is stopped.
-    fn set_policy(&self, organisation: &str, policy: &str) {
+    pub(crate) fn set_policy(&self, organisation: &str, policy: &str) {
         let file = self.directory(organisation).join("node.conf");
         let text = std::fs::read_to_string(&file).unwrap();
         std::fs::write(file, format!("{text}\ncordapps {{\n{policy}\n}}\n")).unwrap();
@@ -257,7 +258,7 @@ impl Flow for Relabel {
             .add_command(Command::new(self.command, [me.clone()]))
             .time_window(TimeWindow::around(ctx.now().await?, TIMEOUT));
         let wire = builder.build(ctx.entropy().await?).unwrap();
-        let signatures = ctx.sign(wire.id(), vec![me]).await?;
+        let signatures = ctx.sign(&wire, vec![me]).await?;
         let transaction = SignedTransaction::new(wire, signatures).unwrap();
         send_transaction(&ctx, &session, &transaction).await
     }
@@ -282,7 +283,7 @@ impl Flow for ForgeCash {
             .add_output(output)
             .add_command(Command::new(self.contract, [me.clone()]));
         let wire = builder.build(ctx.entropy().await?).unwrap();
-        let signatures = ctx.sign(wire.id(), vec![me]).await?;
+        let signatures = ctx.sign(&wire, vec![me]).await?;
         let transaction = SignedTransaction::new(wire, signatures).unwrap();
         ctx.verify(&transaction, SignaturePolicy::All).await
     }

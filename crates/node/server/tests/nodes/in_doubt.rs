@@ -126,7 +126,7 @@ impl Flow for BuyAndVanish {
             .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .unwrap();
-        let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;
+        let signatures = ctx.sign(&wire, vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures).unwrap();
         let signed = collect_signatures(&ctx, &signed, &[session]).await?;
         notarise(&ctx, &signed).await?;

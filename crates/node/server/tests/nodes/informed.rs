@@ -42,7 +42,7 @@ impl Flow for Refund {
             .submitter(me.clone())
             .build(ctx.entropy().await?)
             .unwrap();
-        let signatures = ctx.sign(wire.id(), vec![me]).await?;
+        let signatures = ctx.sign(&wire, vec![me]).await?;
         let signed = SignedTransaction::new(wire, signatures).unwrap();
         let bidder = ctx.session_for(&bidder.name, Payment::NAME).await?.informed();
         let observer = ctx.session(&name("PartyC")).await?.informed();

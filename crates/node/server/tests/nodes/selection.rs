@@ -92,7 +92,7 @@ impl Flow for IssueCurrencies {
 
 async fn sign_and_finalise(ctx: &Context, builder: TransactionBuilder) -> Result<(), FlowError> {
     let wire = builder.build(ctx.entropy().await?).unwrap();
-    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     finalise(ctx, &SignedTransaction::new(wire, signatures).unwrap(), &[]).await?;
     Ok(())
 }

@@ -413,6 +413,9 @@ impl Model {
             Criteria::StateTypes(types) => types.contains(&content.state_type),
             Criteria::Refs(refs) => refs.contains(&state.state.reference),
             Criteria::Contracts(names) => names.contains(&content.contract.name),
+            Criteria::Apps(apps) => {
+                apps.iter().any(|app| content.contract.name.starts_with(&format!("{app}.")))
+            }
             Criteria::ContractCodes(codes) => codes.contains(&content.contract.code),
             Criteria::LinearIds(_) | Criteria::ExternalIds(_) => false,
             Criteria::Notaries(names) => names.contains(&content.notary.name),

@@ -2,6 +2,7 @@
 
 mod abi;
 mod cash;
+mod grants;
 mod scripted;
 
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use quorate_ledger::canonical::encode;
 use quorate_ledger::{Contract, SignedTransaction, TransactionBuilder, TransactionState};
 use serde_json::{Value, json};
 
-use scripted::{FLOW, Script};
+use scripted::{FLOW, Script, all_grants, grant};
 
 const FIRST: SessionHandle = SessionHandle { index: 0, timeout: None, is_informed: false };
 const SLEEP: Call = Call::Sleep(Micros(1_000_000));
@@ -47,9 +48,16 @@ fn open(flow: &str) -> Call {
     Call::OpenSession(party("Bob").name, flow.to_owned())
 }
 
+fn sign(transaction: &SignedTransaction) -> Call {
+    Call::Sign(Box::new((**transaction.wire()).clone()), vec![party("Alice").owning_key])
+}
+
 fn network(script: &Script) -> MockNetwork {
     let mut network = MockNetwork::new(Arc::new(CashApp), &["Alice", "Bob"]);
     network.install("Alice", script.load().unwrap());
+    for node in ["Alice", "Bob"] {
+        grant(&mut network, node, all_grants());
+    }
     network
 }
 
@@ -194,7 +202,7 @@ fn calls_are_confined() {
     for allowed in [
         settings("evil"),
         effect("evil.effect"),
-        open("cash.Payment"),
+        open("evil.Other"),
         Call::Close(FIRST),
         record("Alice", Finality::Final),
         record("Alice", Finality::InFlight),
@@ -207,6 +215,7 @@ fn calls_are_confined() {
         (effect("evil2.effect"), "may not use the side effect"),
         (effect(NODE_INFOS), "may not use the side effect"),
         (open(NOTARISE), "may not open a session"),
+        (open("cash.Payment"), "may not open a session"),
         (Call::Close(forged), "has not opened"),
         (recovery, "may not run the flow"),
         (record("Alice", Finality::Void), "as void"),
@@ -221,7 +230,7 @@ fn calls_are_confined() {
 
 #[test]
 fn notary_keys_do_not_sign() {
-    let sign = Call::Sign(issue("Alice").id(), vec![party("Alice").owning_key]);
+    let sign = sign(&issue("Alice"));
     let mut network = network(&script([sign, finish("1")]));
     run(&mut network).unwrap();
     network.edit_network_view("Alice", |view| view.notaries[0].identity = party("Alice"));

@@ -56,7 +56,10 @@ fn oracle_signs_a_rate_from_an_http_server() {
     configure("PartyA", format!("apps.oracle.trustedOracle = {PARTY_B}"));
     configure(
         "PartyB",
-        format!("apps.oracle.pairs = [GBPUSD]\nhttpEndpoints.oracle.rates.url = \"{url}\""),
+        format!(
+            "apps.oracle.pairs = [GBPUSD]\nhttpEndpoints.oracle.rates.url = \"{url}\"\n\
+             cordapps.grants.oracle.signTearOffs = true"
+        ),
     );
     terminal.run("quorate network dev oracle-1.qapp --detach");
 

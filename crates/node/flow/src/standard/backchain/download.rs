@@ -468,17 +468,31 @@ impl Download {
         if staged.values().any(|summary| !summary.is_verified) {
             return Err(corrupt("a parent is not verified"));
         }
+        let verified = self.load_parents(transaction.id(), staged).await?;
+        self.ctx
+            .verify_with_staged(Some(&self.session), verified, transaction, dependencies, policy)
+            .await
+    }
+
+    /// Loads the `staged` parents of transaction `tx`, unless they are too large together.
+    async fn load_parents(
+        &self,
+        tx: TxId,
+        staged: BTreeMap<TxId, Summary>,
+    ) -> Result<Vec<SignedTransaction>, FlowError> {
         let bytes: u64 = staged.values().map(|summary| summary.bytes).sum();
         if bytes > MAX_DEPENDENCY_BYTES as u64
             && let Some((&parent, _)) = staged.iter().max_by_key(|(_, summary)| summary.bytes)
         {
-            let tx = transaction.id();
             return Err(FlowError::BackchainTooLarge { tx, parent });
         }
-        let verified = self.transactions(staged.into_keys().collect()).await?;
-        self.ctx
-            .verify_with_staged(Some(&self.session), verified, transaction, dependencies, policy)
-            .await
+        self.transactions(staged.into_keys().collect()).await
+    }
+
+    /// Returns the staged parents of the offered transaction, verified or not. Call it in a round.
+    pub(super) async fn parents(&self) -> Result<Vec<SignedTransaction>, FlowError> {
+        let staged = self.summaries(dependencies_of(&self.offered).into_iter().collect()).await?;
+        self.load_parents(self.offered.id(), staged).await
     }
 
     /// Records the verified transactions. `sender` gets a distribution record for each of them that

@@ -10,7 +10,7 @@ use super::{
     send_message, topological_sort,
 };
 use crate::commit::{Deposit, Direction, Finality, StatesToRecord};
-use crate::context::{Context, Session};
+use crate::context::{Context, Offer, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::standard::ReceivedTransaction;
@@ -70,6 +70,10 @@ pub(in crate::standard) async fn receive_and_verify(
         return Err(session.malformed("a transaction", reason));
     }
     let mut received = resolve_backchain(ctx, session, transaction, ancestors).await?;
+    if let Some(screen) = session.screen() {
+        let offer = Box::pin(received.describe(ctx)).await?;
+        screen(offer).await?;
+    }
     let policy = signatures(&received.transaction);
     received.verify(ctx, session, policy).await?;
     Ok(received)
@@ -129,6 +133,23 @@ impl ResolvedOffer {
                 ctx.verify_with_staged(sender, Vec::new(), &self.transaction, held, policy).await
             }
             Backchain::Staged(download) => Box::pin(download.verify(policy)).await,
+        }
+    }
+
+    /// Describes the offer for a session's screen.
+    async fn describe(&self, ctx: &Context) -> Result<Offer, FlowError> {
+        let wire = self.transaction.wire();
+        Ok(Offer {
+            transaction: self.transaction.clone(),
+            input_apps: ctx.apps_of(wire.inputs(), self.unstored_parents()).await?,
+            reference_apps: ctx.apps_of(wire.references(), self.unstored_parents()).await?,
+        })
+    }
+
+    async fn unstored_parents(&self) -> Result<Vec<SignedTransaction>, FlowError> {
+        match &self.backchain {
+            Backchain::Held(held) => Ok(held.clone()),
+            Backchain::Staged(download) => download.parents().await,
         }
     }
 

@@ -13,10 +13,10 @@ use quorate_identity::SecureHash;
 use quorate_ledger::canonical::encode;
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{Criteria, VaultQuery};
-use quorate_ledger::{Attachment, StateRef};
+use quorate_ledger::{Attachment, FilteredTransaction, StateRef};
 use serde_json::json;
 
-use super::{FIRST, FLOW, SLEEP, finish, issue, open, script};
+use super::{FIRST, FLOW, SLEEP, finish, issue, open, script, sign};
 
 /// Returns one call of each kind.
 pub(super) fn calls() -> Vec<Call> {
@@ -56,7 +56,7 @@ pub(super) fn calls() -> Vec<Call> {
         Call::Settings("evil".into()),
         Call::SideEffect("other.effect".into(), "1".into()),
         Call::Record(vec![tx()], states, Finality::Final),
-        Call::Sign(id, keys()),
+        sign(&transaction),
         Call::Verify(tx(), Vec::new(), SignaturePolicy::AllBut(keys())),
         Call::MissingTransactions(vec![id]),
         Call::Transactions(vec![id]),
@@ -80,6 +80,10 @@ pub(super) fn calls() -> Vec<Call> {
         Call::SendIdentities(FIRST, keys()),
         Call::ReceiveIdentities(FIRST),
         Call::StandardFlow("quorate.ChangeNotary".into(), Json(json!({}))),
+        Call::SignTearOff(
+            FilteredTransaction::build(transaction.wire(), |_| true).unwrap(),
+            keys(),
+        ),
     ]
 }
 

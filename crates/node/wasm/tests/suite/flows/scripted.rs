@@ -1,13 +1,21 @@
-//! A WebAssembly guest that returns a fixed list of outputs. The fuzz target uses it too.
+//! A WebAssembly guest that returns a fixed list of outputs. The fuzz target and the node's tests use
+//! it too.
 
 use std::sync::Arc;
 
 use quorate_app_test::{MockNetwork, key};
+use quorate_flow::Grants;
 use quorate_flow::abi::Description;
 use quorate_wasm::{LoadError, Package, WasmApp};
 
 /// The guest's only flow, for which it also has a responder.
 pub(crate) const FLOW: &str = "evil.Flow";
+
+/// Instructions for [`Script::at_end`] that make the last response, which is JSON, the result.
+#[allow(dead_code, reason = "the fuzz target ignores results")]
+pub(crate) const RETURN_RESPONSE: &str = "(i32.store (global.get $received) (i32.const 0))
+    (i32.store16 offset=4 (global.get $received) (i32.const 0x0100))
+    (call $output (global.get $received) (local.get $length)) return";
 
 /// The flow fails with the error of its first failed call, as Rust code that uses `?` does.
 pub(crate) struct Script {
@@ -35,6 +43,10 @@ impl Script {
     }
 
     pub(crate) fn load(&self) -> Result<Arc<WasmApp>, LoadError> {
+        WasmApp::load(Arc::new(self.package())).map(Arc::new)
+    }
+
+    pub(crate) fn package(&self) -> Package {
         // The memory holds the description and the outputs, each after its length, and then the input.
         let mut data = borsh::to_vec(&borsh::to_vec(&self.description).unwrap()).unwrap();
         let first = data.len();
@@ -52,6 +64,7 @@ impl Script {
             (import "quorate_v1" "output" (func $output (param i32 i32)))
             (memory (export "memory") {pages})
             (data (i32.const 0) "{data}")
+            (global $received i32 (i32.const {input}))
             (global $last (mut i32) (i32.const 0))
             (global $next (mut i32) (i32.const {first}))
             (func $emit (param $at i32)
@@ -79,9 +92,19 @@ impl Script {
         );
         let module = wat::parse_str(text).unwrap();
         let version = self.description.version;
-        let package = Package::new("evil", version, None, module, &key("Vendor")).unwrap();
-        WasmApp::load(Arc::new(package)).map(Arc::new)
+        Package::new("evil", version, None, module, &key("Vendor")).unwrap()
     }
+}
+
+/// Returns the grants that let the guest do anything with cash.
+pub(crate) fn all_grants() -> Grants {
+    let sign = ["cash".to_owned()].into();
+    Grants { sign, sign_tear_offs: true, attachments: true, ..Grants::default() }
+}
+
+pub(crate) fn grant(network: &mut MockNetwork, node: &str, grants: Grants) {
+    network.edit_network_view(node, |view| view.grants = [("evil".to_owned(), grants)].into());
+    network.restart(node);
 }
 
 /// Runs a flow with arbitrary outputs, replaying it after each commit. Panics if the node's side of
@@ -91,6 +114,7 @@ pub(crate) fn run_outputs(outputs: &[Vec<u8>]) {
     // A responder with the same script could start responders for ever.
     script.description.responders.clear();
     let mut network = MockNetwork::new(script.load().unwrap(), &["Alice", "Bob"]);
+    grant(&mut network, "Alice", all_grants());
     network.crash_at_every_commit();
     let flow = network.start_by_name("Alice", FLOW, serde_json::Value::Null);
     network.run_until_idle();
