@@ -100,7 +100,7 @@ impl AppLoader {
                 || catalog.newest(&entry.name) == Some(entry);
             let result = match known.remove(&entry.package) {
                 Some(package) => Ok(package),
-                None => load_stored(store, entry, is_used).await?,
+                None => load_stored(store, entry, is_used, &self.configuration).await?,
             };
             match result {
                 Ok(package) => drop(loaded.insert(entry.package, package)),
@@ -294,15 +294,18 @@ async fn load_stored(
     store: &Store,
     entry: &Entry,
     is_used: bool,
+    configuration: &NodeConfiguration,
 ) -> Result<Result<LoadedPackage, Refusal>, NodeError> {
     let started = Instant::now();
     let hash = entry.package;
     let bytes = store.app_package(&hash).await?;
+    let configuration = configuration.clone();
     let load = move || {
         let package = Package::decode(&bytes.ok_or(Refusal::Missing)?)?;
         if package.hash() != hash {
             return Err(Refusal::Missing);
         }
+        admission::check_signers(&package, &configuration)?;
         admission::load(package, is_used, started)
     };
     Ok(blocking("load a package", load).await.unwrap_or_else(|panic| Err(panic.into())))
@@ -311,7 +314,11 @@ async fn load_stored(
 fn load_failure(entry: &Entry, refusal: &Refusal) -> RejectedPackage {
     let file = format!("stored version {} of {}", entry.version, entry.name);
     let reason = error_chain(refusal);
-    tracing::error!(reason, "the node runs without the {file}; install a later version");
+    let remedy = match refusal {
+        Refusal::UnlistedSigner(_) => "list its signer, or install a later version",
+        _ => "install a later version",
+    };
+    tracing::error!(reason, "the node runs without the {file}; {remedy}");
     RejectedPackage { file, package: Some(entry.package), reason }
 }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use quorate_flow::App;
 use quorate_identity::SecureHash;
+use quorate_ledger::contract_policy::app_of;
 use quorate_ledger::schema::MappedSchema;
 use quorate_node_config::{AppSettingsError, NodeConfiguration};
 use quorate_node_flow_runner::applications::{
@@ -57,6 +58,11 @@ pub enum Refusal {
     )]
     OtherSigner(u32),
     #[error(
+        "cordapps.signers.{0} in node.conf lists none of its signers; add the fingerprint that its \
+         vendor publishes, and restart the node"
+    )]
+    UnlistedSigner(String),
+    #[error(
         "its schema '{0}' is incompatible with the installed version; a later version must keep \
          every schema and its state types, and may only append changes"
     )]
@@ -106,6 +112,7 @@ impl Plan {
         built_in: &[Arc<dyn App>],
         configuration: &NodeConfiguration,
     ) -> Result<Self, Refusal> {
+        check_signers(&package, configuration)?;
         let entry = Entry {
             name: package.name().to_owned(),
             version: package.version(),
@@ -121,11 +128,15 @@ impl Plan {
         if let Some(other) = self.catalog.find(&entry.name, entry.version) {
             return Err(Refusal::VersionTaken(other.version, other.package));
         }
+        let has_listed_signers = configuration.cordapps.signers.contains_key(&entry.name);
         match self.catalog.newest(&entry.name) {
-            Some(newest) if !newest.signers.iter().any(|it| entry.signers.contains(it)) => {
+            Some(newest)
+                if !has_listed_signers
+                    && !newest.signers.iter().any(|it| entry.signers.contains(it)) =>
+            {
                 return Err(Refusal::OtherSigner(newest.version));
             }
-            None if built_in.iter().any(|app| app.name() == entry.name)
+            None if built_in.iter().any(|app| owns_name(app.as_ref(), &entry.name))
                 && !configuration.cordapps.replace_built_in.contains(&entry.name) =>
             {
                 return Err(Refusal::BuiltIn(entry.name));
@@ -157,6 +168,27 @@ impl Plan {
         unit.app_packages = self.added.iter().map(|it| (it.hash(), it.encode())).collect();
         unit
     }
+}
+
+/// Checks that a configured signer has signed `package`. Its other signatures count for nothing,
+/// because any holder can add one. Development mode needs no configured signers.
+pub(super) fn check_signers(
+    package: &Package,
+    configuration: &NodeConfiguration,
+) -> Result<(), Refusal> {
+    let is_accepted = match configuration.cordapps.signers.get(package.name()) {
+        Some(listed) => package.signers().any(|key| listed.contains(&key.hash())),
+        None => configuration.dev_mode,
+    };
+    match is_accepted {
+        true => Ok(()),
+        false => Err(Refusal::UnlistedSigner(package.name().to_owned())),
+    }
+}
+
+/// Returns whether a package called `name` would count as the owner of `app` or of its states.
+fn owns_name(app: &dyn App, name: &str) -> bool {
+    app.name() == name || app.contracts().iter().any(|it| app_of(it.name()) == name)
 }
 
 fn extends(newer: &MappedSchema, older: &MappedSchema) -> bool {

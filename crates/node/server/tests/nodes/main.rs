@@ -27,6 +27,7 @@ mod database_outages;
 mod deposits;
 mod diagnostics;
 mod forgeries;
+mod grants;
 mod health;
 mod hostile_members;
 mod hostile_payee;
