@@ -239,6 +239,17 @@ impl GuestFlow<'_> {
 
 // Performing calls.
 impl GuestFlow<'_> {
+    /// Returns `loaded` if the guard has accepted it. Refused data counts towards the flow's limit
+    /// too, because the journal already has it.
+    fn reply_if<T: BorshSerialize>(
+        &mut self,
+        checked: Result<(), FlowError>,
+        loaded: T,
+    ) -> Result<Vec<u8>, FlowError> {
+        let bytes = reply(Ok(loaded))?;
+        checked.inspect_err(|_| self.usage.bytes += bytes.len()).map(|()| bytes)
+    }
+
     async fn perform(&mut self, mut call: Call) -> Result<Vec<u8>, FlowError> {
         self.guard.authorise(&mut call).await?;
         let ctx = self.ctx;
@@ -281,7 +292,8 @@ impl GuestFlow<'_> {
                 // A truncated list exceeds the flow's limit, so the guest never sees one.
                 let max_bytes = MAX_EXCHANGED_BYTES + MAX_TRANSACTION_BYTES;
                 let found = Supervisor(ctx).transactions_within(ids, max_bytes).await?;
-                reply(self.guard.check_transactions(&found).await.map(|()| found))
+                let checked = self.guard.check_transactions(&found).await;
+                self.reply_if(checked, found)
             }
             // Repeating one large state would multiply the size of the response.
             Call::States(refs) if BTreeSet::from_iter(&refs).len() < refs.len() => {
@@ -289,7 +301,8 @@ impl GuestFlow<'_> {
             }
             Call::States(refs) => {
                 let found = ctx.states(refs).await?;
-                reply(self.guard.check_states(&found).await.map(|()| found))
+                let checked = self.guard.check_states(&found).await;
+                self.reply_if(checked, found)
             }
             Call::Query(Json(query)) => {
                 let page = ctx.query(query).await?;

@@ -190,9 +190,13 @@ impl<'a> Guard<'a> {
     /// otherwise enter the vault without the checks of their own application's responders.
     pub(crate) fn screen(&self, session: Session, access: Access) -> Session {
         let app = self.app.to_owned();
+        let supplied = self.supplied.clone();
         Supervisor(self.ctx).screened(session, move |ctx, offer| {
             let app = app.clone();
-            async move { Guard::new(&app, &ctx).require_offer(access, offer).await }
+            let supplied = supplied.clone();
+            async move {
+                Guard { supplied, ..Guard::new(&app, &ctx) }.require_offer(access, offer).await
+            }
         })
     }
 

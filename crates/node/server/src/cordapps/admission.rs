@@ -21,6 +21,11 @@ use quorate_wasm::{LoadError, WasmApp};
 /// The maximum number of installed packages. Every instance keeps all of them in memory.
 const MAX_PACKAGES: usize = 1_000;
 
+/// The highest first version, and the largest step to a later one. All packages together cannot use
+/// up the version numbers, so a release can always follow one that a stolen key has signed.
+const MAX_FIRST_VERSION: u32 = 3_000_000_000;
+const MAX_VERSION_STEP: u32 = 1_000_000;
+
 /// The reason why a package is not installed or not loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
@@ -52,6 +57,8 @@ pub enum Refusal {
          a higher version"
     )]
     VersionTaken(u32, SecureHash),
+    #[error("its version would leave too few numbers for later releases; use at most {0}")]
+    VersionTooHigh(u32),
     #[error(
         "it shares no signer with the installed version {0}; have it signed with a key of that \
          version (`quorate app sign`)"
@@ -127,6 +134,11 @@ impl Plan {
         }
         if let Some(other) = self.catalog.find(&entry.name, entry.version) {
             return Err(Refusal::VersionTaken(other.version, other.package));
+        }
+        let newest = self.catalog.newest(&entry.name).map(|it| it.version);
+        let highest = newest.map_or(MAX_FIRST_VERSION, |it| it.saturating_add(MAX_VERSION_STEP));
+        if entry.version > highest {
+            return Err(Refusal::VersionTooHigh(highest));
         }
         let has_listed_signers = configuration.cordapps.signers.contains_key(&entry.name);
         match self.catalog.newest(&entry.name) {
