@@ -355,6 +355,8 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
     let world = TestNetwork::new(specs).await;
     let policy = trust("cash", CASH_VENDOR) + &trust("deeds", DEEDS_VENDOR);
     world.set_network_policy(&policy, None).await;
+    // Without the grant, the sandbox would refuse a relabelled coin before the verifier does.
+    world.set_policy("PartyA", "grants.cash.sign = [deeds]");
     world.copy_package(&genuine, &["PartyA"]);
     world.copy_package(&fake, &["Mallory"]);
     world.copy_package(&deeds, &["PartyA", "Mallory"]);
