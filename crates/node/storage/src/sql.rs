@@ -27,8 +27,8 @@ use quorate_flow::PartitionSet;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{
-    Arguments, AssertSqlSafe, Column as _, Executor, Postgres, Row as _,
-    SqlSafeStr, SqlStr, Sqlite, TypeInfo as _, ValueRef as _,
+    Arguments, AssertSqlSafe, Column as _, Executor, Postgres, Row as _, SqlSafeStr, SqlStr,
+    Sqlite, TypeInfo as _, ValueRef as _,
 };
 
 pub(crate) use self::combined::Combiner;
