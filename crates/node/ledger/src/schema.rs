@@ -559,6 +559,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "distributions_peer",
     "flow_changes",
     "flows",
+    "flows_client_id",
     "flows_finished",
     "flows_started",
     "flows_unfinished",
