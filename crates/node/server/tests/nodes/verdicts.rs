@@ -52,7 +52,8 @@ async fn kit_and_node_give_the_same_verdicts() {
             quorate_app_test::party(MOCK_NODE).owning_key,
         ],
     };
-    let empty = Index::new(parties.former_notary.clone());
+    let mut empty = Index::new(parties.former_notary.clone());
+    empty.members.extend(["Notary", "OtherNotary", "PartyA"].map(name));
     let history = Export::finish(&world.directory("history"), &empty).unwrap();
     world.remove_notary("FormerNotary", history).await;
     let options = BootstrapOptions {
