@@ -17,6 +17,6 @@ USER 1000
 WORKDIR /node
 EXPOSE 10002 10003 10004 10006
 HEALTHCHECK --interval=10s --timeout=13s --start-period=5m \
-    CMD ["quorate", "node", "health", "--ignore-recovery"]
+    CMD ["quorate", "node", "health", "--liveness"]
 ENTRYPOINT ["quorate"]
 CMD ["node"]

@@ -134,9 +134,9 @@ enum Command {
     },
     /// Check that flows, messaging and the database work. Uses the exit codes of a Nagios plugin
     Health {
-        /// Do not warn about an unacknowledged recovery. Use this in a probe that restarts the node
+        /// Exit with 0 if a restart would not help. Use this in a probe that restarts the node
         #[arg(long)]
-        ignore_recovery: bool,
+        liveness: bool,
     },
     /// Check that peers respond, or that notaries sign. Exits with code 1 if one of them fails, and
     /// with code 2 if nothing could be checked
@@ -236,7 +236,7 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             let run = async |node| acknowledge::run(subject, node).await;
             recover::with_node_options(load()?, apps, run).await
         }
-        Command::Health { ignore_recovery } => Ok(health::run(location, ignore_recovery).await),
+        Command::Health { liveness } => Ok(health::run(location, liveness).await),
         Command::Ping(arguments) => Ok(ping::run(arguments, location).await),
         Command::Backup(arguments) => backup::back_up(&arguments, &load()?).await,
         Command::Restore(arguments) => backup::restore(&arguments, location, load, apps).await,

@@ -69,8 +69,9 @@ const UNKNOWN: u8 = 3;
 
 /// Prints a one-line health report and returns a Nagios plugin exit code: 0 if healthy, 1 if
 /// starting, stopping, draining or left without a successor after handing over the active role, or
-/// after an unacknowledged recovery, 2 if unhealthy and 3 if unknown.
-pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitCode {
+/// after an unacknowledged recovery, 2 if unhealthy and 3 if unknown. With `liveness`, the code is 0
+/// unless the node is in transition or a restart could help.
+pub(super) async fn run(location: &NodeLocation, liveness: bool) -> ExitCode {
     let base = match location.base_dir() {
         Ok(base) => base,
         Err(error) => {
@@ -83,7 +84,7 @@ pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitC
     let response = response.and_then(|outcome| Ok(outcome?));
     let name = display_name(location, &base, response.as_ref().ok());
     let (code, level, text) = match response {
-        Ok(response) => interpret(response, ignore_recovery),
+        Ok(response) => interpret(response, liveness),
         // Lacking permission to open the control socket does not mean that the node is unhealthy.
         Err(error) if is_permission_denied(&error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
         Err(error) => (CRITICAL, "CRITICAL", error.to_string()),
@@ -93,18 +94,18 @@ pub(super) async fn run(location: &NodeLocation, ignore_recovery: bool) -> ExitC
 }
 
 /// Returns the exit code, the level and the text of the report for a node's response.
-fn interpret(mut response: HealthCheck, ignore_recovery: bool) -> (u8, &'static str, String) {
+fn interpret(mut response: HealthCheck, liveness: bool) -> (u8, &'static str, String) {
     let is_recovery = |warning: &NodeWarning| warning.code == control::RECOVERY_WARNING;
-    let mut warnings = std::mem::take(&mut response.warnings);
-    warnings.retain(|warning| !(ignore_recovery && is_recovery(warning)));
+    let warnings = std::mem::take(&mut response.warnings);
     let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
     // A node that is draining or has handed over is healthy but accepts no new work.
     let idle = has_flag("draining") || has_flag("handedOver");
-    // Other warnings leave the exit code alone, because container probes use it.
     let warns = idle || warnings.iter().any(is_recovery);
     let role = response.role.clone();
     let message = response.message.clone();
-    let (code, level, text) = match NodeHealth::from(response) {
+    let health = NodeHealth::from(response);
+    let is_alive = matches!(health, NodeHealth::Healthy | NodeHealth::Blocked(_));
+    let (code, level, text) = match health {
         NodeHealth::Healthy if warns => (WARNING, "WARNING", message),
         NodeHealth::Healthy => (0, "OK", format!("{role}, {message}")),
         NodeHealth::Transitioning => (WARNING, "WARNING", message),
@@ -115,7 +116,7 @@ fn interpret(mut response: HealthCheck, ignore_recovery: bool) -> (u8, &'static 
     for NodeWarning { code, message, remedy, .. } in warnings {
         parts.push(format!("warning {code}: {message} {remedy}"));
     }
-    (code, level, parts.join("; "))
+    (if liveness && is_alive { 0 } else { code }, level, parts.join("; "))
 }
 
 /// Returns the node's name for the health report. Uses the organisation reported by the node, then
@@ -151,19 +152,25 @@ mod tests {
         let warnings = ["stored-forgeries", control::RECOVERY_WARNING].map(
             |code| json!({ "code": code, "critical": false, "message": "Bad.", "remedy": "Act." }),
         );
-        let report = |ok: bool, ignore_recovery| {
+        let report = |ok: bool, liveness| {
             let response = json!({
                 "ok": ok, "message": "why", "role": "active", "report": {}, "warnings": warnings,
             });
-            let (code, _, text) =
-                interpret(serde_json::from_value(response).unwrap(), ignore_recovery);
+            let (code, _, text) = interpret(serde_json::from_value(response).unwrap(), liveness);
             (code, text)
         };
         let forgeries = "warning stored-forgeries: Bad. Act.";
         let both = format!("why; {forgeries}; warning recovery-unacknowledged: Bad. Act.");
-        assert_eq!(report(true, true), (0, format!("active, why; {forgeries}")));
+        assert_eq!(report(true, true), (0, both.clone()));
         assert_eq!(report(true, false), (WARNING, both.clone()));
+        assert_eq!(report(false, true), (CRITICAL, both.clone()));
         assert_eq!(report(false, false), (CRITICAL, both));
+
+        let report = json!({ "failure": "no notary" });
+        let blocked = json!({ "ok": false, "message": "why", "role": "active", "report": report });
+        let code =
+            |liveness| interpret(serde_json::from_value(blocked.clone()).unwrap(), liveness).0;
+        assert_eq!([true, false].map(code), [0, CRITICAL]);
     }
 
     #[test]

@@ -63,7 +63,7 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     ensure_contains(&node.run(&["recover"])?, &["Nothing is known to be missing"])?;
     node.start().await?;
     let health = || node.command(&["health"]).output().ok().and_then(|it| it.status.code());
-    until("the probe passes", async || node.run(&["health", "--ignore-recovery"]).is_ok()).await;
+    until("the probe passes", async || node.run(&["health", "--liveness"]).is_ok()).await;
     until("the health check warns", async || health() == Some(1)).await;
     ensure_contains(&node.run(&["acknowledge", "recovery"])?, &["issuance"])?;
     until("the warning is cleared", async || health() == Some(0)).await;
