@@ -317,6 +317,7 @@ impl Membership {
     pub(super) async fn stand_by(&mut self) -> Result<(), StoreError> {
         self.has_joined = true;
         self.candidate.stand_by().await?;
+        self.reach.set_joined();
         self.is_profile_changed = false;
         Ok(())
     }
@@ -355,6 +356,7 @@ impl Membership {
         // Hot-cold needs no database poll unless this instance may have to hand over.
         if self.settings.mode == Mode::HotCold
             && self.own_reach() == self.profile.reach
+            && !self.reach.suspicions().others_differ
             && !(self.is_profile_changed || self.yields() || self.reach.latest().is_lacking)
         {
             return Ok(Step::Stay);
@@ -415,7 +417,11 @@ impl Membership {
                 state: state_of(member),
                 partitions: lease.partitions,
                 drained: lease.drained,
-                yields: Profile::of(lease).is_some_and(|profile| profile.yields),
+                // The own row may not have the latest result yet.
+                yields: match self.is_own(lease) {
+                    true => self.profile.yields,
+                    false => Profile::of(lease).is_some_and(|profile| profile.yields),
+                },
                 preferred: lease.preferred,
                 is_stable: present_for >= self.settings.failback_delay.as_micros(),
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use quorate_identity::X500Name;
 use quorate_messaging::{Handle as Messaging, OutboundState, PeerStatus};
 use quorate_node_network::map::NetworkSnapshot;
@@ -40,6 +40,8 @@ pub(super) struct PeerHealth {
     /// The number of accepted messages of each peer at the previous poll.
     accepted: BTreeMap<X500Name, u64>,
     failing_since: BTreeMap<X500Name, Instant>,
+    /// The workers that signed at the previous poll, one for each notary.
+    signing: Vec<X500Name>,
 }
 
 impl PeerHealth {
@@ -49,10 +51,17 @@ impl PeerHealth {
         network: watch::Receiver<Arc<NetworkSnapshot>>,
     ) -> Self {
         let accepted = BTreeMap::new();
-        Self { messaging, peers, network, accepted, failing_since: BTreeMap::new() }
+        Self {
+            messaging,
+            peers,
+            network,
+            accepted,
+            failing_since: BTreeMap::new(),
+            signing: Vec::new(),
+        }
     }
 
-    /// Takes at most 3 s. Cancellation-safe.
+    /// Takes at most 6 s. Cancellation-safe.
     pub(super) async fn poll(&mut self) -> PeerProblems {
         let started = Instant::now();
         let network = Arc::clone(&self.network.borrow());
@@ -65,11 +74,23 @@ impl PeerHealth {
         let mut causes = self.stalled_peers();
         let mut probes = Vec::new();
         for notary in &notaries {
-            probes.push(probe_notary(&self.peers, network.serving_nodes(notary)));
+            // A probe keeps a connection open, and a worker accepts only so many.
+            let mut workers = network.serving_nodes(notary);
+            let usual = workers.iter().position(|it| self.signing.contains(it));
+            let usual = usual.filter(|_| workers.len() > 1).map(|index| workers.remove(index));
+            let peers = &self.peers;
+            probes.push(async move {
+                match find_signer(peers, Vec::from_iter(usual)).await {
+                    Err(_) => find_signer(peers, workers).await,
+                    found => found,
+                }
+            });
         }
+        let results = join_all(probes).await;
+        self.signing = results.iter().flatten().cloned().collect();
         let mut silent = BTreeSet::new();
-        for (notary, cause) in notaries.iter().zip(join_all(probes).await) {
-            if let Some(cause) = cause {
+        for (notary, result) in notaries.iter().zip(results) {
+            if let Err(Unavailable(cause)) = result {
                 causes.insert((*notary).clone(), cause);
                 silent.insert(*notary);
             }
@@ -110,27 +131,25 @@ impl PeerHealth {
     }
 }
 
-/// Returns why none of a notary's `workers` signs, or `None` if one does.
-async fn probe_notary(peers: &PeerClient, workers: Vec<X500Name>) -> Option<String> {
+/// The reason why no worker signs, for the operator.
+struct Unavailable(String);
+
+/// Returns the worker that responds first among those that sign. The nearest or least busy one wins.
+async fn find_signer(peers: &PeerClient, workers: Vec<X500Name>) -> Result<X500Name, Unavailable> {
     if workers.is_empty() {
-        return Some("the network map lists no node for it".to_owned());
+        return Err(Unavailable("the network map lists no node for it".to_owned()));
     }
     let mut probes = Vec::new();
-    for worker in &workers {
+    for worker in workers {
         probes.push(Box::pin(async move {
-            match peers.ask(worker, IsServing, PROBE_TIMEOUT).await {
-                Ok(true) => Ok(()),
-                Ok(false) => Err("it is closed, or does not sign yet".to_owned()),
-                Err(error) => Err(error_chain(&error)),
+            match peers.ask(&worker, IsServing, PROBE_TIMEOUT).await {
+                Ok(true) => Ok(worker),
+                Ok(false) => Err(Unavailable("it is closed, or does not sign yet".to_owned())),
+                Err(error) => Err(Unavailable(error_chain(&error))),
             }
         }));
     }
-    // A cancelled query would lose its connection, so this waits for all workers.
-    let results = join_all(probes).await;
-    match results.iter().any(Result::is_ok) {
-        true => None,
-        false => results.into_iter().find_map(Result::err),
-    }
+    Ok(select_ok(probes).await?.0)
 }
 
 fn describe(causes: &BTreeMap<X500Name, String>) -> Option<String> {

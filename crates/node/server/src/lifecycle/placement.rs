@@ -126,6 +126,7 @@ pub(super) struct Yielding {
     yields: bool,
     /// Since when the comparison has contradicted `yields`.
     contradicted_since: Option<Instant>,
+    compared_at: Option<Instant>,
     /// How often yielding has recently not helped, and when that last happened.
     failures: Option<(u32, Instant)>,
 }
@@ -140,6 +141,10 @@ impl Yielding {
         failback_delay: Duration,
         now: Instant,
     ) -> bool {
+        // Nothing is known about a period without comparisons, such as a database outage.
+        if self.compared_at.replace(now).is_some_and(|at| now - at > YIELD_BACKOFF.delay(0)) {
+            self.contradicted_since = None;
+        }
         self.failures.take_if(|(_, at)| now - *at > 2 * SWITCH_PROBATION);
         let failures = self.failures.map_or(0, |(count, _)| count);
         let is_worse = own != Reach::Untested && others.iter().any(|(reach, _)| *reach > own);

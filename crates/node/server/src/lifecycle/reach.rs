@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorate_identity::X500Name;
-use quorate_messaging::{QueryClient, Security, probe_directly};
+use quorate_messaging::{Handle as Messaging, QueryClient, Security, probe_directly};
 use quorate_node_network::map::NetworkSnapshot;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -29,6 +29,8 @@ const HEAD_START: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_PROBES: usize = 64;
 /// How long a standby behind a firewall keeps the result that it had when it was active.
 const RETENTION: Duration = Duration::from_secs(300);
+/// How long the bridges of a firewall may need to find an instance that has become active.
+const BRIDGE_DELAY: Duration = Duration::from_secs(20);
 
 /// The result of the latest round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,6 +55,8 @@ pub(super) struct ReachMonitor {
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     latest: watch::Sender<Measurement>,
     suspicions: watch::Sender<Suspicions>,
+    /// Whether the instance has sent a heartbeat in its current standby period.
+    has_joined: watch::Sender<bool>,
 }
 
 /// How a role connects to a peer.
@@ -63,7 +67,12 @@ enum Route {
 
 impl ReachMonitor {
     pub(super) fn new(network: watch::Receiver<Arc<NetworkSnapshot>>) -> Self {
-        Self { network, latest: watch::Sender::default(), suspicions: watch::Sender::default() }
+        Self {
+            network,
+            latest: watch::Sender::default(),
+            suspicions: watch::Sender::default(),
+            has_joined: watch::Sender::default(),
+        }
     }
 
     pub(super) fn latest(&self) -> Measurement {
@@ -78,18 +87,39 @@ impl ReachMonitor {
         });
     }
 
-    /// Measures through the running messaging service. Cancellation-safe.
-    pub(super) async fn measure_as_active(&self, client: QueryClient) -> Infallible {
-        self.measure(Route::Messaging(client)).await
+    pub(super) fn suspicions(&self) -> Suspicions {
+        *self.suspicions.borrow()
     }
 
-    /// Measures without messaging. `security` is `None` behind a firewall. Cancellation-safe.
-    pub(super) async fn measure_as_standby(&self, security: Option<Security>) -> Infallible {
+    /// Lets a standby dial. Until its first heartbeat, it may be a copy of the node.
+    pub(super) fn set_joined(&self) {
+        self.has_joined.send_replace(true);
+    }
+
+    /// Measures through the running messaging service. Cancellation-safe.
+    pub(super) async fn measure_as_active(&self, messaging: Messaging) -> Infallible {
+        self.has_joined.send_replace(false);
+        let deadline = Instant::now() + BRIDGE_DELAY;
+        while messaging.bridges() == Some(0) && Instant::now() < deadline {
+            sleep(HEAD_START).await;
+        }
+        self.measure(Route::Messaging(messaging.queries())).await
+    }
+
+    /// Measures without messaging. `security` is `None` behind a firewall, where only an instance
+    /// that `yields` keeps its last result for a while. Cancellation-safe.
+    pub(super) async fn measure_as_standby(
+        &self,
+        security: Option<Security>,
+        yields: bool,
+    ) -> Infallible {
         self.suspect(|it| it.traffic_fails = false);
         if let Some(security) = security {
+            // The sender lives in `self`, so this cannot fail.
+            let _ = self.has_joined.subscribe().wait_for(|has_joined| *has_joined).await;
             return self.measure(Route::Direct(Box::new(security))).await;
         }
-        if self.latest().is_lacking {
+        if yields {
             sleep(RETENTION).await;
         }
         self.latest.send_replace(Measurement::default());

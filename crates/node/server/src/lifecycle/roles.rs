@@ -271,10 +271,11 @@ impl Roles<'_> {
             if next.is_none() {
                 self.prepared.app_loader.stop_scanning();
                 self.prepared.stop_when_drained.send_replace(false);
+                let measuring = Box::pin(self.measure_reach(membership.yields()));
                 let standby = Standby::new(self.prepared, self.reporter, membership, standby);
                 next = tokio::select! {
                     acquired = standby.wait_for_lease(shutdown, on_event) => acquired?,
-                    never = Box::pin(self.measure_reach()) => match never {},
+                    never = measuring => match never {},
                 };
             }
             let Some(fence) = next.take() else {
@@ -323,12 +324,12 @@ impl Roles<'_> {
     }
 
     /// Tests the path to the peers while this instance is a standby. Cancellation-safe.
-    async fn measure_reach(&self) -> Infallible {
+    async fn measure_reach(&self, yields: bool) -> Infallible {
         let configuration = &self.prepared.configuration;
         let can_dial =
             configuration.mutual_exclusion.enabled && configuration.external_bridge.is_none();
         let security = can_dial.then(|| self.prepared.messaging_security());
-        self.prepared.reach.measure_as_standby(security).await
+        self.prepared.reach.measure_as_standby(security, yields).await
     }
 
     /// Replaces the lease term `held` by a new one, which fences the writer of the previous

@@ -137,10 +137,10 @@ impl SelfChecks {
     ) {
         if prepared.configuration.mutual_exclusion.enabled {
             let reach = prepared.reach.clone();
-            let client = messaging.queries();
+            let messaging = messaging.clone();
             let shutdown = tasks.shutdown().clone();
             tasks.spawn("reach", async move {
-                shutdown.run(Box::pin(reach.measure_as_active(client))).await;
+                shutdown.run(Box::pin(reach.measure_as_active(messaging))).await;
             });
         }
         let mut health =
