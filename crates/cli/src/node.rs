@@ -208,7 +208,8 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         Command::ObfuscateConfig(arguments) => obfuscate::run(arguments, location),
         Command::RenewCertificates => keys::renew(&load()?),
         Command::GenerateRpcSslSettings(arguments) => {
-            rpc_ssl::run(&arguments, &load()?.base_directory)
+            // The configuration may be invalid until it has the settings that this prints.
+            rpc_ssl::run(&arguments, &location.base_dir()?)
         }
         Command::Hsm { command } => keys::run_hsm_command(&load()?, &command),
         Command::Status => control::status(location).await,
