@@ -21,10 +21,13 @@ pub fn decode_token(section: &Section<'_>, host: Option<&str>) -> Option<Secret>
         return None;
     };
     let text = token.expose();
-    if text.len() < MIN_TOKEN_BYTES || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if text.len() < MIN_TOKEN_BYTES
+        || crate::config::is_weak_password(text)
+        || !text.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         let reason = format!(
-            "must have at least {MIN_TOKEN_BYTES} ASCII characters, without spaces or line breaks; \
-             use the output of `openssl rand -hex 16`"
+            "must have at least {MIN_TOKEN_BYTES} random ASCII characters, without spaces or line \
+             breaks; use the output of `openssl rand -hex 16`"
         );
         section.report_problem("token", reason);
     }
