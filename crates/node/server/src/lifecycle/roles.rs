@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use quorate_identity::CertificateAuthority;
 use quorate_node_config::{Mode, MutualExclusion};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Tasks, Traces};
@@ -114,6 +115,14 @@ impl Node {
         );
         let warnings = self.prepared.warnings.clone();
         warnings.set("notary-closed", is_closed.then_some(closed));
+        if self.prepared.configuration.dev_mode
+            && !CertificateAuthority::is_development_root(self.prepared.keys.root())
+        {
+            let message = "devMode is on with the keys of a real network, so unprotected settings \
+                and packages of any signer are accepted.";
+            tracing::warn!("{message}");
+            warnings.set("dev-mode", Some(Warning::new(message, "Remove `devMode` and restart.")));
+        }
         self.control.register_quarantine_check(&self.health);
         super::crls::monitor(&self.prepared, &warnings, tasks);
         super::findings::monitor(&self.prepared, &warnings, tasks);
