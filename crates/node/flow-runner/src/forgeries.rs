@@ -118,6 +118,19 @@ impl Forgeries {
         Ok(self.current().boxed().await?.found.ids.clone())
     }
 
+    /// Returns the first `limit` stored forgeries after `after`, in the order of their IDs.
+    pub(crate) async fn page(&self, after: Option<TxId>, limit: u32) -> Result<Vec<TxId>> {
+        if !self.has_former_notaries() {
+            return Ok(Vec::new());
+        }
+        let mut state = self.current().boxed().await?;
+        if let Some(set) = &mut state.overflow {
+            return set.page(after, limit).boxed().await.map_err(transient);
+        }
+        let rest = state.found.ids.iter().copied().filter(|id| Some(*id) > after);
+        Ok(rest.take(limit as usize).collect())
+    }
+
     /// Follows the trigger, and describes the forgeries if there are any.
     pub async fn poll(&self) -> Result<Option<String>> {
         if !self.has_former_notaries() {
@@ -135,7 +148,7 @@ impl Forgeries {
     }
 
     /// Returns whether any notary has retired.
-    fn has_former_notaries(&self) -> bool {
+    pub(crate) fn has_former_notaries(&self) -> bool {
         !self.network.borrow().parameters().former_notaries.is_empty()
     }
 
@@ -288,7 +301,7 @@ impl Forgeries {
             examples.join(", ")
         );
         state.found.summary = (count > 0).then_some(summary);
-        state.found.ids = BTreeSet::from_iter(set.first(MAX_LISTED).await.map_err(transient)?);
+        state.found.ids = BTreeSet::from_iter(set.page(None, MAX_LISTED).await.map_err(transient)?);
         state.overflow = (count > u64::from(MAX_LISTED)).then_some(set);
         Ok(())
     }

@@ -746,7 +746,7 @@ impl FlowHost {
         let verified =
             verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self)).await;
         if verified.is_err() && request.source == Source::Local {
-            // Otherwise one forged coin would make every later payment fail too.
+            // The next payment must not select a forged coin that is not marked yet.
             for input in request.transaction.wire().inputs() {
                 if matches!(self.forgeries.contains(input.tx).await, Ok(true)) {
                     self.selector.avoid(vec![*input]);

@@ -15,6 +15,7 @@
 //! * [`copy_repair`] is a singleton job that finds the copies that a validating worker has lost.
 //! * [`deposits`] stores encrypted copies of transactions with the notary.
 //! * [`forgeries`] audits the stored transactions against the histories of retired notaries.
+//!   [`forged_states`] is a singleton job that applies the result to the vault.
 //! * [`http`] makes each configured HTTP endpoint a side effect.
 //! * [`monitor`] reports flows that are stuck.
 //!
@@ -29,6 +30,7 @@ pub mod deliveries;
 pub mod deposits;
 pub mod dispatch;
 pub mod driver;
+pub mod forged_states;
 pub mod forgeries;
 pub mod host;
 pub mod http;

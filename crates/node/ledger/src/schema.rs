@@ -594,6 +594,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "vault_consumed",
     "vault_consumptions",
     "vault_due",
+    "vault_forged",
     "vault_locks",
     "vault_locks_flow",
     "vault_pool",

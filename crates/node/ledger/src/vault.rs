@@ -31,7 +31,7 @@ pub enum StateStatus {
     /// No transaction known to this node has consumed the state.
     #[default]
     Unconsumed,
-    /// A transaction has consumed the state.
+    /// A transaction has consumed the state, or it was forged with a retired notary's key.
     Consumed,
     /// Matches both consumed and unconsumed states. Used only in queries.
     All,

@@ -65,10 +65,11 @@ impl DescendantSet {
         self.0.execute(OPERATION, sql, Vec::new()).await
     }
 
-    /// Returns the lowest `limit` IDs of the finished set.
-    pub async fn first(&mut self, limit: u32) -> Result<Vec<TxId>, Error> {
-        let sql = "SELECT id FROM members ORDER BY id LIMIT $1";
-        let rows = self.0.fetch(OPERATION, sql, values![limit]).await?;
+    /// Returns the lowest `limit` IDs of the finished set that follow `after`. Cancellation-safe.
+    pub async fn page(&mut self, after: Option<TxId>, limit: u32) -> Result<Vec<TxId>, Error> {
+        let sql = "SELECT id FROM members WHERE id > $1 ORDER BY id LIMIT $2";
+        let after = after.map(|tx| tx.as_bytes().to_vec()).unwrap_or_default();
+        let rows = self.0.fetch(OPERATION, sql, values![after, limit]).await?;
         rows.iter().map(|row| row.tx_id(0)).collect()
     }
 

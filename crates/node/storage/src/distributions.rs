@@ -171,14 +171,14 @@ impl Store {
     }
 
     /// Returns up to `limit` unconsumed vault states with the names of their notaries, ordered by
-    /// state reference and starting after `after`.
+    /// state reference and starting after `after`. They include forged states.
     pub async fn unconsumed_references(
         &self,
         after: Option<StateRef>,
         limit: u32,
     ) -> Result<Vec<(StateRef, X500Name)>, Error> {
         let sql = "SELECT tx_id, idx, notary FROM vault_states
-                   WHERE (tx_id, idx) > ($1, $2) AND status < 1 ORDER BY tx_id, idx LIMIT $3";
+                   WHERE (tx_id, idx) > ($1, $2) AND status <> 1 ORDER BY tx_id, idx LIMIT $3";
         let (tx, index) = state_values(after);
         let decode = |row: &Row| {
             let notary = row.text(2)?.parse::<X500Name>();
@@ -202,7 +202,7 @@ impl Store {
                        (SELECT t.status FROM transactions t WHERE t.tx_id = v.consumed_by),
                        (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by), 0),
                        COALESCE(v.consumed_seq, 0)
-                   FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status > 0
+                   FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status = 1
                    ORDER BY v.tx_id, v.idx LIMIT $3";
         let (tx, index) = state_values(after);
         let decode =
@@ -217,7 +217,7 @@ impl Store {
         let rows = states.iter().flat_map(|state| values![&state.tx, state.index]).collect();
         let mut consumed = BTreeSet::new();
         for row in reader.fetch_batch("reading consumed states", &READ_CONSUMED, &[], rows).await? {
-            if row.int(2)? > 0 {
+            if row.int(2)? == 1 {
                 consumed.insert(row.state_ref(0)?);
             }
         }

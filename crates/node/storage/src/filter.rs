@@ -121,7 +121,7 @@ impl Filter {
         Ok(match criteria {
             Criteria::All | Criteria::Status(StateStatus::All) => TRUE.into(),
             Criteria::Status(StateStatus::Unconsumed) => "v.status = 0".into(),
-            Criteria::Status(StateStatus::Consumed) => "v.status = 1".into(),
+            Criteria::Status(StateStatus::Consumed) => "v.status > 0".into(),
             Criteria::StateTypes(types) => self.any_of("v.state_type", types.iter().cloned()),
             Criteria::Contracts(names) => self.any_of("v.contract", names.iter().cloned()),
             Criteria::Apps(apps) => {

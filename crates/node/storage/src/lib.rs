@@ -55,6 +55,7 @@ mod dump;
 mod error;
 mod failpoints;
 mod filter;
+mod forged;
 mod instances;
 pub mod lease;
 mod logins;

@@ -83,6 +83,9 @@ pub struct UnitOfWork {
     /// States to mark as consumed, each with its consuming transaction, which this node may never
     /// receive.
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,
+    /// Transactions, each with whether it is a forgery. Queries, soft locks and schedules treat the
+    /// outputs of a forgery as consumed. The vault feed does not change, so the mark can be cleared.
+    pub forged: Vec<(TxId, bool)>,
     /// Scheduled states that must not start their flows.
     pub unscheduled: Vec<StateRef>,
     /// The retries of the scheduled flows that fail in this unit.

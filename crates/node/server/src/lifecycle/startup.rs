@@ -16,6 +16,7 @@ use quorate_node_flow_runner::deliveries::DeliveryService;
 use quorate_node_flow_runner::deposits::{CheckedWorkers, DepositContext, Depositor, repair};
 use quorate_node_flow_runner::dispatch::InboxDispatcher;
 use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDriver};
+use quorate_node_flow_runner::forged_states::ForgedStates;
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_node_flow_runner::in_flight::InFlightResolver;
 use quorate_node_flow_runner::metrics::{
@@ -565,6 +566,7 @@ impl<'a> Startup<'a> {
         self.start_resolver(operations, &jobs);
         self.start_deliveries(operations, &jobs);
         self.start_copy_repair(&jobs);
+        self.start_forged_states(&jobs);
         self.start_deposit_maintenance(&jobs);
         self.start_scheduler(&operations.flows, &jobs);
         jobs
@@ -711,6 +713,18 @@ impl<'a> Startup<'a> {
         let shutdown = jobs.shutdown().clone();
         jobs.spawn_essential("copy repair", async move {
             shutdown.run(repair.run()).await;
+        });
+    }
+
+    fn start_forged_states(&self, jobs: &Tasks) {
+        let job = ForgedStates {
+            store: self.prepared.store.clone(),
+            writer: self.writer.clone(),
+            forgeries: self.prepared.forgeries(),
+        };
+        let shutdown = jobs.shutdown().clone();
+        jobs.spawn_essential("forged states", async move {
+            shutdown.run(job.run()).await;
         });
     }
 

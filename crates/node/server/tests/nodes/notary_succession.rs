@@ -235,7 +235,10 @@ async fn succession_becomes_a_forgery_if_a_longer_history_has_spent_its_state() 
     empty.members.clone_from(&complete.index().members);
     world.remove_notary("Notary", Export::finish(&world.directory("empty"), &empty).unwrap()).await;
     let a = world.start("PartyA").await;
-    let again = move_to(&a.client().await, spent, "Second").await.unwrap();
+    let client = a.client().await;
+    wait_for_available(&client, None).await;
+    let again = move_to(&client, spent, "Second").await.unwrap();
+    wait_for_available(&client, Some("10.00")).await;
     a.stop().await;
 
     let notary_histories = vec![complete];
@@ -243,8 +246,22 @@ async fn succession_becomes_a_forgery_if_a_longer_history_has_spent_its_state() 
     let a = world.start("PartyA").await;
     let client = a.client().await;
     wait_for_warning(&client, &again.to_string()).await;
-    assert_contains(&pay(&client, "20", "PartyA").await.unwrap_err(), "descends from a forgery");
+    // The two moves have changed places, and only the first is spendable.
+    let store = connect_store(&world.directory("PartyA")).await;
+    let marked = async || store.marked_forgeries(None, 2).await.unwrap() == [again];
+    until("only the second move is marked", marked).await;
+    store.close().await;
+    wait_for_available(&client, Some("10.00")).await;
+    pay(&client, "20", "PartyA").await.unwrap_err();
+    pay(&client, "10", "PartyA").await.unwrap();
     stop_all([a, second]).await;
+}
+
+async fn wait_for_available(client: &Client, amount: Option<&str>) {
+    until(&format!("the balance is {amount:?}"), async || {
+        run_ok(client, "cash.Balance", json!({})).await[0]["available"].as_str() == amount
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -281,6 +281,7 @@ pub(crate) async fn apply(
         Box::pin(recordings::produce_owed(batch, units, owed, &mut committed)).await?;
     }
     recordings::abandon(batch, units).await?;
+    recordings::mark_forged(batch, units).await?;
     deliveries::apply(batch, units).await?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
@@ -502,6 +503,7 @@ mod tests {
             distributions::statements(),
             crate::distributions::statements(),
             flows::statements(),
+            crate::forged::statements(),
             instances::statements(),
             crate::instances::statements(),
             locks::statements(),

@@ -50,10 +50,10 @@ batch!(WRITE_CONSUMPTIONS, 0, [tx: Bytes, number: Int, consumer: Bytes],
 batch!(CONSUME, 1, [tx: Bytes, number: Int, consumer: Bytes, place: Int],
     "UPDATE vault_states SET status = 1, consumed_at = $1, consumed_by = d.consumer,
          consumed_seq = d.place
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status <> 1");
 batch!(READ_UNCONSUMED, 0, [tx: Bytes, number: Int],
     "SELECT v.tx_id, v.idx, v.state
-     FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number AND v.status < 1");
+     FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number AND v.status <> 1");
 batch!(RESERVE_POSITIONS, 0, [counter: Text, added: Int],
     "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = d.counter
      RETURNING value");
@@ -74,6 +74,10 @@ batch!(INSERT_STATES, 1, [
             d.consumed_place, d.consumed_time, d.consumer, d.pool, d.subpool, d.quantity, d.due,
             d.flow
      FROM {rows} WHERE true");
+
+batch!(MARK_FORGED, 0, [tx: Bytes, forged: Int],
+    "UPDATE vault_states SET status = CASE WHEN d.forged > 0 THEN 2 ELSE 0 END
+     FROM {rows} WHERE tx_id = d.tx AND status <> 1");
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE status < 1 AND tx_id IN (SELECT d.tx FROM {rows})");
@@ -230,6 +234,19 @@ pub(super) async fn abandon(
 ) -> Result<(), Error> {
     let ids: BTreeSet<TxId> = units.iter().flat_map(|unit| &unit.abandoned).copied().collect();
     batch.write("abandoning transactions", &ABANDON, &[], id_rows(&ids)).await.map(drop)
+}
+
+/// Sets or clears the mark of forged states. The deferred writes must have run.
+pub(super) async fn mark_forged(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), Error> {
+    let marks = BTreeMap::from_iter(units.iter().flat_map(|unit| unit.forged.clone()));
+    let mut rows = Vec::new();
+    for (tx, is_forged) in marks {
+        rows.extend(values![&tx, is_forged]);
+    }
+    batch.write("marking forged states", &MARK_FORGED, &[], rows).await.map(drop)
 }
 
 /// Stores the ledger transactions in the units of work and returns their effects on the vault.
@@ -557,5 +574,6 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &RESERVE_POSITIONS,
         &NAME_CONSUMERS,
         &INSERT_STATES,
+        &MARK_FORGED,
     ]
 }

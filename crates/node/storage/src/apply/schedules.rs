@@ -21,7 +21,7 @@ batch!(CLEAR_SCHEDULES, 0, [tx: Bytes, number: Int],
 batch!(RESCHEDULE, 0, [tx: Bytes, number: Int, due: Int, flow: Text, failures: Int, paused: Int],
     "UPDATE vault_states
      SET due_at = d.due, due_flow = d.flow, due_failures = d.failures, due_paused = d.paused
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status <> 1");
 batch!(READ_ATTEMPTS, 0, [tx: Bytes, number: Int],
     "SELECT v.tx_id, v.idx FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number
      WHERE v.due_paused = 1 OR (v.due_at IS NOT NULL AND v.due_flow IS NULL)");

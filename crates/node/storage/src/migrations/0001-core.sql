@@ -257,7 +257,7 @@ CREATE TABLE archived_transactions (
 
 -- The vault.
 
--- status: 0 unconsumed, 1 consumed.
+-- status: 0 unconsumed, 1 consumed, 2 unconsumed but forged with a retired notary's key.
 -- participants: the hashes of the participants' keys, 32 bytes each.
 -- pool_key, subpool_key, quantity: set if the state's application schema has a selection index.
 -- due_at: when a scheduled state starts its flow. It is kept afterwards, so that a backfill does
@@ -304,6 +304,7 @@ CREATE INDEX vault_subpool ON vault_states (subpool_key, quantity)
     WHERE status < 1 AND subpool_key IS NOT NULL;
 CREATE INDEX vault_due ON vault_states (due_flow, due_at)
     WHERE status < 1 AND due_flow IS NOT NULL;
+CREATE INDEX vault_forged ON vault_states (tx_id) WHERE status > 1;
 
 -- Consumed states that are not in the vault. The transaction that produced them may be recorded
 -- later.
