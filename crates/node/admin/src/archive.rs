@@ -30,6 +30,7 @@ use quorate_storage::{
 use quorate_node::restore::with_lease;
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError};
 use quorate_node_config::NodeConfiguration;
+use quorate_node_flow_runner::copy_repair;
 use quorate_node_flow_runner::forgeries::TRIGGER_SETTING;
 use quorate_node_network::notary_evidence::encode_evidence;
 
@@ -390,6 +391,8 @@ async fn import_file(
         // The archive may hold forgeries of a notary that has retired since.
         let now = store.recording_time().await?;
         unit.settings.push((TRIGGER_SETTING.to_owned(), Some(now.to_string())));
+        // A validating notary's other workers may have lost these transactions meanwhile.
+        unit.settings.push((copy_repair::SETTING.to_owned(), None));
         fail::fail_point!("archive::before_import");
         // The removed rows are the tombstones of the restored transactions.
         imported += writer.commit(unit).await?.removed_rows;

@@ -25,7 +25,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::forgeries::Forgeries;
 
-const SETTING: &str = "copyRepair";
+/// The setting with the job's state. Deleting it starts a repair.
+pub const SETTING: &str = "copyRepair";
+
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 

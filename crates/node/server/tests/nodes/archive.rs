@@ -30,18 +30,26 @@ const QUIET: OnProgress<'static> = &|_, _, _| {};
 
 type Archived = Result<(ArchiveSummary, Option<VerifiedArchive>), ArchiveError>;
 
-/// Archives all of PartyA's unneeded history into its base directory.
 async fn archive(world: &TestNetwork, progress: OnProgress<'_>) -> Archived {
-    let directory = world.directory("PartyA");
+    archive_of(world, "PartyA", progress).await
+}
+
+/// Archives all of a node's unneeded history into its base directory.
+pub(crate) async fn archive_of(
+    world: &TestNetwork,
+    organisation: &str,
+    progress: OnProgress<'_>,
+) -> Archived {
+    let directory = world.directory(organisation);
     let run = async |mut node: NodeOptions| {
         // Otherwise the command would take a running instance in this process for itself.
         node.configuration.mutual_exclusion.machine_name = "command".to_owned();
         archive::archive(node, Timestamp::MAX, &directory, progress).await
     };
-    command(world, "PartyA", run).await
+    command(world, organisation, run).await
 }
 
-async fn import(
+pub(crate) async fn import(
     world: &TestNetwork,
     organisation: &str,
     files: &[VerifiedArchive],

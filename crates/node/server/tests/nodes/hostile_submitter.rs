@@ -17,6 +17,7 @@ use quorate_ledger::{
 };
 use quorate_node::OfflineNode;
 use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_flow_runner::copy_repair;
 use quorate_node_network::ledger_queries::FetchSignatures;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -360,6 +361,40 @@ async fn repair_copies_a_chain_that_exceeds_one_transfer() {
     let second = world.start("Second").await;
     until("the copy has arrived", async || has_transaction(&second, tx).await).await;
     stop_all([a, b, first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_of_an_archive_replaces_the_copies_that_were_lost_meanwhile() {
+    let shared = tempfile::tempdir().unwrap();
+    let world = with_workers(&shared, ["First", "Second", "Third"].map(node_spec).into()).await;
+    let [first, second, a, b] = world.start_all(["First", "Second", "PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    let tx = pay(&client, "1", "PartyB").await.unwrap();
+    until("the worker has the payment", async || has_transaction(&second, tx).await).await;
+    crate::ledger_recovery::wait_until_idle([&client, &second.client().await]).await;
+    stop_all([a, b, first, second]).await;
+    let (_, file) = crate::archive::archive_of(&world, "Second", &|_, _, _| {}).await.unwrap();
+
+    let aside = tempfile::tempdir().unwrap();
+    for node in ["Second", "Third"] {
+        take_node_info(&world.directory(node), "First", aside.path());
+    }
+    let [second, third] = world.start_all(["Second", "Third"]).await;
+    let store = connect_store(&world.directory("Second")).await;
+    until("the repair has ended", async || {
+        let state = store.setting(copy_repair::SETTING).await.unwrap().unwrap_or_default();
+        state.contains(r#""is_confirmed":true,"repair":null"#)
+    })
+    .await;
+    store.close().await;
+    assert!(!has_transaction(&third, tx).await);
+    second.stop().await;
+
+    crate::archive::import(&world, "Second", &[file.unwrap()]).await.unwrap();
+    let second = world.start("Second").await;
+    until("the copy has arrived", async || has_transaction(&third, tx).await).await;
+    stop_all([second, third]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
