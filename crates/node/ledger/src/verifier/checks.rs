@@ -9,12 +9,17 @@ use super::contracts::{ContractRun, InstalledContracts};
 use super::interface::{Host, Request, Rules, Source, StoredStatus};
 use super::rejection::{InvalidTransaction, Rejection};
 use crate::contract_policy::app_of;
-use crate::ledger_transaction::{Attachment, LedgerTransaction};
+use crate::ledger_transaction::{
+    Attachment, ContractViolation, LedgerTransaction, VerificationError,
+};
 use crate::limits::MAX_LOAD_BYTES;
 use crate::network::NetworkParameters;
 use crate::reference::{AttachmentId, TxId};
 use crate::signed_transaction::{SignaturePolicy, SignedTransaction};
 use crate::transaction::WireTransaction;
+
+const WITHHELD_REASON: &str = "the reason is withheld, because it could reveal an attachment or \
+    another application's state; verify the transaction on the node that has built it";
 
 /// Whether a transaction can be older than the current rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,7 +151,7 @@ pub async fn verify<H: Host>(
             }
             check_policy(&resolved, false, rules, host)?;
         }
-        run_contracts(transaction, resolved, rules.contracts, host).await?;
+        run_contracts(transaction, resolved, request.source, rules.contracts, host).await?;
         loaded.transactions.insert(transaction.id(), transaction.clone());
         host.yield_now().await;
     }
@@ -335,6 +340,7 @@ fn check_policy(
 async fn run_contracts<H: Host>(
     transaction: &SignedTransaction,
     resolved: LedgerTransaction,
+    source: Source,
     installed: &InstalledContracts,
     host: &H,
 ) -> Result<(), H::Error> {
@@ -350,6 +356,24 @@ async fn run_contracts<H: Host>(
             let _duplicate = Arc::make_mut(&mut registry).register(trusted);
         }
     }
+    let is_secret = source == Source::Peer && has_modules && has_foreign_data(&resolved);
     let verdict = host.run(ContractRun::new(resolved, registry, has_modules)).await?;
-    Ok(verdict.into_result()?)
+    let Err(mut rejection) = verdict.into_result() else { return Ok(()) };
+    if let InvalidTransaction::Contract(VerificationError::ContractRejected { source, .. }) =
+        &mut *rejection.reason
+        && is_secret
+    {
+        *source = ContractViolation::new(WITHHELD_REASON);
+    }
+    Err(rejection.into())
+}
+
+/// Returns whether a contract sees an attachment or another application's state. A peer can name
+/// stored ones that it does not have, and a package could return them in its error.
+fn has_foreign_data(tx: &LedgerTransaction) -> bool {
+    let used = tx.inputs().iter().chain(tx.references()).map(|it| &it.state);
+    let apps = BTreeSet::from_iter(used.chain(tx.outputs()).map(|it| app_of(&it.contract.name)));
+    let wire = tx.wire();
+    let uses_states = !wire.inputs().is_empty() || !wire.references().is_empty();
+    (uses_states && apps.len() > 1) || !wire.attachments().is_empty()
 }

@@ -4,6 +4,7 @@
 // Clippy allows these in test functions, but not in their helpers.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod confidentiality;
 mod contracts;
 mod golden;
 mod network;
