@@ -88,6 +88,10 @@ service:
 proxy:
   image: haproxy:3.2
   replicas: 2
+  # Also listen on IPv6. HAProxy then fails on a host without it.
+  ipv6: false
+  # The networks from which the proxies' pods get their addresses.
+  podNetworks: [10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
   resources:
     requests: { cpu: 50m, memory: 128Mi }
     limits: { memory: 512Mi }

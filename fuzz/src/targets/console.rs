@@ -86,6 +86,7 @@ fn send(request: Request<Vec<u8>>, access: Access, key: &[u8]) -> Response<Bytes
     let user = RpcUser {
         username: "user".to_owned(),
         password: "password".into(),
+        refuses_weak_password: false,
         permissions: vec!["ALL".to_owned()],
     };
     let options = RpcOptions {

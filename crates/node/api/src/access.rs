@@ -20,6 +20,7 @@ use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
 use quorate_ledger::Timestamp;
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
+use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
 use quorate_runtime::tasks::{blocking, lock};
 
 use super::shares::Client;
@@ -48,8 +49,9 @@ pub const MAX_CREDENTIAL_BYTES: usize = 1024;
 /// How long a login above a rate limit waits before its password is verified. It is well below the
 /// connect timeout of clients.
 const THROTTLE_DELAY: Duration = Duration::from_secs(2);
-/// The minimum interval between the delayed logins of one [`Queue`].
-const THROTTLE_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum interval between the delayed logins of one [`Queue`]. A user behind 250 guessers
+/// still logs in within the connect timeout. Guessing a strong password takes too long anyway.
+const THROTTLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum duration of a failed login if any password is hashed. It hides whether the user
 /// exists only if the hash, including its time in the queue, takes less than this.
 const FAILED_LOGIN_DURATION: Duration = Duration::from_millis(250);
@@ -71,6 +73,8 @@ pub struct RpcUser {
     pub username: String,
     /// The password that the RPC user logs in with, or its Argon2 hash as a PHC string.
     pub password: Password,
+    /// Whether a weak password fails even if it matches the hash, which another tool may have made.
+    pub refuses_weak_password: bool,
     /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
     /// `StartFlow.<flow class>`.
     pub permissions: Vec<String>,
@@ -320,6 +324,7 @@ struct UserEntry {
     /// The digest of the configured text, which is the password or its hash.
     configured: SecureHash,
     hash: Option<Arc<PasswordHash>>,
+    refuses_weak_password: bool,
     /// The digest of the password, once it is known. Digests have a fixed length, so they can be
     /// compared in constant time.
     password: Arc<OnceLock<SecureHash>>,
@@ -373,6 +378,7 @@ impl Users {
             let entry = UserEntry {
                 configured,
                 hash,
+                refuses_weak_password: user.refuses_weak_password,
                 password: Arc::new(known),
                 permissions: Arc::new(permissions),
             };
@@ -409,6 +415,15 @@ impl Users {
             && let (Some(hash), None) = (&entry.hash, entry.password.get())
             && hash.verify(password)
         {
+            if entry.refuses_weak_password && is_weak_password(password) {
+                // The client gets the usual error, so that it cannot confirm a guess.
+                tracing::error!(
+                    user,
+                    "refused a login, because the user's password is easy to guess; \
+                     {PASSWORD_RULE}, or add weak-rpc-password to acceptUnprotected"
+                );
+                return;
+            }
             entry.password.get_or_init(|| digest(password));
         }
     }
@@ -850,7 +865,21 @@ mod tests {
         RpcUser {
             username: name.into(),
             password: Password::from("pa:ss"),
+            refuses_weak_password: false,
             permissions: permissions.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    #[test]
+    fn hash_does_not_hide_a_weak_password() {
+        for (password, refuses_weak_password, logs_in) in
+            [("secret", true, false), ("secret", false, true), ("3f9a1c7e5b2d", true, true)]
+        {
+            let hash = Password::new(PasswordHash::generate(password).unwrap().to_string());
+            let app = RpcUser { password: hash, refuses_weak_password, ..user("app", &[]) };
+            let users = Users::new([app]).unwrap();
+            users.cache_if_correct("app", password);
+            assert_eq!(users.verify_password("app", password).is_some(), logs_in);
         }
     }
 
@@ -1159,12 +1188,37 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn concurrent_guessers_do_not_lock_a_user_out() {
+        let same_address = |_| "10.0.0.1:1".to_owned();
+        let many_addresses = |n: usize| format!("[2001:db8:{n}::1]:1");
+        for address_of in [same_address as fn(usize) -> String, many_addresses] {
+            let authenticator = &authenticator_for(&["ops"]);
+            let now = Instant::now();
+            let log_in = async |address: String, password| {
+                let connection = connection_from(&address);
+                authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now).await
+            };
+            let guessers =
+                (0..250).map(async |n| while log_in(address_of(n), "guess").await.is_err() {});
+            let user = async {
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                let login = log_in("10.0.0.1:2".to_owned(), "pa:ss");
+                tokio::time::timeout(Duration::from_secs(5), login).await
+            };
+            tokio::select! {
+                _ = futures::future::join_all(guessers) => panic!("a guess was right"),
+                login = user => drop(login.unwrap().unwrap()),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn more_connections_allow_no_more_guesses() {
         let authenticator = authenticator_for(&["ops"]);
         let now = Instant::now();
         let one_prefix = |n: usize| (format!("user{n}"), format!("[2001:db8::{n}]:1"));
         let answered = answered_guesses(&authenticator, now, one_prefix).await;
-        assert!((101..=130).contains(&answered), "{answered}");
+        assert!((101..=400).contains(&answered), "{answered}");
         login(&authenticator, "10.0.0.1", "ops", "pa:ss", now).unwrap();
     }
 
@@ -1180,7 +1234,7 @@ mod tests {
         }
         let forged = |n: usize| ("ops".to_owned(), format!("[2001:db8:{n}::1]:1"));
         let answered = answered_guesses(&authenticator, now, forged).await;
-        assert!((101..=130).contains(&answered), "{answered}");
+        assert!((101..=400).contains(&answered), "{answered}");
 
         // Filling the table of failures resets neither limit.
         for n in 0..MAX_FAILURE_ENTRIES {

@@ -136,6 +136,9 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
             ),
         }
     }
+    if trusted_proxies.iter().any(is_large_and_public) {
+        section.report_unprotected("trustedProxies", Unprotected::OPEN_TRUSTED_PROXIES);
+    }
     ssl.finish();
     section.finish();
     RpcSettings {
@@ -146,6 +149,15 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
         requires_client_certificate,
         trusted_proxies,
     }
+}
+
+/// Returns whether a network has public addresses, and more than one site would have.
+fn is_large_and_public(network: &IpNet) -> bool {
+    const PRIVATE: [&str; 5] =
+        ["10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "172.16.0.0/12", "fc00::/7"];
+    let site_prefix = if network.addr().is_ipv4() { 16 } else { 48 };
+    let mut private = PRIVATE.iter().filter_map(|it| it.parse::<IpNet>().ok());
+    network.prefix_len() < site_prefix && !private.any(|it| it.contains(network))
 }
 
 /// `is_exposed` is whether clients on other machines can log in.
@@ -229,13 +241,23 @@ fn user(section: Section<'_>, is_exposed: bool) -> Option<RpcUser> {
     if password.is_none() {
         section.report_problem("password", "is missing; give the user a password");
     }
-    let exposed = password.as_ref().map(Secret::expose).filter(|_| is_exposed);
-    if let Some(text) = exposed.filter(|text| !text.starts_with(PasswordHash::PREFIX)) {
-        section.report_unprotected("password", Unprotected::CLEAR_TEXT_RPC_PASSWORD);
-        if is_weak_password(text) {
-            section.report_unprotected("password", Unprotected::WEAK_RPC_PASSWORD);
+    let mut refuses_weak_password = false;
+    match password.as_ref().map(Secret::expose).filter(|_| is_exposed) {
+        None => {}
+        Some(text) if text.starts_with(PasswordHash::PREFIX) => {
+            refuses_weak_password = !section.accepts_at_run_time(Unprotected::WEAK_RPC_PASSWORD);
+            if PasswordHash::parse(text).is_ok_and(|hash| hash.is_cheap()) {
+                section.report_unprotected("password", Unprotected::CHEAP_RPC_PASSWORD_HASH);
+            }
+        }
+        Some(text) => {
+            section.report_unprotected("password", Unprotected::CLEAR_TEXT_RPC_PASSWORD);
+            if is_weak_password(text) {
+                section.report_unprotected("password", Unprotected::WEAK_RPC_PASSWORD);
+            }
         }
     }
     section.finish();
-    Some(RpcUser { username: name?, password: Password::new(password?.expose()), permissions })
+    let password = Password::new(password?.expose());
+    Some(RpcUser { username: name?, password, refuses_weak_password, permissions })
 }

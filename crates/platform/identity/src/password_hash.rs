@@ -13,6 +13,9 @@ const MAX_MEMORY_KIB: u32 = 256 * 1024;
 const MAX_ITERATIONS: u32 = 16;
 const MAX_LANES: u32 = 16;
 
+/// The product of memory and iterations in the cheapest setting that OWASP recommends.
+const MIN_COST: u64 = 7 * 1024 * 5;
+
 /// The reason why a password hash is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordHashError {
@@ -59,6 +62,13 @@ impl PasswordHash {
             return Err(PasswordHashError::TooExpensive);
         }
         Ok(Self(hash))
+    }
+
+    /// Returns whether guesses cost less than OWASP recommends.
+    #[must_use]
+    pub fn is_cheap(&self) -> bool {
+        let cost = |it: Params| u64::from(it.m_cost()) * u64::from(it.t_cost());
+        Params::try_from(&self.0).map_or(0, cost) < MIN_COST
     }
 
     /// Returns whether this is a hash of `password`.

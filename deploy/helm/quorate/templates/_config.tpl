@@ -49,7 +49,7 @@ rpcSettings { useSsl = true, {{ . }} }
 {{- end }}
 {{- if ne .Values.node.mode "hot-hot" }}
 # Pods have no fixed addresses. A NetworkPolicy admits only the proxies to these two ports.
-rpcSettings.trustedProxies = [ "0.0.0.0/0", "::/0" ]
+rpcSettings.trustedProxies = {{ .Values.proxy.podNetworks | toRawJson }}
 {{- end }}
 highAvailability.mode = {{ .Values.node.mode }}
 keyStorePassword = ${KEY_STORE_PASSWORD}
@@ -78,6 +78,10 @@ keyStorePassword = ${KEY_STORE_PASSWORD}
 {{ .Values.config }}
 {{- end }}
 
+{{- define "quorate.proxyBind" -}}
+{{ printf ((first .).Values.proxy.ipv6 | ternary ":::%d v4v6" ":%d") (last .) }}
+{{- end }}
+
 {{/* deploy/haproxy/quorate.cfg explains the settings. */}}
 {{- define "quorate.config.proxy" -}}
 global
@@ -98,7 +102,7 @@ defaults
     default-server inter 500ms fall 2 rise 1 on-marked-down shutdown-sessions
 
 frontend operations
-    bind :10006
+    bind {{ include "quorate.proxyBind" (list . 10006) }}
     mode http
     monitor-uri /healthz
 
@@ -109,7 +113,7 @@ backend instances
     {{- end }}
 {{ range $name, $port := dict "p2p" 10002 "rpc" 10003 "web" 10004 }}
 listen {{ $name }}
-    bind :{{ $port }}
+    bind {{ include "quorate.proxyBind" (list $ $port) }}
     {{- range until (int $.Values.node.replicas) }}
     server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:{{ $port }} track instances/node{{ add1 . }}{{ if ne $name "p2p" }} send-proxy-v2{{ end }}
     {{- end }}

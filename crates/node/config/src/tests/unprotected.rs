@@ -94,6 +94,29 @@ fn weak_passwords_need_acceptance() {
 }
 
 #[test]
+fn hash_needs_a_minimum_cost_and_a_strong_password() {
+    let exposed = |hash: &str| format!("rpcSettings.trustedProxies = [\"::1\"], {}", user(hash));
+    assert_needs(&exposed(&HASH.replace("m=19456,t=2", "m=8,t=1")), "cheap-rpc-password-hash");
+    let refuses_weak = |text: String| parse_valid(&text).rpc_users[0].refuses_weak_password;
+    assert!(refuses_weak(production(&exposed(HASH))));
+    assert!(!refuses_weak(production(&user(HASH))));
+    assert!(!refuses_weak(minimal_with(&exposed(HASH))));
+    let accepted = format!("{}, acceptUnprotected = [weak-rpc-password]", exposed(HASH));
+    assert!(!refuses_weak(production(&accepted)));
+}
+
+#[test]
+fn large_public_network_of_proxies_needs_acceptance() {
+    let setting = |network| format!("rpcSettings.trustedProxies = [\"::1\", \"{network}\"]");
+    for network in ["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/7", "::/0", "2000::/3"] {
+        assert_needs(&setting(network), "open-trusted-proxies");
+    }
+    for network in ["10.0.0.0/8", "192.168.0.0/16", "203.0.113.0/24", "fd00::/8", "2001:db8::/56"] {
+        parse_valid(&production(&setting(network)));
+    }
+}
+
+#[test]
 fn one_error_lists_all_settings() {
     let text = production(&format!(
         "rpcSettings.address = \"0.0.0.0:1\", operations.address = \"0.0.0.0:2\", {}\n\

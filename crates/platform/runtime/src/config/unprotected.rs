@@ -59,6 +59,12 @@ table! {
     WEAK_RPC_PASSWORD = "weak-rpc-password",
         "is easy to guess, and other machines can log in with it",
         PASSWORD_RULE;
+    CHEAP_RPC_PASSWORD_HASH = "cheap-rpc-password-hash",
+        "is a hash with less than the minimum cost, and other machines can log in with it",
+        "replace it with the output of `quorate keys hash-password`";
+    OPEN_TRUSTED_PROXIES = "open-trusted-proxies",
+        "lets clients in a large public network forge their addresses",
+        "list only the proxies' addresses";
     WEAK_STORE_PASSWORD = "weak-store-password",
         "is easy to guess",
         "choose a random password of at least 12 characters (for an existing store, run `quorate \
@@ -84,6 +90,8 @@ table! {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     found: Vec<(Unprotected, Problem)>,
+    /// The kinds that the configuration does not reveal.
+    possible: Vec<Unprotected>,
     accepted: Vec<String>,
     is_exempt: bool,
 }
@@ -94,6 +102,14 @@ impl Section<'_> {
         let reason = kind.condition.to_owned();
         let problem = Problem { origin: self.origin(key), key: self.full_key(key), reason };
         self.report.unprotected.borrow_mut().found.push((kind, problem));
+    }
+
+    /// Returns whether the operator accepts a risk that appears only at run time.
+    /// [`Section::accept_unprotected`] must have been called.
+    pub fn accepts_at_run_time(&self, kind: Unprotected) -> bool {
+        let mut findings = self.report.unprotected.borrow_mut();
+        findings.possible.push(kind);
+        findings.is_exempt || findings.accepted.iter().any(|name| name == kind.name)
     }
 
     /// Like [`Section::secret`], for the password of a key store or trust store. Reports a weak one
@@ -130,7 +146,8 @@ impl Findings {
             return;
         }
         for name in &self.accepted {
-            if !self.found.iter().any(|(kind, _)| kind.name == name) {
+            let mut kinds = self.found.iter().map(|(kind, _)| kind).chain(&self.possible);
+            if !kinds.any(|kind| kind.name == name) {
                 report.add_note(None, KEY, format!("{name} is not needed; remove it"));
             }
         }

@@ -694,6 +694,7 @@ fn users() -> Users {
     let user = |name: &str, permissions: &[&str]| RpcUser {
         username: name.into(),
         password: Password::from("secret"),
+        refuses_weak_password: false,
         permissions: permissions.iter().map(ToString::to_string).collect(),
     };
     Users::new([
