@@ -25,7 +25,7 @@ use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 use super::access::{Authenticator, Caller, Connection, LocalConnection};
 use super::audit_limit;
 use super::oidc::{Oidc, bearer_token};
-use super::shares::{Client, Permit, Shares};
+use super::shares::{Permit, Shares};
 use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
 
 /// The maximum number of RPC calls that the node executes concurrently.
@@ -244,7 +244,7 @@ impl RpcDispatcher {
     ///
     /// This function is compiled once for each method, so it leaves the work to others that are not.
     async fn call<C: Call>(&self, caller: &Caller, mut request: C) -> RpcResult<C::Response> {
-        let audit = AuditLine::new(self, caller, C::METHOD, request.log_subject());
+        let mut audit = AuditLine::new(self, caller, C::METHOD, request.log_subject());
         let outcome = async {
             let parameters = self.node.records_calls().then(|| request.audit_parameters());
             let authorised = self.authorise(caller, C::METHOD, request.access(), parameters);
@@ -259,6 +259,7 @@ impl RpcDispatcher {
             self.execute(caller, request).await
         }
         .await;
+        audit.had_no_effect = outcome.as_ref().is_ok_and(|response| is_false(response));
         audit.finish(outcome.as_ref().err());
         outcome
     }
@@ -453,7 +454,7 @@ impl RpcDispatcher {
     /// Checks that this node instance is serving, and takes a concurrency permit for an RPC call.
     fn admit(&self, caller: &Caller, permits: &Shares) -> RpcResult<Permit> {
         self.ready()?;
-        permits.try_acquire(Client::User(caller.user.clone())).ok_or_else(|| {
+        permits.try_acquire_for_user(&caller.user).ok_or_else(|| {
             let message = "this user has reached its limit of concurrent calls";
             RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a moment")
         })
@@ -470,6 +471,7 @@ struct AuditLine<'a> {
     subject: Option<String>,
     started_at: i64,
     outcome: &'static str,
+    had_no_effect: bool,
 }
 
 impl<'a> AuditLine<'a> {
@@ -480,7 +482,15 @@ impl<'a> AuditLine<'a> {
         subject: Option<String>,
     ) -> Self {
         let started_at = dispatcher.clock.now_micros();
-        Self { dispatcher, caller, method, subject, started_at, outcome: INTERRUPTED }
+        Self {
+            dispatcher,
+            caller,
+            method,
+            subject,
+            started_at,
+            outcome: INTERRUPTED,
+            had_no_effect: false,
+        }
     }
 
     fn finish(mut self, error: Option<&RpcError>) {
@@ -494,7 +504,7 @@ impl Drop for AuditLine<'_> {
         let subject = self.subject.as_deref().map(sanitise_for_log);
         // Watchdogs and probes poll the control socket, which would fill the audit log.
         if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
-            log_outcome(caller, method.name(), subject.as_deref(), outcome);
+            log_outcome(caller, method.name(), subject.as_deref(), outcome, self.had_no_effect);
         }
         let Some(trace) = &caller.trace else {
             return;
@@ -559,10 +569,16 @@ pub(crate) fn log_call(
     subject: Option<&str>,
     error: Option<&RpcError>,
 ) {
-    log_outcome(caller, method, subject, outcome_of(error));
+    log_outcome(caller, method, subject, outcome_of(error), false);
 }
 
-fn log_outcome(caller: &Caller, method: &'static str, subject: Option<&str>, outcome: &str) {
+fn log_outcome(
+    caller: &Caller,
+    method: &'static str,
+    subject: Option<&str>,
+    outcome: &str,
+    had_no_effect: bool,
+) {
     let user = sanitise_for_log(&caller.user);
     let subject = subject.unwrap_or_default();
     let origin = &caller.origin;
@@ -570,13 +586,19 @@ fn log_outcome(caller: &Caller, method: &'static str, subject: Option<&str>, out
         [SUCCEEDED, INTERRUPTED, ErrorCode::TimedOut.as_str(), ErrorCode::Internal.as_str()]
             .contains(&outcome);
     let action = if may_have_run { method } else { "refused" };
-    if caller.interface == SOCKET_INTERFACE || may_have_run && is_always_audited(method) {
+    let may_have_changed = may_have_run && !had_no_effect && is_always_audited(method);
+    if caller.interface == SOCKET_INTERFACE || may_have_changed {
         tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, "RPC");
     } else if let Some(count) = audit_limit::admit(&user, action, outcome) {
         tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, count, "RPC");
     } else {
         tracing::info!(%user, %origin, method, subject, outcome, "RPC");
     }
+}
+
+/// A method that changes the node and returns a Boolean returns `false` if it had nothing to do.
+fn is_false(response: &dyn std::any::Any) -> bool {
+    response.downcast_ref() == Some(&false)
 }
 
 /// Returns whether a method changes the node. This omits the two that any user who starts flows can

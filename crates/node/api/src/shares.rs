@@ -48,7 +48,7 @@ pub(crate) fn connection_to_evict(holders: &[Client]) -> usize {
 ///
 /// A client's first request is always admitted, so the total can exceed the limit by one for each
 /// connected client.
-pub(crate) struct Shares {
+pub struct Shares {
     limit: usize,
     usage: Arc<Mutex<Usage>>,
 }
@@ -60,18 +60,24 @@ struct Usage {
 }
 
 /// Counts one request towards [`Shares`] until it is dropped.
-pub(crate) struct Permit {
+pub struct Permit {
     client: Client,
     usage: Arc<Mutex<Usage>>,
 }
 
 impl Shares {
-    pub(crate) fn new(limit: usize) -> Self {
+    /// Creates a limit of `limit` requests in total.
+    pub fn new(limit: usize) -> Self {
         Self { limit, usage: Arc::default() }
     }
 
     pub(crate) fn is_in_use(&self) -> bool {
         lock(&self.usage).total > 0
+    }
+
+    /// Admits a request, unless `user` has used up its share.
+    pub fn try_acquire_for_user(&self, user: &Arc<str>) -> Option<Permit> {
+        self.try_acquire(Client::User(user.clone()))
     }
 
     /// Admits a request, unless `client` has used up its share.

@@ -306,12 +306,7 @@ impl MockNode {
     pub(crate) fn start(&mut self, start: FlowStart, env: &mut Environment) -> FlowId {
         let machine = &self.process().machine;
         let class = &start.class;
-        let checked = match start.origin {
-            Origin::Scheduled { .. } | Origin::Service => {
-                machine.check_scheduled_start(class, &start.arguments)
-            }
-            _ => machine.check_start(class, &start.arguments),
-        };
+        let checked = machine.check_start(&start.origin, class, &start.arguments);
         if let Err(error) = checked {
             panic!("{} cannot start {class}: {error}", self.view.me);
         }

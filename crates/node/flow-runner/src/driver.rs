@@ -472,12 +472,7 @@ impl FlowDriver {
         let start = request.start;
         let reply = request.reply;
         let machine = &self.context.machine;
-        let checked = match start.origin {
-            Origin::Scheduled { .. } | Origin::Service => {
-                machine.check_scheduled_start(&start.class, &start.arguments)
-            }
-            _ => machine.check_start(&start.class, &start.arguments),
-        };
+        let checked = machine.check_start(&start.origin, &start.class, &start.arguments);
         if let Err(rejection) = checked {
             let _ = reply.send(Err(rejection.into()));
             return;

@@ -60,7 +60,7 @@ use std::sync::Arc;
 use quorate_identity::{HmacKey, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 
-use crate::commit::{Checkpoint, FlowStatus};
+use crate::commit::{Checkpoint, FlowStatus, Origin};
 use crate::header::FlowHeader;
 use crate::ids::{ClientTag, FlowId, PartitionSet};
 use crate::journal::HostRequest;
@@ -83,6 +83,10 @@ pub use interface::{
 };
 use table::{Category, FlowTable};
 use takeover::ParkedMessages;
+
+/// The number of users who can use their reserve of flows at once. The reserves together are as large
+/// as the limit on started flows.
+const USERS_PER_RESERVE: usize = 50;
 
 /// Maximum number of flows that one timer event wakes. The rest wait for the next event, so that
 /// many simultaneous timers do not delay other events.
@@ -233,26 +237,18 @@ impl Machine {
         self.flows.set_untimed(untimed);
     }
 
-    /// Checks that a client may now start the flow named `class` with these JSON arguments.
-    pub fn check_start(&self, class: &str, arguments: &str) -> Result<(), FlowStartError> {
-        self.check_new_flow(class, arguments, self.env.registry.is_startable(class))
-    }
-
-    /// Like [`Self::check_start`], but also accepts a flow that clients may not start.
-    pub fn check_scheduled_start(
+    /// Checks that `origin` may now start the flow named `class` with these JSON arguments. Only the
+    /// node itself may start a flow that is not startable by clients.
+    pub fn check_start(
         &self,
+        origin: &Origin,
         class: &str,
         arguments: &str,
     ) -> Result<(), FlowStartError> {
-        self.check_new_flow(class, arguments, self.env.registry.has_flow(class))
-    }
-
-    fn check_new_flow(
-        &self,
-        class: &str,
-        arguments: &str,
-        is_allowed: bool,
-    ) -> Result<(), FlowStartError> {
+        let is_allowed = match origin {
+            Origin::Scheduled { .. } | Origin::Service => self.env.registry.has_flow(class),
+            Origin::Rpc { .. } | Origin::Peer { .. } => self.env.registry.is_startable(class),
+        };
         if self.draining {
             return Err(FlowStartError::Draining);
         }
@@ -260,7 +256,11 @@ impl Machine {
             true => (Category::SystemStarted, self.env.limits.system_flows),
             false => (Category::Started, self.env.limits.flows),
         };
-        if self.flows.in_category(category) >= limit {
+        // One user's flows must not stop the others, so a user with few flows may exceed the limit.
+        let has_reserve = matches!(category, Category::Started)
+            && self.flows.started_by(origin) < limit / USERS_PER_RESERVE;
+        let reserve = if has_reserve { limit } else { 0 };
+        if self.flows.in_category(category) >= limit.saturating_add(reserve) {
             return Err(FlowStartError::Busy { limit });
         }
         if !is_allowed {

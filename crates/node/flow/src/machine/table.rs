@@ -40,6 +40,7 @@ impl Category {
 struct Slot {
     category: Category,
     peer: Option<X500Name>,
+    starter: Option<String>,
 }
 
 impl Slot {
@@ -47,19 +48,39 @@ impl Slot {
         Self {
             category: Category::of(instance.class(), instance.is_responder()),
             peer: instance.charged_peer().cloned(),
+            starter: starter(instance.origin()).map(str::to_owned),
         }
+    }
+}
+
+/// Returns the user who has started a flow. The node itself has the empty name, which no user has.
+fn starter(origin: &Origin) -> Option<&str> {
+    match origin {
+        Origin::Rpc { user } => Some(user),
+        Origin::Service | Origin::Scheduled { .. } => Some(""),
+        Origin::Peer { .. } => None,
+    }
+}
+
+/// Decrements the count of `key`, and removes it at zero.
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: Option<&K>) {
+    let Some(key) = key else { return };
+    if let Some((key, count @ 2..)) = counts.remove_entry(key) {
+        counts.insert(key, count - 1);
     }
 }
 
 #[derive(Default)]
 pub(super) struct FlowTable {
     flows: BTreeMap<FlowId, FlowInstance>,
-    /// The stored flows that are not restored yet. They count in `by_category` and `by_peer`.
+    /// The stored flows that are not restored yet. They count against the limits.
     expected: BTreeMap<FlowId, Slot>,
     by_status: [usize; FlowStatus::ALL.len()],
     by_category: [usize; 4],
     /// The number of unfinished responder flows, other than system flows, that each peer started.
     by_peer: BTreeMap<X500Name, usize>,
+    /// The number of unfinished flows of each [`starter`].
+    by_starter: BTreeMap<String, usize>,
     /// The wake-up times of flows, at most one per flow, except those in `untimed`.
     timers: BTreeSet<(Timestamp, FlowId)>,
     /// The partitions whose timers must not fire.
@@ -102,6 +123,7 @@ impl FlowTable {
             let slot = Slot {
                 category: Category::of(class, matches!(origin, Origin::Peer { .. })),
                 peer: charged_peer(class, origin).cloned(),
+                starter: starter(origin).map(str::to_owned),
             };
             self.occupy(&slot);
             self.expected.insert(flow, slot);
@@ -130,18 +152,15 @@ impl FlowTable {
         if let Some(peer) = &slot.peer {
             *self.by_peer.entry(peer.clone()).or_default() += 1;
         }
+        if let Some(starter) = &slot.starter {
+            *self.by_starter.entry(starter.clone()).or_default() += 1;
+        }
     }
 
     fn vacate(&mut self, slot: &Slot) {
         self.by_category[slot.category as usize] -= 1;
-        if let Some(peer) = &slot.peer
-            && let Some(count) = self.by_peer.get_mut(peer)
-        {
-            *count -= 1;
-            if *count == 0 {
-                self.by_peer.remove(peer);
-            }
-        }
+        decrement(&mut self.by_peer, slot.peer.as_ref());
+        decrement(&mut self.by_starter, slot.starter.as_ref());
     }
 
     /// Applies a state transition to a flow. Returns `None` if the flow is not in the table.
@@ -169,6 +188,10 @@ impl FlowTable {
 
     pub(super) fn in_category(&self, category: Category) -> usize {
         self.by_category[category as usize]
+    }
+
+    pub(super) fn started_by(&self, origin: &Origin) -> usize {
+        starter(origin).and_then(|it| self.by_starter.get(it)).copied().unwrap_or_default()
     }
 
     pub(super) fn responders_for(&self, peer: &X500Name) -> usize {

@@ -1098,7 +1098,7 @@ impl World {
         };
         let machine = self.machine(on);
         let is_pending = machine.views().any(|it| it.client_id == start.client_id);
-        match machine.check_start(&start.class, &start.arguments) {
+        match machine.check_start(&start.origin, &start.class, &start.arguments) {
             Ok(()) if !is_pending => {}
             Ok(()) | Err(FlowStartError::Draining | FlowStartError::Busy { .. }) => return,
             Err(rejection) => panic!("{rejection}"),

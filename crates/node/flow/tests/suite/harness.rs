@@ -674,3 +674,7 @@ pub(crate) fn initiate(ops: &[Op]) -> SessionMessage {
         first: Some(serde_json::to_vec(ops).expect("a script serialises to JSON")),
     }
 }
+
+pub(crate) fn user(name: &str) -> Origin {
+    Origin::Rpc { user: name.to_owned() }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::harness::{
     Harness, LIMITS, Op, data, discard, greet_then, initiate, name, only_commit, only_request,
-    report_lost, session, text, transaction,
+    report_lost, session, text, transaction, user,
 };
 use quorate_flow::{
     Action, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
@@ -22,7 +22,7 @@ fn chat_script() -> Vec<Op> {
 }
 
 fn can_start(harness: &Harness) -> bool {
-    let checked = harness.machine.check_start("bench.Script", r#"{"ops":[]}"#);
+    let checked = harness.machine.check_start(&user("ops"), "bench.Script", r#"{"ops":[]}"#);
     checked.is_ok()
 }
 
@@ -735,7 +735,7 @@ fn system_flows_have_reserved_slots() {
         harness.run_flow(n as u8, &[Op::Sleep(Duration::MAX)]);
     }
     assert!(!can_start(&harness));
-    let system = harness.machine.check_start("quorate.SelfCheck", "{}");
+    let system = harness.machine.check_start(&user("ops"), "quorate.SelfCheck", "{}");
     // The harness has no such flow. The start fails for that reason, not for lack of a slot.
     assert!(matches!(system, Err(FlowStartError::UnknownFlow { .. })), "{system:?}");
 }
@@ -960,7 +960,7 @@ impl Flow for PanickingArguments {
 
 #[test]
 fn invalid_arguments_are_explained() {
-    let rejection = Harness::new().machine.check_start("bench.Script", "{}");
+    let rejection = Harness::new().machine.check_start(&user("ops"), "bench.Script", "{}");
     assert_eq!(
         rejection.unwrap_err().to_string(),
         "invalid arguments for flow bench.Script: missing field `ops`"
@@ -974,7 +974,7 @@ fn argument_panic_affects_only_its_flow() {
     let mut registry = FlowRegistry::new();
     registry.flow::<PanickingArguments>();
     let mut harness = harness.restarted_with(registry);
-    let rejection = harness.machine.check_start("bench.Script", "{}");
+    let rejection = harness.machine.check_start(&user("ops"), "bench.Script", "{}");
     let rejection = rejection.expect_err("deserialisation panics").to_string();
     assert_contains(&rejection, "panicked: unexpected arguments");
     // A flow that the previous release started is hospitalised.

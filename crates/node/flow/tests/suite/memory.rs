@@ -84,6 +84,17 @@ fn failed_reload_hospitalises_flow() {
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
 }
 
+#[test]
+fn one_starter_cannot_take_all_flows() {
+    let mut harness = Harness::with_limits(registry(), Limits { flows: 100, ..LIMITS });
+    for id in 0..100 {
+        harness.run_flow(id, &[Op::Sleep(Duration::from_secs(5))]);
+    }
+    let check = |origin| harness.machine.check_start(&origin, "bench.Script", r#"{"ops":[]}"#);
+    check(quorate_flow::Origin::Service).unwrap_err();
+    check(crate::harness::user("ops")).unwrap();
+}
+
 /// One peer can use half of the budget, plus the excess of its last message, so that capacity
 /// remains for others.
 #[test]

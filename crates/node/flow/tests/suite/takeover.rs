@@ -8,7 +8,7 @@ use quorate_flow::{
 };
 
 use crate::harness::{
-    Harness, Op, Script, greet_then, initiate, name, only_commit, report_lost, session, text,
+    Harness, Op, Script, greet_then, initiate, name, only_commit, report_lost, session, text, user,
 };
 
 /// Restarts the machine, and announces the stored flows without restoring them.
@@ -102,7 +102,9 @@ fn expected_flows_count_until_they_end_or_are_missing() {
     let ops = greet_then(&[Op::Receive(0)]);
     let [killed, missing, _] = [1, 2, 3].map(|id| harness.run_flow(id, &ops));
     let mut harness = take_over(harness);
-    let check = |harness: &Harness| harness.machine.check_start(Script::NAME, r#"{"ops":[]}"#);
+    let check = |harness: &Harness| {
+        harness.machine.check_start(&user("ops"), Script::NAME, r#"{"ops":[]}"#)
+    };
     assert_eq!(check(&harness), Err(FlowStartError::Busy { limit: 3 }));
     restore_header(&mut harness, killed);
     assert_eq!(harness.machine.len(), 3);

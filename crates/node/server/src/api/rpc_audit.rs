@@ -4,14 +4,13 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use prometheus::IntCounter;
-use quorate_node_api::AuditedCall;
+use quorate_node_api::{AuditedCall, Shares};
 use quorate_rpc::{ErrorCode, RpcError};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{CommitError, InvocationId, RpcInvocation, UnitOfWork, Writer};
-use tokio::sync::Semaphore;
 
-/// The maximum number of audit records waiting to be committed.
+/// The maximum number of audit records waiting to be committed. One user gets at most half.
 const MAX_PENDING: usize = 4_096;
 
 /// The timeout for committing an audit record.
@@ -28,7 +27,7 @@ const ELLIPSIS: char = '…';
 /// Records RPC calls in the database.
 pub(crate) struct RpcAudit {
     writer: Writer,
-    permits: Semaphore,
+    permits: Shares,
     ids: InvocationIdGenerator,
     recorded: IntCounter,
     rejected: IntCounter,
@@ -38,7 +37,7 @@ impl RpcAudit {
     pub(crate) fn new(writer: Writer, clock: Clock, entropy: Entropy, metrics: &Metrics) -> Self {
         Self {
             writer,
-            permits: Semaphore::new(MAX_PENDING),
+            permits: Shares::new(MAX_PENDING),
             ids: InvocationIdGenerator { clock, entropy, last: Mutex::default() },
             recorded: metrics
                 .counter("quorate_rpc_audit_recorded_total", "RPC calls recorded in the database."),
@@ -68,9 +67,9 @@ impl RpcAudit {
             );
             RpcError::new(code, message).with_remedy("try again in a moment")
         };
-        let Ok(_permit) = self.permits.try_acquire() else {
-            let reason = format!("{MAX_PENDING} other calls are waiting to be recorded");
-            return Err(rejection(ErrorCode::Overloaded, &reason));
+        let Some(_permit) = self.permits.try_acquire_for_user(&call.user) else {
+            let reason = "too many calls of this user are waiting to be recorded";
+            return Err(rejection(ErrorCode::Overloaded, reason));
         };
         let invocation = RpcInvocation {
             id: self.ids.next(),

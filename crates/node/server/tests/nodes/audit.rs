@@ -223,9 +223,8 @@ async fn clients_cannot_flood_or_disable_the_audit_log() {
     let a = world.start("PartyA").await;
     let web = a.addresses.web.unwrap();
     for credentials in ["admin:secret", "payer:pay", "nobody:guess"] {
-        for _ in 0..60 {
-            http(web, "GET", "/api/v1/flows", Some(credentials), "").await;
-        }
+        let calls = (0..60).map(|_| http(web, "GET", "/api/v1/flows", Some(credentials), ""));
+        futures::future::join_all(calls).await;
         assert!(log.take().len() < 45, "{credentials}");
     }
     let admin = a.client().await;
@@ -233,6 +232,12 @@ async fn clients_cannot_flood_or_disable_the_audit_log() {
         admin.set_flows_draining_mode(false).await.unwrap();
     }
     assert_eq!(log.take().iter().filter(|line| line.contains("setFlowsDraining")).count(), 20);
+    let finished = admin.start_flow("test.Nap", json!({ "millis": 1 })).await.unwrap();
+    finished.result(TIMEOUT).await.unwrap();
+    for _ in 0..30 {
+        assert!(!admin.pause_flow(finished.id().clone()).await.unwrap());
+    }
+    assert!(log.take().iter().filter(|line| line.contains("pauseFlow")).count() < 20);
     let (status, _) = http(a.operations, "PUT", "/logspec", None, r#"{"spec":"fatal"}"#).await;
     assert_eq!(status, 401);
     a.stop().await;

@@ -171,7 +171,9 @@ fn loops_outside_flows_are_stopped() {
             RetryPolicy::default(),
         );
         for result in [
-            machine.check_start(FLOW, "{}").map_err(Into::into),
+            machine
+                .check_start(&quorate_flow::Origin::Rpc { user: "ops".to_owned() }, FLOW, "{}")
+                .map_err(Into::into),
             app.check_settings(&json!({})).map_err(Into::into),
             app.schemas()[0].map.apply(&state).map(drop),
         ] {

@@ -867,6 +867,10 @@ impl FlowInstance {
         self.timer
     }
 
+    pub(super) fn origin(&self) -> &Origin {
+        &self.start.origin
+    }
+
     pub(super) fn is_responder(&self) -> bool {
         matches!(self.start.origin, Origin::Peer { .. })
     }
