@@ -42,6 +42,9 @@ pub(super) struct Profile {
     /// Whether the instance leaves the work to one with a better reach.
     #[serde(default)]
     yields: bool,
+    /// Whether an instance of the node has reached an advertised address.
+    #[serde(default)]
+    has_inbound_worked: bool,
     /// The hash of the configured signers and grants of packages.
     #[serde(default)]
     pub(super) grants: Option<SecureHash>,
@@ -149,6 +152,7 @@ impl Membership {
             apps_revision: prepared.applications.catalog.revision(),
             reach: None,
             yields: false,
+            has_inbound_worked: false,
             grants: Some(hash_grants(&prepared.configuration.cordapps)),
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
@@ -251,8 +255,13 @@ impl Membership {
     fn compare_reach(&mut self, members: &[Member]) {
         let Some(own) = self.own_reach() else { return };
         let live = members.iter().filter(|it| !it.expires_in.is_zero() && !self.is_own(&it.lease));
-        let profiles = live.filter_map(|member| Profile::of(&member.lease));
-        let others = Vec::from_iter(profiles.filter_map(|it| Some((it.reach?, it.yields))));
+        let profiles = Vec::from_iter(live.filter_map(|member| Profile::of(&member.lease)));
+        let for_another = profiles.iter().any(|it| it.has_inbound_worked);
+        if self.reach.has_inbound_worked(for_another) && !self.profile.has_inbound_worked {
+            self.profile.has_inbound_worked = true;
+            self.candidate.set_profile(self.profile.encode());
+        }
+        let others = Vec::from_iter(profiles.iter().filter_map(|it| Some((it.reach?, it.yields))));
         let differs = others.iter().any(|(reach, _)| ![own, Reach::Untested].contains(reach));
         self.reach.suspect(|it| it.others_differ = differs);
         let failback_delay = self.settings.failback_delay;

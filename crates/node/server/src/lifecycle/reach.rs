@@ -27,7 +27,7 @@ const MAX_ROUND: Duration = Duration::from_secs(4);
 /// How long the node that responded last has before others are probed too.
 const HEAD_START: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_PROBES: usize = 64;
-/// How long a standby behind a firewall keeps the result that it had when it was active.
+/// How long a standby keeps a result that only an active instance can measure.
 const RETENTION: Duration = Duration::from_secs(300);
 /// How long the bridges of a firewall may need to find an instance that has become active.
 const BRIDGE_DELAY: Duration = Duration::from_secs(20);
@@ -57,6 +57,17 @@ pub(super) struct ReachMonitor {
     suspicions: watch::Sender<Suspicions>,
     /// Whether the instance has sent a heartbeat in its current standby period.
     has_joined: watch::Sender<bool>,
+    inbound: watch::Sender<Inbound>,
+}
+
+/// What a process knows about its advertised addresses. Only an active instance can test them.
+#[derive(Clone, Copy, Default)]
+struct Inbound {
+    /// Whether an instance of the node has reached an address. Until then, a failure may be a wrong
+    /// address or NAT, which all instances share.
+    has_worked: bool,
+    /// The time until which a loss of the inbound path counts.
+    lost_until: Option<Instant>,
 }
 
 /// How a role connects to a peer.
@@ -72,11 +83,34 @@ impl ReachMonitor {
             latest: watch::Sender::default(),
             suspicions: watch::Sender::default(),
             has_joined: watch::Sender::default(),
+            inbound: watch::Sender::default(),
         }
     }
 
     pub(super) fn latest(&self) -> Measurement {
-        *self.latest.borrow()
+        let mut latest = *self.latest.borrow();
+        // Without an inbound path, no response arrives.
+        if self.inbound.borrow().lost_until.is_some_and(|until| Instant::now() < until) {
+            latest.reach = Reach::Nobody;
+        }
+        latest
+    }
+
+    /// Records whether the active instance has reached an advertised address, and whether it is
+    /// certain that no peer can.
+    pub(super) fn report_inbound(&self, works: bool, is_lost: bool) {
+        self.inbound.send_modify(|inbound| {
+            inbound.has_worked |= works;
+            inbound.lost_until =
+                (is_lost && inbound.has_worked).then(|| Instant::now() + RETENTION);
+        });
+    }
+
+    /// Returns whether an advertised address has worked for this instance or, if `for_another` is
+    /// or ever was true, for another one. A restarted instance thus keeps that knowledge.
+    pub(super) fn has_inbound_worked(&self, for_another: bool) -> bool {
+        self.inbound.send_modify(|inbound| inbound.has_worked |= for_another);
+        self.inbound.borrow().has_worked
     }
 
     pub(super) fn suspect(&self, update: impl FnOnce(&mut Suspicions)) {

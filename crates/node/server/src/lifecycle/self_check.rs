@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::copies;
 use super::peer_health::PeerHealth;
 use super::prepared::PreparedNode;
+use super::reach::ReachMonitor;
 use super::warnings::Warning;
 
 const VAULT: &str = "vault";
@@ -42,6 +43,8 @@ const VAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an address may fail unreported. A load balancer needs time to find a new instance.
 const ADDRESS_GRACE: Duration = Duration::from_secs(5);
+/// How long a slow load balancer or bridge may need for that, before the instance hands over.
+const BALANCER_DELAY: Duration = Duration::from_secs(60);
 
 /// The current failure of each check. Cheap to clone.
 #[derive(Clone)]
@@ -71,8 +74,12 @@ impl SelfChecks {
                 was_reached: false,
             });
             let has_standbys = configuration.mutual_exclusion.enabled;
-            let poll =
-                checks.clone().poll_addresses(messaging.clone(), addresses.collect(), has_standbys);
+            let poll = checks.clone().poll_addresses(
+                messaging.clone(),
+                addresses.collect(),
+                has_standbys,
+                prepared.reach.clone(),
+            );
             checks.spawn(P2P_ADDRESS, poll, tasks);
         }
         if let Some((notary, spent)) = configuration.notary.as_ref().zip(prepared.spent_states()) {
@@ -179,6 +186,7 @@ impl SelfChecks {
         messaging: Messaging,
         mut addresses: Vec<Advertised>,
         has_standbys: bool,
+        reach: ReachMonitor,
     ) {
         let client = messaging.queries();
         let mut failing_since: Option<Instant> = None;
@@ -193,7 +201,8 @@ impl SelfChecks {
             }
             let results = join_all(probes).await;
             // A standby's port is closed, so one working address is enough.
-            let may_be_standby = has_standbys && results.iter().any(Result::is_ok);
+            let works = results.iter().any(Result::is_ok);
+            let may_be_standby = has_standbys && works;
             let mut causes = Vec::new();
             for (advertised, result) in addresses.iter_mut().zip(results) {
                 advertised.was_reached |= result.is_ok();
@@ -207,6 +216,10 @@ impl SelfChecks {
             }
             failing_since = (!causes.is_empty()).then_some(failing_since.unwrap_or(started));
             let is_due = failing_since.is_some_and(|since| since.elapsed() >= ADDRESS_GRACE);
+            // An overloaded instance can fail its own probes, but it keeps its peers' connections.
+            let is_settled = addresses.iter().any(|it| it.was_reached)
+                || failing_since.is_some_and(|since| since.elapsed() >= BALANCER_DELAY);
+            reach.report_inbound(works, is_due && is_settled && !works && !has_peers);
             self.set(P2P_ADDRESS, is_due.then(|| address_failure(&causes)));
         }
     }

@@ -111,7 +111,7 @@ table! {
         Worker, DatabaseCut => Continues;
     vault_is_locked:
         "A session locks a table of the vault",
-        HotHot, Lock("partyb", "vault_states") => Names("table vault_states");
+        HotHot, Lock("partyb", "vault_states") => StaysAndNames("table vault_states");
     outbox_is_locked:
         "A session locks the queue of outgoing messages",
         Single, Lock("partyb", "outbox") => Names("table outbox");
@@ -130,6 +130,9 @@ table! {
     address_is_closed:
         "Nothing listens at the advertised address",
         Single, AddressClosed => Names("does not respond at an advertised address");
+    hot_warm_loses_its_address:
+        "Peers can no longer connect to a hot-warm instance",
+        HotWarm, AddressClosed => Continues;
     notary_has_wrong_kind:
         "The notary's kind contradicts the network parameters",
         Notary, Setting("notary.validating = true") => Names("notary.validating contradicts");

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec, Role, run};
 use quorate_devtools::process::Process;
 use quorate_testkit::poll::within;
@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tempfile::TempDir;
 use tokio::task::block_in_place;
+use tokio::time::sleep;
 
 use crate::faults::namespaces::{self, Host};
 use crate::faults::support::network::Network;
@@ -23,6 +24,9 @@ use crate::faults::support::{TIMEOUT, ensure_contains};
 
 /// Long enough that the load of other tests ends no term.
 pub(super) const LEASE: Duration = Duration::from_secs(5);
+
+/// How often an active instance connects to its advertised addresses.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A flow retries before it counts as stuck, so a retry that resets its waiting time is detected.
 const FLOW_SETTINGS: &str = "flowTimeout { timeout = 1 s, maxRestartCount = 2 }
@@ -85,7 +89,7 @@ pub(super) enum Fault {
     Lock(&'static str, &'static str),
     /// Statements that begin and end the fault in PartyB's database.
     Sql(&'static str, &'static str),
-    /// The load balancer at the advertised address stops.
+    /// The load balancer at the victim's advertised address stops.
     AddressClosed,
     /// The victim's packets to the other nodes are dropped.
     PeersSilent,
@@ -113,8 +117,8 @@ pub(super) struct Scenario {
     /// The network namespace of each instance, if the fault needs them.
     hosts: BTreeMap<String, Host>,
     sessions: Vec<PgConnection>,
-    balancer_port: u16,
-    balancer: Option<Proxy>,
+    /// The load balancer of each instance, if the fault needs them, with its port.
+    balancers: BTreeMap<String, (u16, Option<Proxy>)>,
     copy: Option<(Process, TempDir)>,
 }
 
@@ -122,20 +126,24 @@ impl Scenario {
     pub(super) async fn launch(target: Target, fault: Fault) -> Result<Self> {
         let mut plan = target.plan();
         let organisation = plan[0].organisation;
-        let balancer_port = free_port();
-        let mut balancer = None;
+        let mut balancers = BTreeMap::new();
         let (hosts, network) = if matches!(fault, Fault::PeersSilent | Fault::PeersSilentForAll) {
             // A namespace cannot connect to its own address, as behind NAT without hairpinning.
             namespaces::launch(plan.swap_remove(0).with_config("checkP2PAddresses = false")).await?
         } else {
             let has_balancer = fault == Fault::AddressClosed;
-            plan[0].advertised = has_balancer.then(|| vec![balancer_port]);
+            let count = if target == Target::Single { 1 } else { 2 };
+            let ports = Vec::from_iter((0..count).map(|_| free_port()));
+            plan[0].advertised = has_balancer.then(|| ports.clone());
             let mut network = Network::new(Engine::Postgres, &plan)?;
             if matches!(fault, Fault::DatabaseCut | Fault::DatabaseSilent) {
                 network.add_database_proxies(organisation)?;
             }
-            let p2p = network.node(organisation).ports.p2p;
-            balancer = has_balancer.then(|| Proxy::start_on(balancer_port, p2p)).transpose()?;
+            for (node, port) in network.instances(organisation).zip(ports).filter(|_| has_balancer)
+            {
+                let balancer = Proxy::start_on(port, node.ports.p2p)?;
+                balancers.insert(node.label.clone(), (port, Some(balancer)));
+            }
             network.start().await?;
             (BTreeMap::new(), network)
         };
@@ -143,17 +151,7 @@ impl Scenario {
             network.wait_until_balanced(organisation).await?;
         }
         let sessions = Vec::new();
-        Ok(Self {
-            network,
-            organisation,
-            target,
-            fault,
-            hosts,
-            sessions,
-            balancer_port,
-            balancer,
-            copy: None,
-        })
+        Ok(Self { network, organisation, target, fault, hosts, sessions, balancers, copy: None })
     }
 
     fn server(&self) -> &Postgres {
@@ -178,7 +176,11 @@ impl Scenario {
                 self.sessions.push(session);
             }
             Fault::Sql(begin, _) => self.execute(begin)?,
-            Fault::AddressClosed => drop(self.balancer.take()),
+            Fault::AddressClosed => {
+                // Only an address that has worked shows that the fault is the instance's own.
+                sleep(ADDRESS_CHECK_INTERVAL * 2).await;
+                self.balancers.get_mut(victim).context("no load balancer")?.1 = None;
+            }
             Fault::PeersSilent | Fault::PeersSilentForAll => {
                 let ports = ["Notary", "PartyA"].map(|peer| self.network.node(peer).ports.p2p);
                 for (label, host) in &self.hosts {
@@ -214,7 +216,9 @@ impl Scenario {
             Fault::Sql(_, end) => self.execute(end)?,
             Fault::AddressClosed => {
                 let p2p = self.network.node(victim).ports.p2p;
-                self.balancer = Some(Proxy::start_on(self.balancer_port, p2p)?);
+                let (port, balancer) =
+                    self.balancers.get_mut(victim).context("no load balancer")?;
+                *balancer = Some(Proxy::start_on(*port, p2p)?);
             }
             Fault::PeersSilent | Fault::PeersSilentForAll => {
                 self.hosts.values().try_for_each(|host| host.namespace.reconnect())?;
