@@ -88,14 +88,32 @@ impl Health {
         let outcomes = checks.into_iter().map(|(name, check)| async move {
             let outcome = tokio::time::timeout_at(deadline, check()).await;
             let timed_out = |_| Err(CheckError::from(format!("no response within {timeout:?}")));
-            (name, outcome.unwrap_or_else(timed_out))
+            // A deliberate stop of the component makes its running check fail.
+            let is_registered = lock(&self.checks).contains_key(&name);
+            is_registered.then(|| (name, outcome.unwrap_or_else(timed_out)))
         });
-        join_all(outcomes).await.into_iter().collect()
+        join_all(outcomes).await.into_iter().flatten().collect()
     }
 }
 
 impl fmt::Debug for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(lock(&self.checks).keys()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn component_that_is_stopped_during_its_check_does_not_fail() {
+        let health = Health::new();
+        let stopper = health.clone();
+        health.register("flows", move || {
+            stopper.deregister("flows");
+            async { Err("stopped".into()) }
+        });
+        assert!(health.run().await.is_empty());
     }
 }
