@@ -57,8 +57,8 @@ def setUpModule():
     api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
 
     (WORK / "password").write_text(PASSWORD)
-    for mode in MODES:
-        write_config(f"network/{mode}_node.conf", identity(mode))
+    for release in [*MODES, "restored"]:
+        write_config(f"network/{release}_node.conf", identity(release))
     hosts = ",".join(f"DNS:{name}" for name in ["services", *(f"{mode}-rpc" for mode in MODES)])
     run(f"""
         new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
@@ -299,8 +299,8 @@ class Chart(unittest.TestCase):
         await_healthy("hot-hot-node", 3)
 
     def test_backup_and_restore(self):
-        values = node_values("restored", "hot-hot", "network/hot-hot")
-        values["node"] |= {"legalName": legal_name("hot-hot"), "replicas": 1}
+        values = node_values("restored", "hot-hot", "network/restored")
+        values["node"]["replicas"] = 1
         values["database"]["secret"] = "owner"
         helm("restored", values, "--wait")
         pods["restored-node-1"].exec("quorate node backup --to backup")

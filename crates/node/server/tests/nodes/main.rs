@@ -39,6 +39,7 @@ mod in_doubt;
 mod inbox_bypass;
 mod informed;
 mod instances;
+mod ipv6;
 mod large_states;
 mod leases;
 mod ledger_recovery;

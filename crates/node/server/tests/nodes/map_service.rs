@@ -371,7 +371,7 @@ async fn former_member_is_acknowledged_once_unless_it_returns() {
 #[ignore = "full tier: waits for the clock"]
 async fn node_info_is_signed_again_after_a_conflict() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
-    // The node cannot see the listed serial, which is ahead of its clock.
+    // The service has a serial that is ahead of the node's clock, but serves an earlier map.
     let keys = keys_in(&world.directory("PartyA"));
     let info = NodeInfo {
         addresses: vec!["127.0.0.1:1".parse().unwrap()],
@@ -380,7 +380,8 @@ async fn node_info_is_signed_again_after_a_conflict() {
         serial: u64::try_from(now().0 + 2).unwrap() * 1_000,
     };
     let old = SignedNodeInfo::sign(&info, &[keys.legal_identity().key()]).unwrap();
-    server.fail(&format!("/node-info/{}", old.hash()), Fault::Unavailable);
+    let earlier_map = server.state().signed();
+    server.fail("", Fault::Body(earlier_map));
     server.state().publish(old).unwrap();
     let a = world.start("PartyA").await;
     until("it is replaced", async || server.state().infos.len() == 2).await;

@@ -72,6 +72,8 @@ impl Cluster {
     }
 
     fn add(&mut self, id: u64, group: Group, log: Wal) {
+        // With random timeouts, repeated split votes could outlast a test's ticks.
+        let group = group.with_seed(id);
         let node = Node { group, log, data: Vec::new(), members: Vec::new(), snapshot: None };
         self.nodes.insert(id, node);
     }

@@ -23,6 +23,7 @@ use quorate_orderer::transport::grpc::{
 use quorate_orderer::transport::listener::{Listener, ListenerOptions};
 use quorate_runtime::{Clock, Metrics, Tasks};
 use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::watch;
 use tonic::service::Routes;
 
@@ -265,4 +266,26 @@ async fn connection_errors_include_the_cause() {
     fetch(ours, &["--msp-dir", "missing"])
         .assert_failure(&["cannot load the MSP directory missing"]);
     assert_eq!(fs::read_dir(orderer.dir()).unwrap().count(), 1);
+}
+
+/// Consenters connect to each other with the same function.
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_orderer_is_reached_through_https_proxy() {
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", proxy.local_addr().unwrap());
+    let request = tokio::spawn(async move {
+        let mut connection = BufReader::new(proxy.accept().await.unwrap().0).lines();
+        connection.next_line().await.unwrap().unwrap()
+    });
+    let msp = admin_msp("org1.test");
+    let environment = [
+        ("CORE_PEER_MSPCONFIGPATH", msp.as_str()),
+        ("CORE_PEER_LOCALMSPID", "Org1MSP"),
+        ("HTTPS_PROXY", &url),
+        ("NO_PROXY", "other.test"),
+    ];
+    let directory = TempDir::new().unwrap();
+    let arguments = ["channel", "fetch", "newest", "-c", "fixture", "-o", "partner.test:7050"];
+    quorate(directory.path(), &arguments, &environment).assert_failure(&["HTTPS_PROXY"]);
+    assert_eq!(request.await.unwrap(), "CONNECT partner.test:7050 HTTP/1.1");
 }
