@@ -41,7 +41,8 @@ pub struct OrderingConfiguration {
     pub skip_silent_members: BTreeSet<X500Name>,
     /// The blocks whose unreadable records the worker skips instead of halting.
     pub skip_unreadable_blocks: BTreeSet<u64>,
-    /// The worker ignores witnesses of a history that has at most this many pages.
+    /// The length of the longest history whose loss the operator has accepted, in pages. Later
+    /// witnesses count from there.
     pub accept_loss_up_to_page: u64,
 }
 

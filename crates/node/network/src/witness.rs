@@ -275,9 +275,10 @@ pub fn serve(
 /// Connects the history of a notary cluster's worker with the witnesses.
 pub struct WitnessedHistory {
     worker: Worker,
-    /// The operator has accepted the loss of the pages up to this number.
+    /// The page up to which the operator has accepted a loss. New witnesses count from there, so
+    /// that they reveal a second loss even while the history is shorter than it once was.
     accepted_loss: u64,
-    /// The highest number of pages in a witness that a peer has returned.
+    /// The highest number of pages in a witness that a peer has returned, minus `accepted_loss`.
     witnessed: AtomicU64,
 }
 
@@ -286,9 +287,10 @@ impl WitnessedHistory {
         Self { worker, accepted_loss, witnessed: AtomicU64::new(0) }
     }
 
-    /// Keeps the worker from signing with fewer than `pages` pages.
-    fn require(&self, pages: u64) {
-        if pages > self.accepted_loss {
+    /// Keeps the worker from signing with fewer pages than a witness shows.
+    fn require(&self, witnessed: u64) {
+        let pages = witnessed.saturating_sub(self.accepted_loss);
+        if pages > 0 {
             self.witnessed.fetch_max(pages, Ordering::Relaxed);
             self.worker.require_pages(pages);
         }
@@ -297,7 +299,7 @@ impl WitnessedHistory {
     /// Returns the number for a new witness, which must not replace the evidence of a loss.
     fn pages(&self) -> u64 {
         let applied = self.worker.status().borrow().history.pages;
-        applied.max(self.witnessed.load(Ordering::Relaxed))
+        applied.max(self.witnessed.load(Ordering::Relaxed)).saturating_add(self.accepted_loss)
     }
 }
 

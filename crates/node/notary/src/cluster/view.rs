@@ -62,7 +62,8 @@ pub struct WorkerStatus {
     pub log_height: u64,
     /// The length and running digest of the worker's history of spends.
     pub history: HistoryHead,
-    /// Whether the history has anything other than cancellations. Until then it counts as empty.
+    /// False while the history counts as empty: while it has only cancellations, or while no page
+    /// follows a migration's snapshot.
     pub has_notarised: bool,
     /// Why the worker declines transactions with time windows, if it does.
     pub clock_problem: Option<String>,
@@ -95,7 +96,7 @@ pub enum NotServing {
          the channel has {found}; stop all workers and bring back the orderers' latest data"
     )]
     LostSpends {
-        /// The number of pages that a worker is known to have had.
+        /// The number of pages that a worker is known to have had, without accepted losses.
         required: u64,
         /// The number of pages that this worker has.
         found: u64,
@@ -393,6 +394,7 @@ impl Shared {
             view.read_problem = self.context.log.read_problem();
             let required = *lock(&self.required);
             let mut status = view.status(height, required);
+            status.has_notarised &= Some(status.history.digest) != self.options.initial_digest;
             if status.not_serving.is_none() && !status.has_notarised {
                 status.not_serving = lock(&self.empty_history).clone();
             }

@@ -1,16 +1,17 @@
-//! Keeps a notary cluster from starting with no spent states if its key has signed before.
+//! Keeps a notary cluster from starting again without the spends that its key has signed.
 //!
 //! That happens if `initialDigest` is wrongly zero, or if a cluster is generated again for an
-//! existing key. A worker with an empty history therefore asks the members for a transaction with
-//! the notary's signature. With a zero digest, it signs only once all of them have responded,
-//! except for those that the operator has named. With a [new-key record](super::new_key) or another
-//! digest, it waits only briefly. It keeps asking until its history is no longer empty.
+//! existing key. The history is then *empty*: it has at most a migration's snapshot. A worker with
+//! an empty history therefore asks the members for a signed transaction that it lacks. With a zero
+//! digest, it signs only once all of them have responded, except for those that the operator has
+//! named. With a [new-key record](super::new_key) or another digest, it waits only briefly. It keeps
+//! asking until its history is no longer empty.
 //!
 //! A holder may have been skipped, or absent from the network map. After each start, a worker with
-//! a history therefore also compares a sample of each member's spends with its database.
+//! a history therefore also compares each member's spends with its database: all of them until one
+//! such comparison has succeeded, and then a sample.
 //!
-//! Any member can invent a cancellation. Cancellations therefore count neither as evidence nor as
-//! history.
+//! Any member can invent a cancellation, so cancellations are no evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_identity::{Party, X500Name};
-use quorate_ledger::Timestamp;
+use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::notary_evidence::{Cursor, EvidenceQuery};
 use quorate_node_network::peer_queries::PeerClient;
@@ -38,7 +39,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// The number of members that are asked at once. One page of each is in memory.
 const MAX_CONCURRENT_MEMBERS: usize = 32;
-/// The number of transactions after which the comparison with one member ends. A member returns
+/// The number of transactions after which a repeated comparison with one member ends. A member returns
 /// them in the order of their ids, which is unrelated to their age.
 const SAMPLE_SIZE: usize = 1_000;
 
@@ -50,11 +51,17 @@ struct Sample {
     member: X500Name,
     next: Option<Cursor>,
     compared: usize,
+    /// `None` if all spends are compared.
+    limit: Option<usize>,
+}
+
+/// Returns the setting that exists once the history has had all of a member's spends.
+fn compared_setting(member: &X500Name) -> String {
+    format!("spendsCompared {member}")
 }
 
 pub(super) struct KeySurvey {
-    /// Whether `initialDigest` is zero. Otherwise the history may lack spends whose loss the
-    /// operator accepted before the migration.
+    /// Whether `initialDigest` is zero, which claims that the key has never signed.
     pub(super) is_digest_zero: bool,
     /// The expiry of the new-key record for this key and channel, if the worker has one.
     pub(super) key_is_new_until: Option<Timestamp>,
@@ -90,9 +97,6 @@ impl KeySurvey {
 
     /// Compares one page of each member in each round, until its sample is complete.
     async fn compare_history(&self) {
-        if !self.is_digest_zero {
-            return;
-        }
         let mut status = self.worker.status();
         let _ = status.wait_for(|it| it.has_notarised && it.not_serving.is_none()).await;
         let mut network = self.network.clone();
@@ -102,7 +106,9 @@ impl KeySurvey {
         loop {
             for member in self.members() {
                 if known.insert(member.clone()) {
-                    samples.push(Sample { member, next: Some(0), compared: 0 });
+                    let was_complete = self.store.setting(&compared_setting(&member)).await;
+                    let limit = matches!(was_complete, Ok(Some(_))).then_some(SAMPLE_SIZE);
+                    samples.push(Sample { member, next: Some(0), compared: 0, limit });
                     rounds = 0;
                 }
             }
@@ -117,7 +123,7 @@ impl KeySurvey {
                 pages.push(self.compare_page(sample));
             }
             futures::stream::iter(pages).buffer_unordered(MAX_CONCURRENT_MEMBERS).count().await;
-            samples.retain(|it| it.next.is_some() && it.compared < SAMPLE_SIZE);
+            samples.retain(|it| it.next.is_some() && it.limit.is_none_or(|max| it.compared < max));
             sleep(BACKOFF.delay(rounds)).await;
             rounds = rounds.saturating_add(1);
         }
@@ -132,22 +138,34 @@ impl KeySurvey {
             require_recorded: false,
         };
         let page = self.peers.ask(&sample.member, query.clone(), MEMBER_TIMEOUT).await.ok()?;
-        let mut spends = page.verify(&query)?;
-        spends.retain(|_, inputs| !inputs.is_empty());
-        let ids = Vec::from_iter(spends.into_keys());
-        if self.store.notarised(&ids).await.ok()?.len() < ids.len() {
+        let spends = page.verify(&query)?;
+        if self.lacks_any(&spends).await? {
             // Another worker may have signed a transaction that this one has yet to apply.
             self.worker.barrier().await.ok()?;
-            if self.store.notarised(&ids).await.ok()?.len() < ids.len() {
+            if self.lacks_any(&spends).await? {
                 self.worker.refuse(NotServing::SignedBefore(sample.member.clone()));
+                sample.next = None;
+                return Some(());
             }
         }
+        if page.next.is_none() && sample.limit.is_none() {
+            let setting = compared_setting(&sample.member);
+            self.store.acknowledge(&[(&setting, Some(String::new()))]).await.ok()?;
+        }
         sample.next = page.next;
-        sample.compared += ids.len();
+        sample.compared += spends.len();
         Some(())
     }
 
-    /// Returns a member that holds a transaction with the notary's signature, if there ever is one
+    /// Returns whether the history lacks one of `spends`, or `None` if the database fails.
+    async fn lacks_any(&self, spends: &BTreeMap<TxId, Vec<StateRef>>) -> Option<bool> {
+        let spending = spends.iter().filter(|(_, inputs)| !inputs.is_empty());
+        let ids = Vec::from_iter(spending.map(|(id, _)| *id));
+        // The inputs would not do: a recovery records one consumer of a state that was spent twice.
+        Some(self.store.notarised(&ids).await.ok()?.len() < ids.len())
+    }
+
+    /// Returns a member that holds a signed transaction which the history lacks, if there ever is one
     /// while the history is empty.
     async fn find_holder(&self) -> X500Name {
         let progress = Progress::default();
@@ -207,7 +225,7 @@ impl KeySurvey {
         names.filter(|name| !network.can_act_for(name, &self.notary.name)).cloned().collect()
     }
 
-    /// Continues the search at each member, until one holds a signed transaction.
+    /// Continues the search at each member, until one holds a transaction that the history lacks.
     async fn ask_members(&self, progress: &Progress) -> Option<X500Name> {
         let mut searches = Vec::new();
         for member in self.members() {
@@ -229,7 +247,7 @@ impl KeySurvey {
         None
     }
 
-    /// Returns whether `member` holds a signed transaction, or `None` without a valid response.
+    /// Returns whether `member` holds such a transaction, or `None` without a valid response.
     /// Cancellation-safe, so that a long ledger can take several rounds.
     async fn search(&self, member: &X500Name, progress: &Progress) -> Option<bool> {
         let mut next = lock(progress).get(member).copied().unwrap_or(Some(0));
@@ -237,7 +255,9 @@ impl KeySurvey {
             let query =
                 EvidenceQuery { notary: self.notary.clone(), from, require_recorded: false };
             let page = self.peers.ask(member, query.clone(), MEMBER_TIMEOUT).await.ok()?;
-            if !page.verify(&query)?.is_empty() {
+            let spends = page.verify(&query)?;
+            // A new key has signed nothing. An old one may have signed as an ordinary party.
+            if (self.is_digest_zero && !spends.is_empty()) || self.lacks_any(&spends).await? {
                 return Some(true);
             }
             next = page.next;

@@ -485,6 +485,7 @@ impl<'a> Startup<'a> {
         let messaging = in_use::retry_bind(bind).await?;
         let messaging = messaging.with_queries(queries.clone()).start(self.core);
         self.peers.connect(messaging.queries(), &queries);
+        // After an accepted loss, the lost transactions of the members would stop the worker.
         if let Some(((worker, ordering), spent)) = cluster.zip(prepared.spent_states())
             && ordering.accept_loss_up_to_page == 0
         {

@@ -435,6 +435,21 @@ async fn workers_do_not_sign_after_all_machines_have_lost_spends() {
     }
     let (one, three) = tokio::join!(cluster.start("One"), cluster.start("Three"));
     pay(&client, "1", "PartyB").await.unwrap();
+
+    // A second loss is detected, although the history was no longer than the accepted one.
+    wait_until_agreed(&[&one, &three], 1).await;
+    ask(&client, "One").await;
+    stop_all([one, three]).await;
+    cluster.connector = memory_log();
+    for worker in ["One", "Three"] {
+        replace_database(empty.path(), &cluster.world.directory(worker));
+    }
+    let (one, three) = tokio::join!(cluster.start("One"), cluster.start("Three"));
+    until("the worker reports the second loss", async || {
+        let reason = status(&one).await.and_then(|status| status.reason);
+        reason.is_some_and(|it| it.contains("has lost spent states"))
+    })
+    .await;
     stop_all([a, b, one, three]).await;
 }
 

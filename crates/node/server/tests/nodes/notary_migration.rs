@@ -161,7 +161,7 @@ async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
     let a = world.start("PartyA").await;
 
     let log = memory_log();
-    let start = async |worker: &'static str, digest| {
+    let start_on = async |log: &LogConnector, worker: &'static str, digest| {
         let mut configuration = load_configuration(&world.directory(worker));
         configuration.notary.as_mut().unwrap().ordering.as_mut().unwrap().initial_digest = digest;
         let apps = world.apps("Notary");
@@ -169,6 +169,7 @@ async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
         let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
         started.await.unwrap().wait_until_active().await
     };
+    let start = async |worker, digest| start_on(&log, worker, digest).await;
     let forgotten = start("One", None).await.err();
     assert!(matches!(forgotten, Some(NodeError::NoInitialDigest)), "{forgotten:?}");
 
@@ -182,8 +183,7 @@ async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
 
     // The same channel serves once the mistake is corrected.
     let empty = tempfile::tempdir().unwrap();
-    let mut workers = Vec::new();
-    for worker in WORKERS {
+    let restore_snapshot = async |worker: &str| {
         replace_database(empty.path(), &world.directory(worker));
         command(&world, "Notary", async |mut node| {
             node.configuration = load_configuration(&world.directory(worker));
@@ -191,9 +191,32 @@ async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
             notary::snapshot::restore(node, &file, &|_, _, _| {}).await.unwrap();
         })
         .await;
+    };
+    let mut workers = Vec::new();
+    for worker in WORKERS {
+        restore_snapshot(worker).await;
         workers.push(start(worker, Some(digest)).await.unwrap());
     }
-    assert_spent(&a.client().await, coin).await;
+    let client = a.client().await;
+    assert_spent(&client, coin).await;
+    pay(&client, "1", "PartyA").await.unwrap();
+    wait_until_delivered(&client).await;
+    stop_all(workers.into_iter().chain([a])).await;
+
+    // The cluster starts again from the snapshot, and PartyA has no witness of its workers.
+    let forget = "UPDATE inbound_peers SET witness = NULL;
+        DELETE FROM settings WHERE name LIKE 'statusWitness%'";
+    crate::ledger_recovery::edit_database(&world, "PartyA", forget).await;
+    let a = world.start("PartyA").await;
+    let mut workers = Vec::new();
+    let log = memory_log();
+    for worker in WORKERS {
+        restore_snapshot(worker).await;
+        workers.push(start_on(&log, worker, Some(digest)).await.unwrap());
+    }
+    for worker in &workers {
+        wait_for_reason(worker, &format!("has signed before: {}", name("PartyA"))).await;
+    }
     stop_all(workers.into_iter().chain([a])).await;
 }
 
