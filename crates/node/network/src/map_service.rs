@@ -204,15 +204,21 @@ impl MapService {
     }
 
     /// Spawns the tasks that store the map and publish the node's own node info in `network`. Every
-    /// active instance runs them, because each may have other certificates.
+    /// active instance runs them, because each may have other certificates. Nothing is published
+    /// before `may_publish` completes.
     pub fn start_active(
         &self,
         network: watch::Receiver<Arc<NetworkSnapshot>>,
+        may_publish: impl Future<Output = ()> + Send + 'static,
         writer: &Writer,
         tasks: &Tasks,
     ) {
         let storing = cache::keep_current(self.clone(), writer.clone());
-        let publishing = publisher::run(self.clone(), network);
+        let service = self.clone();
+        let publishing = async move {
+            may_publish.await;
+            publisher::run(service, network).await;
+        };
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("network map cache and publisher", async move {
             shutdown.run(futures::future::join(storing, publishing)).await;

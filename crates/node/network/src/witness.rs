@@ -3,14 +3,14 @@
 //! A *witness* is the position of the node's last commit, signed by the node. It travels with the
 //! node's messages, and each peer keeps the last one. The peer returns it when the node connects,
 //! and the node sends nothing until it has checked that its database contains that commit. In a
-//! *survey*, a node asks all members for their witnesses. It does so at most once per lease term:
-//! when it becomes active, or else when it finds a gap in a peer's messages.
+//! *survey*, a node asks all members for their witnesses: when it becomes active, or else when it
+//! finds a gap in a peer's messages. See [`Survey`].
 //!
 //! A worker of a notary cluster recovers from a rollback by reading the ordering channel. Its
 //! witness also has the length of the notary's history, which shows if the channel has lost spends.
 //!
 //! A notary that retires leaves a *retirement witness* with the members. It stops any copy of the
-//! notary that is started later, whose signatures would become invalid (decision 0056).
+//! notary, whose signatures would become invalid (decision 0056). An open notary polls for it.
 //!
 //! The identity key may be in an HSM, so it only certifies one temporary key per lease term, which
 //! signs the positions. A peer can withhold a witness or return an old one, but cannot forge one.
@@ -65,6 +65,8 @@ const SURVEY_CONCURRENCY: usize = 64;
 const MAX_SURVEY_WITNESSES: usize = 33;
 /// The poll interval while a survey waits for a firewall bridge to connect.
 const BRIDGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often an open notary asks one member for a retirement witness, and how long it waits.
+const RETIREMENT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before retrying after the database or the HSM has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -303,6 +305,17 @@ impl WitnessedHistory {
     }
 }
 
+/// How an instance asks the members for their witnesses when it becomes active.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Survey {
+    /// It asks each member until that has responded.
+    Complete,
+    /// It asks each member once, and completes the survey only after a gap.
+    OneRound,
+    /// It asks only after a gap, so a failover does not wait for any member.
+    AfterGap,
+}
+
 pub struct WitnessContext {
     pub router: Arc<MessageRouter>,
     /// The key of the node's legal identity.
@@ -344,7 +357,7 @@ impl Witnesses {
         self.cleared.subscribe()
     }
 
-    /// Certifies the term's key and, if `needs_survey`, asks all members for their witnesses.
+    /// Certifies the term's key, and starts the `survey`.
     /// Returns once the instance may send, or if no firewall bridge connects in time. In that case,
     /// messages stay blocked until a bridge has connected and the survey's first round is over.
     ///
@@ -353,7 +366,7 @@ impl Witnesses {
     pub async fn start(
         self: &Arc<Self>,
         peers: PeerClient,
-        needs_survey: bool,
+        survey: Survey,
         messaging: &Handle,
         tasks: &Tasks,
     ) -> Result<(), CommitError> {
@@ -364,20 +377,20 @@ impl Witnesses {
             shutdown.run(witnesses.certify(attempted)).await;
         });
         let _ = timeout(SURVEY_WAIT, certifying.changed()).await;
+        if self.context.open_notary.is_some() {
+            let witnesses = Arc::clone(self);
+            let peers = peers.clone();
+            tasks.spawn("retirement poll", async move {
+                witnesses.context.shutdown.run(witnesses.poll_for_retirement(&peers)).await;
+            });
+        }
         let witnesses = Arc::clone(self);
         let handle = messaging.clone();
         tasks.spawn("witness survey", async move {
             let shutdown = &witnesses.context.shutdown;
-            let survey = async {
-                if !needs_survey {
-                    // A gap suggests that the database has lost messages, but does not prove it.
-                    witnesses.context.router.wait_for_gap().await;
-                }
-                witnesses.survey(&peers, handle).await;
-            };
-            shutdown.run(survey).await;
+            shutdown.run(witnesses.survey(survey, &peers, handle)).await;
         });
-        if !needs_survey {
+        if survey == Survey::AfterGap {
             self.cleared.send_replace(true);
             return Ok(());
         }
@@ -420,10 +433,17 @@ impl Witnesses {
         }
     }
 
-    /// Asks each member until it has responded, including members that join later.
-    async fn survey(&self, peers: &PeerClient, messaging: Handle) {
+    /// A complete survey also asks the members that join later.
+    async fn survey(&self, survey: Survey, peers: &PeerClient, messaging: Handle) {
         wait_for_bridge(&messaging).await;
         drop(messaging);
+        if survey == Survey::OneRound {
+            self.ask_members(peers, &mut BTreeSet::new()).await;
+        }
+        if survey != Survey::Complete {
+            // A gap suggests that the database has lost messages, but does not prove it.
+            self.context.router.wait_for_gap().await;
+        }
         let mut responded = BTreeSet::new();
         for retries in 0..u32::MAX {
             self.ask_members(peers, &mut responded).await;
@@ -493,6 +513,28 @@ impl Witnesses {
             }
         }
         self.cleared.send_replace(true);
+    }
+
+    /// Stops a copy of a notary that was already connected when the notary retired. Every member
+    /// has the witness, so one query per interval suffices, however large the network is.
+    async fn poll_for_retirement(&self, peers: &PeerClient) {
+        for turn in 0_usize.. {
+            sleep(RETIREMENT_POLL_INTERVAL).await;
+            let network = Arc::clone(&self.context.network.borrow());
+            let own_name = network.own().identities[0].name();
+            let workers = fellow_workers(&network, own_name);
+            let mut members = Vec::from_iter(network.member_names());
+            members.retain(|member| *member != own_name && !workers.contains(member));
+            let Some(index) = turn.checked_rem(members.len()) else { continue };
+            let member = members[index];
+            let response = peers.ask(member, WitnessQuery, RETIREMENT_POLL_INTERVAL).await;
+            // A retirement witness comes first.
+            if let Some((_, witness)) = response.unwrap_or_default().first()
+                && self.check_not_retired(member, witness).is_err()
+            {
+                return;
+            }
+        }
     }
 
     /// Stops the instance if `witness` shows that its notary has retired.

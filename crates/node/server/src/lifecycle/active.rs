@@ -7,6 +7,7 @@
 //! The services start without partitions. [`Ownership`] then resumes the flows and messages of
 //! each partition, and admits clients last.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -182,8 +183,17 @@ impl<'a> ActiveNode<'a> {
 
         // This follows the notary's checks, so that a misconfigured notary is never published.
         if let Some(service) = &prepared.map_service {
-            service.start_active(prepared.network.clone(), writer, &services.core);
+            let checked = startup.witnesses_checked();
+            service.start_active(prepared.network.clone(), checked, writer, &services.core);
         }
+        let checked = startup.witnesses_checked();
+        let is_in_use = Arc::clone(&prepared.has_seen_database_in_use);
+        let shutdown = services.core.shutdown().clone();
+        services.core.spawn("witness check", async move {
+            if shutdown.run(checked).await.is_some() {
+                is_in_use.store(true, Ordering::Relaxed);
+            }
+        });
 
         let is_audited = prepared.configuration.events_to_record.includes_rpc();
         let audit = is_audited.then(|| {

@@ -273,6 +273,7 @@ impl Node {
                 deposit_failures: DepositFailures::default(),
                 deposit_space: std::sync::OnceLock::new(),
                 serving: Arc::default(),
+                has_seen_database_in_use: Arc::default(),
                 console: None,
                 login_key,
                 oidc,

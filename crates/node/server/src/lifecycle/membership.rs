@@ -4,10 +4,12 @@
 //! an incompatible instance, and revokes lapsed leases in hot-hot.
 
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_identity::SecureHash;
+use quorate_ledger::Timestamp;
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_config::{Mode, MutualExclusion, WhenHeld};
 use quorate_runtime::tasks::{error_chain, lock};
@@ -140,6 +142,9 @@ pub(super) struct Membership {
     /// Whether this process may have written its lease row since it last left.
     has_joined: bool,
     standing: Standing,
+    /// The latest renewal of an active lease in the first observation that had one.
+    first_renewal: Option<Timestamp>,
+    has_seen_database_in_use: Arc<AtomicBool>,
 }
 
 impl Membership {
@@ -178,6 +183,8 @@ impl Membership {
             is_profile_changed: false,
             has_joined: false,
             standing: Standing::Unchecked,
+            first_renewal: None,
+            has_seen_database_in_use: Arc::clone(&prepared.has_seen_database_in_use),
         }
     }
 
@@ -223,6 +230,13 @@ impl Membership {
         let is_active = |it: &Member| !it.lease.released && it.lease.is_valid_for_holder();
         if self.settings.enabled && members.iter().any(is_active) {
             self.standing = Standing::Genuine;
+        }
+        // A copied lease can still be valid, but no instance renews it.
+        let others = members.iter().filter(|it| is_active(it) && !self.is_own(&it.lease));
+        if let Some(renewal) = others.map(|it| it.lease.renewed_at).max()
+            && renewal > *self.first_renewal.get_or_insert(renewal)
+        {
+            self.has_seen_database_in_use.store(true, Ordering::Relaxed);
         }
         self.compare_reach(&members);
         if self.settings.mode != Mode::HotHot {

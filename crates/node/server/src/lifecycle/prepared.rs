@@ -86,6 +86,8 @@ pub struct PreparedNode {
     pub(super) http_effects: Vec<HttpEffect>,
     pub(super) reach: ReachMonitor,
     pub(super) warnings: Warnings,
+    /// Whether this process has checked the members' witnesses, or has seen an active instance renew its lease.
+    pub(super) has_seen_database_in_use: Arc<AtomicBool>,
     /// Whether the startup option to pause all existing flows has yet to be applied. They are
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.

@@ -45,7 +45,7 @@ use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use quorate_node_network::router::spans::MessageSpans;
 use quorate_node_network::router::{MessageRouter, RouterContext};
 use quorate_node_network::witness::{
-    self, PositionWatch, WitnessContext, WitnessedHistory, Witnesses,
+    self, PositionWatch, Survey, WitnessContext, WitnessedHistory, Witnesses,
 };
 use quorate_notary::cluster::{Worker, WorkerStatus};
 use quorate_notary::{
@@ -88,6 +88,7 @@ pub(super) struct Startup<'a> {
     notary_status: OnceLock<NotaryStatusServer>,
     /// Reports to the notary's other workers, once this node's notary has been built.
     notary_reports: OnceLock<ReportServer>,
+    witnesses_cleared: OnceLock<watch::Receiver<bool>>,
 }
 
 /// Returns a function that combines a snapshot and this node's settings into the view for flows.
@@ -161,6 +162,7 @@ impl<'a> Startup<'a> {
             checked_workers: Arc::default(),
             notary_status: OnceLock::new(),
             notary_reports: OnceLock::new(),
+            witnesses_cleared: OnceLock::new(),
         }
     }
 
@@ -505,10 +507,31 @@ impl<'a> Startup<'a> {
             };
             survey.start(witnesses.cleared(), self.core);
         }
-        let needs_survey = prepared.configuration.notary.is_some() || !prepared.store.had_mark();
-        let peers = self.peers.clone();
-        witnesses.start(peers, needs_survey, &messaging, self.core).await?;
+        let survey = if prepared.configuration.notary.is_some() || !prepared.store.had_mark() {
+            Survey::Complete
+        } else if prepared.has_seen_database_in_use.load(Ordering::Relaxed) {
+            Survey::AfterGap
+        } else {
+            // The mark may have been copied or restored together with the database.
+            Survey::OneRound
+        };
+        witnesses.start(self.peers.clone(), survey, &messaging, self.core).await?;
+        let _ = self.witnesses_cleared.set(witnesses.cleared());
         Ok((messaging, options.max_message_bytes))
+    }
+
+    /// Returns a future that completes when the members' witnesses are checked. Behind a firewall,
+    /// that can be long after [`Self::start_messaging`] has returned.
+    pub(super) fn witnesses_checked(&self) -> impl Future<Output = ()> + Send + use<> {
+        let cleared = self.witnesses_cleared.get().cloned();
+        async move {
+            if let Some(mut cleared) = cleared
+                && cleared.wait_for(|is_cleared| *is_cleared).await.is_ok()
+            {
+                return;
+            }
+            std::future::pending().await
+        }
     }
 
     /// Spawns a task that passes network map changes on to the flows and the P2P messaging service.

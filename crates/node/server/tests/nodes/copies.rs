@@ -9,6 +9,7 @@ use quorate_runtime::Clock;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
+use serde_json::json;
 
 use crate::map_server::{Fault, MapServer};
 use crate::metrics::metric_value;
@@ -125,6 +126,33 @@ async fn copy_with_the_same_address_does_not_serve() {
     assert_eq!(copy.role().await, "standby");
     copy.stop().await;
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outdated_copy_neither_serves_nor_publishes_even_if_confirmed() {
+    let (server, world) = MapServer::start(vec![node_spec(NODE), node_spec("PartyB")]).await;
+    let peer = world.start("PartyB").await;
+    world.start(NODE).await.stop().await;
+    let same_address = copy(&world, "same", "messagingServerAddress");
+    let moved = copy(&world, "moved", "p2pAddress");
+    let node = world.start(NODE).await;
+    for member in [&node, &peer] {
+        let client = member.client().await;
+        let knows_both = async || client.network_map_snapshot().await.unwrap().len() == 2;
+        until("the members know each other", knows_both).await;
+    }
+    run_ok(&node.client().await, "test.Ask", json!({ "peer": name("PartyB"), "millis": 1 })).await;
+    node.stop().await;
+
+    confirm_addresses(&moved);
+    let published = server.state().infos.len();
+    for directory in [same_address, moved] {
+        let copy = world.launch(NODE, &directory, world.apps(NODE)).await.unwrap();
+        until("the copy is quarantined", async || copy.role().await == "quarantined").await;
+        copy.stop().await;
+    }
+    assert_eq!(server.state().infos.len(), published);
+    peer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ use quorate_node_bootstrap::BootstrapOptions;
 use quorate_node_flow_runner::forgeries::{Forgeries, TRIGGER_SETTING};
 use quorate_node_flow_runner::notary_status::{NotaryStatusError, ask_notary};
 use quorate_node_network::notary_history::{Export, NOTARY_HISTORIES_DIRECTORY};
+use quorate_node_network::witness::KeepRetirement;
 use quorate_runtime::Shutdown;
 use quorate_storage::UnitOfWork;
 use quorate_testkit::poll::until;
@@ -463,6 +464,28 @@ async fn snapshot_of_a_retired_notary_does_not_sign() {
 
     let revived = world.launch("Notary", &copy, world.apps("Notary")).await.unwrap();
     revived.wait_for_exit(TIMEOUT).await;
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connected_copy_stops_when_the_notary_retires() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, copy] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    pay(&client, "1", "PartyA").await.unwrap();
+
+    // The retirement of another database reaches this one only through the members.
+    command(&world, "Notary", async |options| {
+        let node = Box::pin(OfflineNode::open(options)).await.unwrap();
+        let key = keys_in(&world.directory("Notary")).legal_identity().key().clone();
+        let witness = KeepRetirement::sign(&key).unwrap();
+        node.peers().ask(&name("PartyA"), witness, TIMEOUT).await.unwrap();
+        node.close().await;
+        node.prepared.store.close().await;
+    })
+    .await;
+    copy.stopped().await.unwrap();
     a.stop().await;
 }
 

@@ -156,8 +156,11 @@ async fn sequence_gap_reveals_rollback() {
         backups.push(back_up(&world, "PartyA"));
     }
     restore(&world, "PartyA", backups[0].path());
+    // PartyA would otherwise get the witness when it starts.
+    b.stop().await;
     let a = world.start("PartyA").await;
-    start_flow(&client, "test.Ask", request()).await;
+    let b = world.start("PartyB").await;
+    start_flow(&b.client().await, "test.Ask", request()).await;
     let reported = within(TIMEOUT, "the node names the recovery", async || {
         let (status, health) = http(a.operations, "GET", "/healthz", None, "").await;
         status == 503 && health.contains("quorate node recover")
