@@ -197,8 +197,9 @@ fn third_long_transfer_from_a_peer_waits_for_the_others() {
     for flow in flows {
         net.result(&flow).unwrap();
     }
-    // The others have delivered the rest, so only the acceptance and what follows it are left.
-    assert_eq!(traffic(&mut net).0, 3);
+    // The others have delivered the rest. The payer shows one page of it, and then only the
+    // acceptance and what follows it are left.
+    assert_eq!(traffic(&mut net).0, 2 + 3);
 }
 
 struct HostileApp;

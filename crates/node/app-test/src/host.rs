@@ -77,6 +77,8 @@ impl Host<'_> {
                 ids.retain(|id| !store.transactions.contains_key(id));
                 Reply::TxIds(ids)
             }
+            // The kit keeps no distribution records, so a sender shows every stored parent.
+            HostRequest::Unshared { ids, .. } => Reply::TxIds(ids),
             HostRequest::Transactions { ids, max_bytes } => {
                 Reply::Transactions(self.transactions(&ids, max_bytes))
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_flow::{Audience, FlowError, HostError, SideEffect};
+use quorate_flow::{FlowError, HostError, SideEffect};
 use quorate_identity::{Party, SigningKey, X500Name};
 pub use quorate_ledger::NotaryStatus;
 use quorate_ledger::{
@@ -199,24 +199,6 @@ impl SideEffect for MissingSignatures {
                 })?;
             let signatures = missing_signatures(&peers, &network, &transaction).await;
             Ok(serde_json::json!(signatures))
-        })
-    }
-}
-
-/// The side effect [`ARE_PROVEN`](quorate_flow::standard::ARE_PROVEN).
-pub struct AreProven(pub Store);
-
-impl SideEffect for AreProven {
-    fn perform(&self, _: String, arguments: Value) -> BoxFuture<'static, Result<Value, HostError>> {
-        let store = self.0.clone();
-        Box::pin(async move {
-            let ids: Vec<TxId> = serde_json::from_value(arguments).map_err(|error| {
-                FlowError::internal(format!("cannot read the transaction IDs to look up: {error}"))
-            })?;
-            let marks = store.holdings(&Audience::Readers, &ids).await;
-            let marks = marks.map_err(|error| HostError::Transient(error_chain(&error)))?;
-            let is_proven = |id: &TxId| marks.get(id).is_some_and(|it| it.exchanged.is_some());
-            Ok(Value::Array(ids.iter().map(is_proven).map(Value::Bool).collect()))
         })
     }
 }

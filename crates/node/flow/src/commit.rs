@@ -199,7 +199,7 @@ pub struct Recording {
 pub enum Direction {
     /// This node received the transaction.
     Received,
-    /// This node sent the transaction, and with it offered the whole backchain.
+    /// This node sent the transaction.
     Sent,
 }
 
@@ -210,9 +210,6 @@ pub enum Audience {
     Node(X500Name),
     /// The nodes that have this key when they ask. It need not be in the network map before that.
     Owner(PublicKey),
-    /// Every node that may fetch the transaction anyway. The record lets it fetch the referenced
-    /// transactions too, because a submitter has proved that it has them.
-    Readers,
 }
 
 /// A distribution record, which notes that a transaction was exchanged with a peer. A peer that has

@@ -104,6 +104,17 @@ pub enum HostRequest {
         /// The IDs of the transactions to look for.
         ids: Vec<TxId>,
     },
+    /// Finds the final transactions that a peer may lack: those that were not exchanged with it, and
+    /// to which it is not [entitled](crate::standard::is_entitled). A host may return more, which
+    /// costs a round trip. The reply is [`Reply::TxIds`].
+    Unshared {
+        /// The peer that has named the transactions.
+        peer: X500Name,
+        /// Their descendant. If it was exchanged with the peer, so was its backchain.
+        offered: TxId,
+        /// The IDs of the transactions.
+        ids: Vec<TxId>,
+    },
     /// Loads final transactions from the store in the order of `ids`, until `max_bytes` is reached.
     /// Repeated and unknown IDs are skipped. The reply is [`Reply::Transactions`].
     Transactions {
@@ -218,6 +229,7 @@ impl HostRequest {
             Self::ChargeMember { .. } => "charge-member",
             Self::Verify { .. } => "verify",
             Self::MissingTransactions { .. } => "missing",
+            Self::Unshared { .. } => "unshared",
             Self::Transactions { .. } => "transactions",
             Self::Ancestors(_) => "ancestors",
             Self::Deposit { .. } => "deposit",
@@ -522,9 +534,9 @@ impl HostRequest {
                     SignaturePolicy::AllBut(keys) => fingerprint.text("all but").texts(keys),
                 }
             }
-            Self::MissingTransactions { ids } | Self::Transactions { ids, .. } => {
-                fingerprint.texts(ids)
-            }
+            Self::MissingTransactions { ids }
+            | Self::Unshared { ids, .. }
+            | Self::Transactions { ids, .. } => fingerprint.texts(ids),
             Self::Ancestors(query) => fingerprint.texts(&query.ids),
             Self::Deposit { deposits, .. } => {
                 fingerprint.texts(deposits.iter().map(|it| it.transaction.id()))

@@ -4,6 +4,8 @@
 //! An *exchange* is a distribution record as it is sent to the member that it names. A member may
 //! fetch the transactions in its exchanges, their backchains and their attachments. Each delivered
 //! transaction comes with a [`Ticket`] for each of its parents, so the server needs no state.
+//! A member cannot widen that by naming a state, because the node accepts only transactions whose
+//! sender has their parents (decision 0062).
 //!
 //! A validating notary also has an exchange with each owner of an output that it has notarised.
 
@@ -11,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_flow::standard::{attachment_proof, dependencies_of};
 use quorate_flow::{Audience, ClientTag, Direction, StatesToRecord};
 use quorate_identity::{HmacKey, PublicKey, SecureHash, X500Name};
-use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::{AttachmentId, SignedTransaction, TransactionSignature, TxId, canonical};
 use quorate_runtime::Entropy;
 use quorate_storage::Store;
@@ -145,6 +147,17 @@ impl PeerQuery for FetchAttachment {
     type Response = Option<Vec<u8>>;
 }
 
+/// Like [`FetchAttachment`], but asks only for the [proof](attachment_proof) that the serving node
+/// has the attachment.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct ProveAttachment(pub FetchAttachment);
+
+impl PeerQuery for ProveAttachment {
+    const NAME: &'static str = "ledger-attachment-proof";
+    const MAX_RESPONSE_BYTES: usize = 1 + 32;
+    type Response = Option<SecureHash>;
+}
+
 /// Asks a worker for the signatures of a final transaction of its notary. The response is empty if
 /// the transaction is unknown or the salt is wrong.
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -162,22 +175,7 @@ impl PeerQuery for FetchSignatures {
 
 /// Allows one member to fetch one backchain transaction, until the serving node restarts.
 #[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
-pub struct Ticket {
-    scope: Scope,
-    mac: SecureHash,
-}
-
-/// The parents of a transaction that the caller may fetch too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
-enum Scope {
-    /// The caller sent the transaction, so it may fetch only the parents of the inputs, and only if
-    /// all required parties have signed. Otherwise it could obtain any transaction by naming one of
-    /// its outputs as an input or a reference state. A validating notary's signature adds the
-    /// referenced transactions, because the submitter has proved that it has them.
-    SignedInputs,
-    /// This node sent the transaction, and offered the whole backchain at that time.
-    All,
-}
+pub struct Ticket(SecureHash);
 
 /// Registers the handlers of the queries that every node serves.
 pub fn serve(
@@ -199,6 +197,11 @@ pub fn serve(
     router.register(move |peer, query: FindArchived| Arc::clone(&server).archived(peer, query));
     let server = Arc::clone(&shared);
     router.register(move |peer, query: FetchTransactions| Arc::clone(&server).fetch(peer, query));
+    let server = Arc::clone(&shared);
+    router.register(move |peer, ProveAttachment(query)| {
+        let content = Arc::clone(&server).attachment(peer, query);
+        async move { Ok(content.await?.as_deref().map(attachment_proof)) }
+    });
     router
         .register(move |peer, query: FetchAttachment| Arc::clone(&shared).attachment(peer, query));
 }
@@ -298,8 +301,7 @@ impl LedgerServer {
         query: FetchTransactions,
     ) -> Result<Delivery, QueryFailure> {
         check_count(query.wanted.len())?;
-        let network = Arc::clone(&self.network.borrow());
-        let max_message_size = network.parameters().max_message_size;
+        let max_message_size = self.network.borrow().parameters().max_message_size;
         let max_bytes = MAX_DELIVERY_BYTES.min(max_message_size);
         let mut ancestors = MAX_TRANSACTIONS.min(query.ancestors as usize);
         let mut queue = self.authorise(&peer, &query.wanted).await?;
@@ -308,19 +310,13 @@ impl LedgerServer {
         let mut bytes = 0;
         'fill: while !queue.is_empty() {
             let batch: Vec<_> = queue.drain(..queue.len().min(READ_BATCH_SIZE)).collect();
-            let permitted = batch.iter().filter_map(|(id, scope)| scope.map(|_| *id));
-            let ids: Vec<TxId> = permitted.collect();
+            let permitted = batch.iter().filter(|(_, is_permitted)| *is_permitted);
+            let ids: Vec<TxId> = permitted.map(|(id, _)| *id).collect();
             let mut stored = self.store.transactions(&ids).await?;
-            let proofs = self.store.holdings(&Audience::Readers, &ids).await?;
-            for (id, scope) in batch {
-                if let Some((scope, stored)) = scope.and_then(|it| Some((it, stored.remove(&id)?)))
-                {
-                    // A proof covers only this transaction, so the tickets keep their scope.
-                    let is_proven = proofs.get(&id).is_some_and(|it| it.exchanged.is_some());
-                    let own_scope = if is_proven { Scope::All } else { scope };
-                    let parents =
-                        permitted_parents(&stored.transaction, own_scope, network.notaries());
-                    let tickets = parents.into_iter().map(|tx| (tx, self.ticket(&peer, tx, scope)));
+            for (id, is_permitted) in batch {
+                if is_permitted && let Some(stored) = stored.remove(&id) {
+                    let parents = dependencies_of(&stored.transaction).into_iter();
+                    let tickets = parents.map(|tx| (tx, self.ticket(&peer, tx)));
                     let item = (stored.transaction, tickets.collect::<Vec<_>>());
                     bytes += canonical::encode(&item).len() as u64;
                     if bytes > max_bytes && !delivery.transactions.is_empty() {
@@ -329,7 +325,7 @@ impl LedgerServer {
                     for (parent, _) in &item.1 {
                         if ancestors > 0 && seen.insert(*parent) {
                             ancestors -= 1;
-                            queue.push_back((*parent, Some(scope)));
+                            queue.push_back((*parent, true));
                         }
                     }
                     delivery.transactions.push(item);
@@ -349,7 +345,7 @@ impl LedgerServer {
         query: FetchAttachment,
     ) -> Result<Option<Vec<u8>>, QueryFailure> {
         let mut authorised = self.authorise(&peer, &[query.transaction]).await?;
-        let Some((id, Some(_))) = authorised.pop_front() else {
+        let Some((id, true)) = authorised.pop_front() else {
             return Ok(None);
         };
         let stored = self.store.transactions(&[id]).await?.remove(&id);
@@ -365,37 +361,27 @@ impl LedgerServer {
         Ok(attachment.map(|stored| stored.bytes))
     }
 
-    /// Returns the scope of each wanted transaction, or `None` if `peer` may not fetch it.
+    /// Returns for each wanted transaction whether `peer` may fetch it.
     async fn authorise(
         &self,
         peer: &X500Name,
         wanted: &[(TxId, Option<Ticket>)],
-    ) -> Result<VecDeque<(TxId, Option<Scope>)>, QueryFailure> {
+    ) -> Result<VecDeque<(TxId, bool)>, QueryFailure> {
         let ids: Vec<TxId> = wanted.iter().map(|(id, _)| *id).collect();
-        let mut directions = BTreeMap::new();
-        // The name comes last, and only its record can have the wider scope.
+        let mut exchanged = BTreeSet::new();
         for audience in self.audiences(peer) {
             let holdings = self.store.holdings(&audience, &ids).await?;
-            directions
-                .extend(holdings.into_iter().filter_map(|(id, it)| Some((id, it.exchanged?))));
+            exchanged.extend(holdings.into_iter().filter_map(|(id, it)| it.exchanged.map(|_| id)));
         }
-        let scopes = wanted.iter().map(|(id, ticket)| {
-            let by_record = directions.get(id).map(|direction| match direction {
-                Direction::Sent => Scope::All,
-                Direction::Received => Scope::SignedInputs,
-            });
-            let ticket = ticket.filter(|ticket| {
-                let message = ticket_message(peer, *id, ticket.scope);
-                self.key.verify(&message, &ticket.mac)
-            });
-            (*id, by_record.max(ticket.map(|ticket| ticket.scope)))
+        let permitted = wanted.iter().map(|(id, ticket)| {
+            let is_valid = |ticket: Ticket| self.key.verify(&ticket_message(peer, *id), &ticket.0);
+            (*id, exchanged.contains(id) || ticket.is_some_and(is_valid))
         });
-        Ok(scopes.collect())
+        Ok(permitted.collect())
     }
 
-    fn ticket(&self, peer: &X500Name, tx: TxId, scope: Scope) -> Ticket {
-        let mac = self.key.hash(&ticket_message(peer, tx, scope));
-        Ticket { scope, mac }
+    fn ticket(&self, peer: &X500Name, tx: TxId) -> Ticket {
+        Ticket(self.key.hash(&ticket_message(peer, tx)))
     }
 }
 
@@ -408,75 +394,6 @@ fn check_count(transactions: usize) -> Result<(), QueryFailure> {
     Ok(())
 }
 
-fn ticket_message(peer: &X500Name, tx: TxId, scope: Scope) -> Vec<u8> {
-    canonical::encode(&(peer, tx, scope))
-}
-
-fn permitted_parents(
-    transaction: &SignedTransaction,
-    scope: Scope,
-    notaries: &[NotaryInfo],
-) -> BTreeSet<TxId> {
-    let wire = transaction.wire();
-    let is_notary = |key| wire.notary().is_some_and(|it| it.owning_key == key);
-    let is_validated =
-        notaries.iter().any(|it| it.validating && Some(&it.identity) == wire.notary())
-            && transaction.missing_signers().is_empty();
-    let (inputs, references) = match scope {
-        Scope::All => (wire.inputs(), wire.references()),
-        Scope::SignedInputs if is_validated => (wire.inputs(), wire.references()),
-        Scope::SignedInputs if transaction.missing_signers().into_iter().all(is_notary) => {
-            (wire.inputs(), &[][..])
-        }
-        Scope::SignedInputs => return BTreeSet::new(),
-    };
-    inputs.iter().chain(references).map(|it| it.tx).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_identity::{KeyPair, Party};
-    use quorate_ledger::TransactionBuilder;
-
-    use super::*;
-
-    /// A member can name any state as an input of a transaction that the owner never signs.
-    #[test]
-    fn received_transaction_gives_its_inputs_only_once_it_is_signed() {
-        let [notary, owner] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
-        let name = X500Name::new("Notary", "London", "GB").unwrap();
-        let parent = TxId::new(SecureHash::sha256(b"parent"));
-        let wire = TransactionBuilder::new(Party::new(name, notary.public().clone()))
-            .add_input(quorate_ledger::StateRef::new(parent, 0))
-            .add_command(quorate_cash::cash::move_command([owner.public().clone()]));
-        let unsigned = SignedTransaction::unsigned(wire.build([7; 32]).unwrap());
-        assert!(permitted_parents(&unsigned, Scope::SignedInputs, &[]).is_empty());
-        let signed = unsigned.sign(&owner).unwrap();
-        let parents = permitted_parents(&signed, Scope::SignedInputs, &[]);
-        assert_eq!(parents, BTreeSet::from([parent]));
-    }
-
-    /// A member can name any reference state under a non-validating notary, and then move the
-    /// output to a validating one.
-    #[test]
-    fn references_need_the_signature_of_a_validating_notary() {
-        let [key, owner] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
-        let name = X500Name::new("Notary", "London", "GB").unwrap();
-        let notary = Party::new(name, key.public().clone());
-        let [spent, referenced] = [1, 2].map(|n| TxId::new(SecureHash::sha256(&[n])));
-        let wire = TransactionBuilder::new(notary.clone())
-            .add_input(quorate_ledger::StateRef::new(spent, 0))
-            .add_reference(quorate_ledger::StateRef::new(referenced, 0))
-            .add_command(quorate_cash::cash::move_command([owner.public().clone()]));
-        let signed =
-            SignedTransaction::unsigned(wire.build([7; 32]).unwrap()).sign(&owner).unwrap();
-        let notarised = signed.sign(&key).unwrap();
-        let discloses = |transaction: &SignedTransaction, validating| {
-            let notaries = [NotaryInfo { identity: notary.clone(), validating }];
-            permitted_parents(transaction, Scope::SignedInputs, &notaries).contains(&referenced)
-        };
-        assert!(discloses(&notarised, true));
-        assert!(!discloses(&notarised, false));
-        assert!(!discloses(&signed, true));
-    }
+fn ticket_message(peer: &X500Name, tx: TxId) -> Vec<u8> {
+    canonical::encode(&(peer, tx))
 }

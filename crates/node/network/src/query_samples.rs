@@ -19,7 +19,7 @@ use quorate_notary::Conflict;
 use crate::deposit_queries::{ListParcels, StoreParcels};
 use crate::ledger_queries::{
     CountExchanges, FetchAttachment, FetchSignatures, FetchTransactions, FindArchived,
-    ListExchanges,
+    ListExchanges, ProveAttachment,
 };
 use crate::module_query::ModuleChunk;
 use crate::notary_evidence::EvidenceQuery;
@@ -74,7 +74,7 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
     let notary = Party::new(name.clone(), key.public().clone());
     let hash = SecureHash::sha256(b"parent");
     let parent = TxId::new(hash);
-    let ticket = (1_u8, hash);
+    let ticket = hash;
     let state = StateRef::new(parent, 0);
     let wire = TransactionBuilder::new(notary.clone())
         .add_input(state)
@@ -119,6 +119,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         }),
         query::<FetchAttachment>((id, Some(ticket), hash)),
         reply::<FetchAttachment>(Some(vec![4_u8; 8])),
+        query::<ProveAttachment>((id, Some(ticket), hash)),
+        reply::<ProveAttachment>(Some(hash)),
         query::<ModuleChunk>((hash, BTreeSet::from([hash, SecureHash::ZERO]), 1_u32)),
         reply::<ModuleChunk>(vec![5_u8; 8]),
         query::<StoreParcels>(vec![vec![7_u8; 8]]),

@@ -20,13 +20,12 @@ impl From<&TxId> for Value {
     }
 }
 
-/// Every legal name contains `=`, so the other forms cannot collide with one.
+/// Every legal name contains `=`, so a key cannot collide with one.
 impl From<&Audience> for Value {
     fn from(audience: &Audience) -> Self {
         match audience {
             Audience::Node(name) => name.into(),
             Audience::Owner(key) => key.to_string().into(),
-            Audience::Readers => "readers".into(),
         }
     }
 }

@@ -20,7 +20,7 @@ batch!(READ_HOLDINGS, 1, [tx: Bytes],
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 batch!(READ_RECIPIENTS, 0, [tx: Bytes],
-    // The other audiences contain no `=`.
+    // An owner's key contains no `=`.
     "SELECT r.tx_id, r.peer FROM {rows} JOIN distributions r ON r.tx_id = d.tx
      WHERE r.sent > 0 AND r.visibility > 0 AND r.peer LIKE '%=%'");
 batch!(READ_CONSUMED, 0, [tx: Bytes, number: Int],

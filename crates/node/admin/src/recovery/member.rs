@@ -5,22 +5,25 @@
 //! A backchain is fetched newest first, but must be recorded oldest first. A *segment* is as much
 //! of it as fits in memory. On the way to the oldest segment, each newer one is dropped, and only
 //! its [`Frontier`] is kept. The newer segments are then fetched a second time and recorded.
+//!
+//! The member must also show the stored parents and attachments of a new transaction. It could
+//! otherwise name data that it does not have, and fetch that later (decision 0062).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_flow::standard::{
-    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, topological_sort,
+    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of, topological_sort,
 };
 use quorate_flow::{Audience, Direction, Distribution, StatesToRecord};
 use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, SignedTransaction, TxId};
+use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, ExchangeKey, FetchAttachment, FetchTransactions,
-    FindArchived, ListExchanges, MAX_TRANSACTIONS, Ticket,
+    FindArchived, ListExchanges, MAX_TRANSACTIONS, ProveAttachment, Ticket,
 };
 use quorate_node_network::peer_queries::{PeerQuery, QueryError};
 use quorate_runtime::tasks::error_chain;
@@ -88,7 +91,7 @@ impl From<quorate_storage::Error> for PassError {
     }
 }
 
-/// Unverified transactions from the member, and the tickets with which they were fetched.
+/// Unverified transactions from the member, and the tickets for them and their parents.
 #[derive(Default)]
 struct Fetched {
     transactions: BTreeMap<TxId, SignedTransaction>,
@@ -122,6 +125,8 @@ pub(super) struct MemberRecovery<'a> {
     /// The transactions whose deposits show that the node had accepted them.
     deposited: &'a BTreeSet<TxId>,
     held: BTreeMap<TxId, String>,
+    /// The stored attachments for which the member has given a proof.
+    proven_attachments: BTreeSet<AttachmentId>,
     is_observed: bool,
     /// Any member can add to a notary's list, so failed entries must not hide the later ones.
     is_notary: bool,
@@ -156,6 +161,7 @@ impl<'a> MemberRecovery<'a> {
             declined,
             deposited,
             held: BTreeMap::new(),
+            proven_attachments: BTreeSet::new(),
             is_observed: options.observed.contains(&name),
             is_notary,
             timeout: options.member_timeout,
@@ -410,6 +416,7 @@ impl<'a> MemberRecovery<'a> {
                     if !fetched.transactions.contains_key(&parent) {
                         let known = open.entry(parent).or_default();
                         *known = tickets.get(&parent).copied().or(*known);
+                        fetched.tickets.extend(known.map(|ticket| (parent, ticket)));
                     }
                 }
                 if is_backchain {
@@ -467,6 +474,7 @@ impl<'a> MemberRecovery<'a> {
         fetched: Fetched,
     ) -> Result<Option<String>, PassError> {
         let held = self.holdings(fetched.transactions.keys().copied()).await?;
+        let unshown = self.unshown_parents(&fetched, &held).await?;
         let mut listed: BTreeMap<TxId, &Exchange> =
             exchanges.iter().map(|it| (it.tx, *it)).collect();
         let mut recorder =
@@ -479,15 +487,26 @@ impl<'a> MemberRecovery<'a> {
             let exchange = listed.remove(&id);
             let before = held.get(&id);
             let may_be_in_flight = exchange.is_some_and(|it| !it.is_final);
-            let attachments = self.attachments(&transaction, ticket.copied()).await?;
             let states = exchange.map_or(StatesToRecord::None, |it| self.visibility(it));
-            let added = recorder.add(&transaction, attachments, may_be_in_flight, states, before);
-            match added.await? {
+            let is_new = before.is_none();
+            let attachments = match dependencies_of(&transaction).intersection(&unshown).next() {
+                Some(parent) if is_new => Err(Rejection::MissingParent(*parent)),
+                _ => self.attachments(&transaction, ticket.copied(), is_new).await?,
+            };
+            let added = match attachments {
+                Ok(attachments) => {
+                    recorder
+                        .add(&transaction, attachments, may_be_in_flight, states, before)
+                        .await?
+                }
+                Err(rejection) => Err(rejection),
+            };
+            match added {
                 // It gets no distribution record, so every recovery decides on it again.
                 Ok(Added::Held(objection)) => self.hold(id, &objection),
                 Ok(Added::Recorded { is_final }) => {
-                    let is_new = before.is_none_or(|held| is_final && !held.is_final);
-                    self.report.recovered += u64::from(is_new);
+                    let is_recovered = before.is_none_or(|held| is_final && !held.is_final);
+                    self.report.recovered += u64::from(is_recovered);
                     if let Some(exchange) = exchange {
                         let record = self.own_record(exchange, &transaction);
                         recorder.add_exchange(record, exchange.client_tag);
@@ -518,6 +537,34 @@ impl<'a> MemberRecovery<'a> {
         Ok(first_cause)
     }
 
+    /// Requests the stored parents of those fetched transactions that are not `held`, unless they
+    /// were exchanged with the member. Returns the ones that it does not deliver.
+    async fn unshown_parents(
+        &self,
+        fetched: &Fetched,
+        held: &BTreeMap<TxId, Holding>,
+    ) -> Result<BTreeSet<TxId>, PassError> {
+        let new = fetched.transactions.values().filter(|it| !held.contains_key(&it.id()));
+        let mut parents: BTreeSet<TxId> = new.flat_map(dependencies_of).collect();
+        parents.retain(|id| !fetched.transactions.contains_key(id));
+        let mut unshown = BTreeSet::new();
+        for chunk in Vec::from_iter(parents).chunks(MAX_TRANSACTIONS) {
+            let mut stored = self.holdings(chunk.iter().copied()).await?;
+            stored.retain(|_, it| it.is_final && it.exchanged.is_none());
+            unshown.extend(stored.keys().copied());
+            let with_ticket = |id| (id, fetched.tickets.get(&id).copied());
+            let mut wanted = Vec::from_iter(stored.into_keys().map(with_ticket));
+            while !wanted.is_empty() {
+                let delivery = self.fetch(&wanted, 0).await?;
+                for (transaction, _) in &delivery.transactions {
+                    unshown.remove(&transaction.id());
+                }
+                wanted.drain(..delivery.covered as usize);
+            }
+        }
+        Ok(unshown)
+    }
+
     fn hold(&mut self, id: TxId, objection: &str) {
         if self.declined.contains(&id) || self.held.contains_key(&id) {
             return;
@@ -531,8 +578,7 @@ impl<'a> MemberRecovery<'a> {
 
     /// Derives this node's distribution record from the member's.
     fn own_record(&self, exchange: &Exchange, transaction: &SignedTransaction) -> Distribution {
-        // `Sent` lets the member fetch the whole backchain, so the member's claim is not enough.
-        // Nor is consent, which a member can get for a transaction with a secret reference state.
+        // `Sent` makes the member a recipient in this node's deposits, so its claim is not enough.
         let direction = match exchange.direction {
             Direction::Received if consent::has_submitted(self.node, transaction) => {
                 Direction::Sent
@@ -549,33 +595,47 @@ impl<'a> MemberRecovery<'a> {
         }
     }
 
-    /// Fetches the attachments of a transaction that are not stored. Stops at the size limit.
+    /// Returns the attachments of a transaction that are not stored. If the transaction `is_new`,
+    /// the member must prove that it has the others.
     async fn attachments(
-        &self,
+        &mut self,
         transaction: &SignedTransaction,
         ticket: Option<Ticket>,
-    ) -> Result<Vec<Attachment>, PassError> {
+        is_new: bool,
+    ) -> Result<Result<Vec<Attachment>, Rejection>, PassError> {
         let ids = transaction.wire().attachments();
         let mut attachments = Vec::new();
         let mut bytes = 0;
         if ids.is_empty() {
-            return Ok(attachments);
+            return Ok(Ok(attachments));
         }
         let stored = self.ledger.attachment_sizes(ids).await?;
-        for attachment in ids.iter().copied().filter(|id| !stored.contains_key(id)) {
+        for attachment in ids.iter().copied() {
             let query = || FetchAttachment { transaction: (transaction.id(), ticket), attachment };
+            if stored.contains_key(&attachment) {
+                if is_new && !self.proven_attachments.contains(&attachment) {
+                    let proof = self.ask(|| ProveAttachment(query())).await?;
+                    let own = self.ledger.attachment(&attachment).await?;
+                    if proof.is_none() || proof != own.map(|it| attachment_proof(&it.bytes)) {
+                        return Ok(Err(Rejection::MissingAttachment(attachment)));
+                    }
+                    self.proven_attachments.insert(attachment);
+                }
+                continue;
+            }
             let content = self.ask(query).await?;
             let received = content.and_then(|content| Attachment::new(content).ok());
             let Some(received) = received.filter(|received| received.id() == attachment) else {
-                break;
+                return Ok(Err(Rejection::MissingAttachment(attachment)));
             };
             bytes += received.content().len();
             if bytes > MAX_DEPENDENCY_BYTES {
-                break;
+                let reason = format!("its attachments exceed {MAX_DEPENDENCY_BYTES} bytes");
+                return Ok(Err(Rejection::Invalid(reason)));
             }
             attachments.push(received);
         }
-        Ok(attachments)
+        Ok(Ok(attachments))
     }
 
     async fn fetch(

@@ -36,6 +36,8 @@ pub(super) enum Rejection {
     Unverified(#[source] HostError),
     #[error("transaction {0} of its backchain is not available")]
     MissingParent(TxId),
+    #[error("the member does not have its attachment {0}")]
+    MissingAttachment(AttachmentId),
 }
 
 /// What has happened to a valid transaction.

@@ -1,13 +1,14 @@
 //! Collects the ancestors that a flow sends with an offer or as a page of a backchain.
 //!
 //! [`AncestorWalk`] decides which transactions to send. It asks for them one level at a time: first
-//! the wanted transactions, then their parents, and so on. This module finds them.
+//! the wanted transactions, then their parents, and so on. This module finds them. It also
+//! finds the stored parents that a peer must send to this node, because it may not have them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::standard::AncestorWalk;
-use quorate_flow::{AncestorQuery, HostError};
-use quorate_identity::PublicKey;
+use quorate_flow::standard::{AncestorWalk, MAX_DEPENDENCY_BYTES, is_entitled};
+use quorate_flow::{AncestorQuery, Audience, HostError};
+use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{SignedTransaction, TxId};
 use quorate_runtime::tasks::lock;
 
@@ -26,16 +27,15 @@ impl FlowHost {
     /// A page takes at most one read per level, and one for each large transaction. An offer delays
     /// every payment, so it takes at most one read. It also leaves out what the peer probably has:
     /// the transactions to which the peer is a party, and stored ones that were exchanged with it.
+    /// If this node is not [entitled](is_entitled) to a transaction of the first kind, the peer would
+    /// request it, so the offer includes it.
     pub(super) async fn ancestors(
         &self,
         query: AncestorQuery,
     ) -> Result<Vec<SignedTransaction>, HostError> {
         let peer = query.offered_to.as_ref();
         let is_offer = peer.is_some();
-        let peer_key = peer.and_then(|name| {
-            let network = self.network.borrow();
-            network.party(name).map(|party| party.owning_key.clone())
-        });
+        let peer_key = peer.and_then(|name| self.key_of(name));
         let mut walk = AncestorWalk::new(&query);
         let mut may_read = true;
         // The transactions that were read but not yet used. `None` stands for a large one.
@@ -60,15 +60,51 @@ impl FlowHost {
                 if transaction.is_none() && !is_offer {
                     transaction = self.transactions_within(vec![id], 0).await?.pop();
                 }
-                let peer_has = |it: &SignedTransaction| is_party(it, peer_key.as_ref());
-                if let Some(transaction) = transaction.filter(|it| !peer_has(it))
-                    && !walk.add(transaction)
-                {
+                let fits = match transaction {
+                    Some(it) if !is_party(&it, peer_key.as_ref()) => walk.add(it),
+                    Some(it) if !is_entitled(&it, &self.identity) => walk.add_without_parents(it),
+                    _ => true,
+                };
+                if !fits {
                     break;
                 }
             }
         }
         Ok(walk.finish())
+    }
+
+    /// Handles [`HostRequest::Unshared`](quorate_flow::HostRequest::Unshared). It needs no read if
+    /// the peer spends its own states and they are in the cache.
+    pub(super) async fn unshared(
+        &self,
+        peer: X500Name,
+        offered: TxId,
+        mut ids: Vec<TxId>,
+    ) -> Result<Vec<TxId>, HostError> {
+        let key = self.key_of(&peer);
+        let is_shared =
+            |it: &SignedTransaction| key.as_ref().is_some_and(|key| is_entitled(it, key));
+        let cached = self.in_memory(&ids, &[]);
+        ids.retain(|id| !cached.get(id).and_then(Option::as_ref).is_some_and(is_shared));
+        if ids.is_empty() {
+            return Ok(ids);
+        }
+        let all = [&ids[..], &[offered]].concat();
+        let holdings =
+            self.store.holdings(&Audience::Node(peer), &all).await.map_err(store_error)?;
+        let was_exchanged = |id: &TxId| holdings.get(id).is_some_and(|it| it.exchanged.is_some());
+        ids.retain(|id| !was_exchanged(id) && !was_exchanged(&offered));
+        // The peer chose the IDs. It must deliver whatever exceeds the limit of a verification.
+        let loaded = self.transactions_within(ids.clone(), MAX_DEPENDENCY_BYTES).await?;
+        let shared = BTreeSet::from_iter(
+            loaded.iter().filter(|it| is_shared(it)).map(SignedTransaction::id),
+        );
+        ids.retain(|id| !shared.contains(id));
+        Ok(ids)
+    }
+
+    fn key_of(&self, name: &X500Name) -> Option<PublicKey> {
+        self.network.borrow().party(name).map(|party| party.owning_key.clone())
     }
 
     /// Returns those of `ids` that are among the flow's `recorded` transactions or in the cache.

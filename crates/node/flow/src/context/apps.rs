@@ -36,14 +36,7 @@ impl Context {
             }
             Ok::<_, FlowError>(canonical::encode(&apps))
         };
-        let bytes = match self.begin_round().await? {
-            Some(bytes) => bytes,
-            None => {
-                let result = load.await;
-                self.end_round(result.clone(), None);
-                result?
-            }
-        };
+        let bytes = self.in_round(load).await?;
         borsh::from_slice(&bytes).map_err(|error| {
             FlowError::NeedsOperator(format!("cannot decode a list of applications: {error}"))
         })

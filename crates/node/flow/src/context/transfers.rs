@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction};
+use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
 
 use super::{Context, unexpected_reply};
 use crate::commit::{Finality, Recording, StatesToRecord};
@@ -33,6 +33,32 @@ impl Context {
     ) {
         let reply = result.map_or_else(Reply::Failed, Reply::Payload);
         self.state.lock().end_round(&reply, staged);
+    }
+
+    /// Runs `work` as a round, so that only its result is journalled, and not what it reads.
+    pub(crate) async fn in_round(
+        &self,
+        work: impl Future<Output = Result<Vec<u8>, FlowError>>,
+    ) -> Result<Vec<u8>, FlowError> {
+        if let Some(replayed) = self.begin_round().await? {
+            return Ok(replayed);
+        }
+        let result = work.await;
+        self.end_round(result.clone(), None);
+        result
+    }
+
+    /// Returns those of the final transactions `ids` that `peer` is not known to have. See
+    /// [`HostRequest::Unshared`].
+    pub(crate) async fn unshared(
+        &self,
+        peer: &X500Name,
+        offered: TxId,
+        ids: Vec<TxId>,
+    ) -> Result<Vec<TxId>, FlowError> {
+        let peer = peer.clone();
+        let reply = self.host_request(HostRequest::Unshared { peer, offered, ids }).await?;
+        expect_reply!(reply, Reply::TxIds, "transaction ids")
     }
 
     /// Returns the configured limits. They can change, so use them only in a round.

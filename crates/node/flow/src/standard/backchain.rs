@@ -6,15 +6,15 @@
 //! the database ([`staging`]).
 //!
 //! The sender serves only the backchain and attachments of the offered transaction. The receiver
-//! verifies the backchain in topological order, and records it only when it accepts the
-//! transaction. The receiving flow holds each attachment until a transaction that references it is
-//! recorded.
+//! uses stored data only if the sender has it too ([`possession`]). It verifies the backchain in
+//! topological order, and records it only when it accepts the transaction. The receiving flow holds
+//! each attachment until a transaction that references it is recorded.
 //!
 //! No transaction is recorded before its parents, or before the whole backchain is verified.
 
 mod download;
 mod pages;
-mod proofs;
+mod possession;
 mod receive;
 mod send;
 mod staging;
@@ -28,8 +28,8 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId, canonical};
 use crate::context::Session;
 use crate::error::FlowError;
 
-pub use proofs::ARE_PROVEN;
-pub(super) use proofs::ProofPolicy;
+pub(super) use possession::Sender;
+pub use possession::{attachment_proof, is_entitled};
 pub use receive::receive_transaction;
 pub(super) use receive::{accept, accept_keeping, receive_and_verify, resolve_backchain};
 pub use send::send_transaction;
@@ -70,11 +70,9 @@ enum ExchangeMessage {
     Accepted,
     /// Like `Accepted`, from a receiver that keeps all outputs in its vault.
     AcceptedAsObserver,
-    /// From a validating notary, for delivered transactions with reference states. See [`proofs`].
-    RequestProof(Vec<TxId>),
-    DeliverProof(Vec<u8>),
-    /// Replaces the proof in a late copy: whether the sender has marked each transaction as proven.
-    DeliverMarks(Vec<bool>),
+    /// For an attachment that the receiver already has. See [`possession`].
+    RequestAttachmentProof(AttachmentId),
+    DeliverAttachmentProof(Vec<u8>),
 }
 
 /// Requests transactions and their nearest ancestors.

@@ -42,8 +42,8 @@ use crate::commit::Delivery;
 use crate::registry::{App, FlowRegistry};
 
 pub use backchain::{
-    ARE_PROVEN, AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of,
-    receive_transaction, send_transaction, topological_sort,
+    AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of,
+    is_entitled, receive_transaction, send_transaction, topological_sort,
 };
 pub use consent::Settings;
 pub use contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest};

@@ -5,7 +5,7 @@ pub(super) mod copies;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
     NotaryError, RequestDigest, SignedTransaction, TransactionSignature, TxId, WireTransaction,
@@ -18,7 +18,9 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{ProofPolicy, ServedBackchain, accept, resolve_backchain};
+use crate::standard::backchain::{
+    MAX_DEPENDENCY_BYTES, Sender, ServedBackchain, accept, resolve_backchain,
+};
 
 /// The flow name used to address a non-validating notary, and to cancel at any notary. The protocol
 /// is a single request and a single response.
@@ -233,15 +235,7 @@ async fn load_salts(ctx: &Context, ids: &BTreeSet<TxId>) -> Result<Vec<[u8; 32]>
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    // The round keeps the transactions out of the journal.
-    let bytes = match ctx.begin_round().await? {
-        Some(bytes) => bytes,
-        None => {
-            let result = concatenate_salts(ctx, ids).await;
-            ctx.end_round(result.clone(), None);
-            result?
-        }
-    };
+    let bytes = ctx.in_round(concatenate_salts(ctx, ids)).await?;
     Ok(bytes.as_chunks::<32>().0.to_vec())
 }
 
@@ -347,7 +341,7 @@ async fn await_response(
     validating: bool,
 ) -> Result<Vec<u8>, FlowError> {
     if validating {
-        ServedBackchain::for_notary(transaction).serve(ctx, session).await?;
+        ServedBackchain::new(transaction).serve(ctx, session).await?;
     }
     session.receive_bytes().await
 }
@@ -382,8 +376,9 @@ impl Responder for ValidatingNotarise {
         let transaction = tx.without_unrequired_signatures();
         // Do not fetch or store the backchain of a transaction that names a different notary.
         check_own_notary(&ctx, &session, &transaction).await?;
-        let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
-        resolved.require_proofs(ProofPolicy::Required);
+        let sender = Sender::Member(Box::pin(shown_references(&ctx, tx, reference_salts)).await?);
+        let mut resolved =
+            resolve_backchain(&ctx, &session, sender, tx.clone(), Vec::new()).await?;
         let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
         accept(&session).await?;
         let fetched_bytes = resolved.fetched_bytes;
@@ -396,8 +391,8 @@ impl Responder for ValidatingNotarise {
                 {
                     return session.send_bytes(overloaded.encode()).await;
                 }
-                resolved.record_backchain(&ctx, None).await?;
-                check_reference_salts(&ctx, &transaction, reference_salts).await?
+                resolved.record_backchain(&ctx).await?;
+                None
             }
             Err(FlowError::Verification { reason, .. }) => Some(reason),
             Err(error @ FlowError::BackchainTooLarge { .. }) => Some(error.to_string()),
@@ -466,26 +461,38 @@ async fn record_for_parties(
     notarised: SignedTransaction,
     submitter: Option<&PublicKey>,
 ) -> Result<(), FlowError> {
-    if !notarised.wire().references().is_empty() {
-        ctx.record_proven_references(notarised.id());
-    }
     ctx.record_owners(notarised.wire(), submitter);
     ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await
 }
 
-/// Returns the reason to refuse a requester that lacks a referenced transaction. The owners of the
-/// outputs could otherwise recover that transaction for it.
-async fn check_reference_salts(
+/// Returns the referenced transactions whose `salts` the requester knows, which it need not send
+/// again. It stops at the first that is wrong or not stored, and at the limit of a verification.
+async fn shown_references(
     ctx: &Context,
     transaction: &SignedTransaction,
-    claimed: &[[u8; 32]],
-) -> Result<Option<String>, FlowError> {
+    salts: &[[u8; 32]],
+) -> Result<BTreeSet<TxId>, FlowError> {
+    if salts.is_empty() {
+        return Ok(BTreeSet::new());
+    }
     let referenced = referenced_by(transaction);
-    let is_proven =
-        claimed.len() == referenced.len() && load_salts(ctx, &referenced).await? == claimed;
-    let reason = "the requester does not have the transactions of all reference states; record \
-                  them before notarisation";
-    Ok((!is_proven).then(|| reason.to_owned()))
+    let compare = async {
+        let mut correct = Vec::new();
+        let mut bytes = 0;
+        for (id, salt) in referenced.iter().zip(salts) {
+            let Some(stored) = ctx.transactions(vec![*id]).await?.pop() else { break };
+            bytes += stored.encoded_len();
+            // The duration of a comparison of hashes does not reveal the salt.
+            let expected = SecureHash::sha256(stored.wire().privacy_salt());
+            if SecureHash::sha256(salt) != expected || bytes > MAX_DEPENDENCY_BYTES {
+                break;
+            }
+            correct.extend_from_slice(salt);
+        }
+        Ok(correct)
+    };
+    let count = ctx.in_round(compare).await?.as_chunks::<32>().0.len();
+    Ok(referenced.into_iter().take(count).collect())
 }
 
 fn has_other_parties(transaction: &WireTransaction, requester: &Party) -> bool {

@@ -77,9 +77,9 @@ impl StepOutput {
             // The request carries recorded parents. The transaction itself must be in the store,
             // because only a stored one is exempt from later changes of the network parameters.
             HostRequest::Verify { transaction, .. } => is_recorded(transaction.id()),
-            HostRequest::MissingTransactions { ids } | HostRequest::Transactions { ids, .. } => {
-                ids.iter().copied().any(is_recorded)
-            }
+            HostRequest::MissingTransactions { ids }
+            | HostRequest::Unshared { ids, .. }
+            | HostRequest::Transactions { ids, .. } => ids.iter().copied().any(is_recorded),
             HostRequest::States { refs } => refs.iter().any(|state| is_recorded(state.tx)),
             _ => true,
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_flow::standard::{ARE_PROVEN, MISSING_SIGNATURES, NODE_INFOS};
+use quorate_flow::standard::{MISSING_SIGNATURES, NODE_INFOS};
 use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SecureHash, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
@@ -28,9 +28,7 @@ use quorate_node_flow_runner::monitor::FlowMonitor;
 use quorate_node_flow_runner::node_flows::NodeFlows;
 use quorate_node_flow_runner::node_info_exchange::NodeInfoExchange;
 use quorate_node_flow_runner::notary_availability::{self, FailureDetector};
-use quorate_node_flow_runner::notary_status::{
-    AreProven, Barrier, MissingSignatures, NotaryStatusServer,
-};
+use quorate_node_flow_runner::notary_status::{Barrier, MissingSignatures, NotaryStatusServer};
 use quorate_node_flow_runner::open_notaries;
 use quorate_node_flow_runner::scheduler::{self, Scheduler};
 use quorate_node_flow_runner::system::SystemFlows;
@@ -262,7 +260,6 @@ impl<'a> Startup<'a> {
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let signatures =
             MissingSignatures { peers: self.peers.clone(), network: prepared.network.clone() };
-        let host = host.with_effect(ARE_PROVEN, Arc::new(AreProven(prepared.store.clone())));
         let host = host.with_effect(MISSING_SIGNATURES, Arc::new(signatures));
         let host = Arc::new(host.with_effect(NODE_INFOS, Arc::new(node_infos)));
         let context = DriverContext {

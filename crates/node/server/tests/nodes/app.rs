@@ -61,6 +61,7 @@ impl App for TestApp {
             .flow::<Propose>()
             .flow::<Offer>()
             .flow::<Smuggle>()
+            .flow::<GuessProof>()
             .flow::<Finish>()
             .flow::<Counterfeit>()
             .flow::<Coax>()
@@ -474,6 +475,33 @@ impl Flow for Smuggle {
         let offer = borsh::to_vec(&(0u8, self.transaction, 0u32)).unwrap();
         session.send_bytes(offer).await?;
         session.receive_bytes().await?;
+        Ok(())
+    }
+}
+
+/// Like [`Offer`], but responds with the ID of the transaction's attachment instead of its proof.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GuessProof {
+    peer: X500Name,
+    transaction: SignedTransaction,
+}
+
+impl Flow for GuessProof {
+    const NAME: &'static str = "test.GuessProof";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        const OFFER: u8 = 0;
+        const DELIVER_ATTACHMENT_PROOF: u8 = 8;
+        let session = ctx.session_for(&self.peer, Share::NAME).await?;
+        let guess = borsh::to_vec(&self.transaction.wire().attachments()[0]).unwrap();
+        for message in [
+            borsh::to_vec(&(OFFER, &self.transaction, 0_u32)),
+            borsh::to_vec(&(DELIVER_ATTACHMENT_PROOF, guess)),
+        ] {
+            session.send_bytes(message.unwrap()).await?;
+            session.receive_bytes().await?;
+        }
         Ok(())
     }
 }

@@ -175,6 +175,23 @@ async fn offer_carries_the_ancestors_that_the_payee_lacks() {
     stop_all([a, b, notary]).await;
 }
 
+/// PartyB has the oldest ancestor, but cannot know that PartyA has it too.
+#[tokio::test(flavor = "multi_thread")]
+async fn offer_shows_an_ancestor_that_only_the_payee_was_party_to() {
+    let mut specs = two_parties_and_notary();
+    specs.push(node_spec("PartyC"));
+    let world = TestNetwork::new(specs).await;
+    let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
+    run_ok(&b.client().await, "cash.IssueAndPay", payment("1", "PartyC")).await;
+    for (node, recipient) in [(&c, "PartyA"), (&a, "PartyB")] {
+        let client = node.client().await;
+        wait_for_balance(&client, 100).await;
+        pay(&client, "1", recipient).await.unwrap();
+    }
+    assert_eq!(messages(&world).await, 2);
+    stop_all([a, b, c, notary]).await;
+}
+
 /// The backchain goes from PostgreSQL to SQLite, and from there to PostgreSQL.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: builds a long backchain on real nodes"]

@@ -16,12 +16,13 @@ use serde_json::json;
 use crate::world::*;
 
 /// The victim's database has 72 MB of transactions and as much of attachments, as after a series of
-/// small payments. Their content is invalid, so the errors show that the victim loaded none.
+/// small payments from the attacker. Their content is invalid, so the errors show that the victim
+/// decoded none.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: writes 144 MB to PostgreSQL"]
+#[ignore = "full tier: writes 216 MB to PostgreSQL"]
 async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     let specs = vec![
-        node_spec("Attacker"),
+        node_spec("Attacker").on_postgres(),
         node_spec("Victim").on_postgres(),
         node_spec("Notary").notary(),
     ];
@@ -34,11 +35,18 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
          FROM (VALUES {}) v (id)",
         ids.join(", ")
     );
-    let plant = format!(
+    let attachments = format!(
         "INSERT INTO attachments (id, uploader, stored_at, bytes)
-             SELECT id, 'flow', 0, content FROM ({rows}) r;
+             SELECT id, 'flow', 0, content FROM ({rows}) r"
+    );
+    world.sql("Attacker", &attachments).await;
+    let plant = format!(
+        "{attachments};
          INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
-             SELECT id, bytes, 1, 0, 0, 1 FROM attachments"
+             SELECT id, bytes, 1, 0, 0, 1 FROM attachments;
+         INSERT INTO distributions (tx_id, peer, seq, sent, visibility)
+             SELECT id, '{}', 1, 0, 0 FROM attachments",
+        name("Attacker")
     );
     world.sql("Victim", &plant).await;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_cash::{CashApp, Payment};
 use quorate_flow::standard::{notarise, receive_finality_if};
 use quorate_flow::{
-    App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
+    App, Context, Finality, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
 };
 use quorate_ledger::{AttachmentId, Contract, SignedTransaction, StateRef, TxId};
 use quorate_rpc::Client;
@@ -60,6 +60,21 @@ impl Flow for Submit {
     }
 }
 
+/// Records the backchain of a payment, as the payee could have done when it received the offer.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    backchain: Vec<SignedTransaction>,
+}
+
+impl Flow for Record {
+    const NAME: &'static str = "cash.Record";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        ctx.record(self.backchain, StatesToRecord::None, Finality::Final).await
+    }
+}
+
 struct HostileCash;
 
 impl App for HostileCash {
@@ -76,7 +91,7 @@ impl App for HostileCash {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.responder::<KeepAndReject>().flow::<Submit>();
+        registry.responder::<KeepAndReject>().flow::<Submit>().flow::<Record>();
     }
 }
 
@@ -88,9 +103,14 @@ async fn start(validating: bool) -> (TestNetwork, [ActiveNode; 3]) {
     let b = world.launch("PartyB", &world.directory("PartyB"), vec![Arc::new(HostileCash)]).await;
     let b = b.unwrap().wait_until_active().await.unwrap();
     let payer = a.client().await;
-    issue(&payer, "1000").await;
-    // A validating notary then needs no backchain from the attacker.
-    pay(&payer, "1000", "PartyA").await.unwrap();
+    let issued = issue(&payer, "1000").await;
+    let moved = pay(&payer, "1000", "PartyA").await.unwrap();
+    // A validating notary would otherwise refuse the attacker for lacking the backchain.
+    let mut backchain = Vec::new();
+    for id in [issued, moved] {
+        backchain.push(payer.transaction(id).await.unwrap().signed);
+    }
+    run_ok(&b.client().await, Record::NAME, json!({ "backchain": backchain })).await;
     (world, [a, b, notary])
 }
 

@@ -15,11 +15,10 @@ use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, FindArchived,
-    ListExchanges, Ticket,
+    ListExchanges, ProveAttachment, Ticket,
 };
 use quorate_node_network::peer_queries::QueryRouter;
 use quorate_testkit::assert_contains;
-use quorate_testkit::poll::until;
 use rstest::rstest;
 use serde_json::json;
 
@@ -86,7 +85,6 @@ async fn member_gets_only_what_it_exchanged() {
     let world = TestNetwork::new(specs).await;
     let [a, b, spy, notary] = world.start_all(["PartyA", "PartyB", "Spy", "Notary"]).await;
     let client_a = a.client().await;
-    let client_spy = spy.client().await;
     let shared_issue = issue(&client_a, "5").await;
     let shared = pay(&client_a, "5", "Spy").await.unwrap();
     let secret_issue = issue(&client_a, "100").await;
@@ -94,14 +92,6 @@ async fn member_gets_only_what_it_exchanged() {
     let attachment = client_a.upload_attachment(b"terms").await.unwrap();
     let note = json!({ "attachment": attachment, "peer": name("PartyB") });
     let note: TxId = serde_json::from_value(run_ok(&client_a, "test.Share", note).await).unwrap();
-    // The spy has learnt a state's reference, and makes PartyA accept a transaction that names it.
-    let forger = Forger::new(client_a.notary_identities().await.unwrap().remove(0));
-    let bait = forger.issuance(&forger.party, &forger.party);
-    let bait = forger.sign(bait.add_reference(StateRef::new(secret, 0)));
-    let offer =
-        json!({ "peer": name("PartyA"), "history": [], "transaction": bait, "linger": true });
-    start_flow(&client_spy, "test.Offer", offer).await;
-    until("PartyA has accepted", async || client_a.transaction(bait.id()).await.is_ok()).await;
 
     let open = async |organisation| {
         let node = OfflineNode::open(world.node_options(organisation));
@@ -119,19 +109,15 @@ async fn member_gets_only_what_it_exchanged() {
     let list = ListExchanges { after: None };
     let listed = as_spy.peers().ask(&victim, list, TIMEOUT).await.unwrap();
     let listed = Vec::from_iter(listed.iter().map(|exchange| exchange.tx));
-    assert_eq!(listed, [shared, bait.id()]);
-
-    // Ask for the bait alone, because a wanted transaction is never added as an ancestor.
-    let delivered = fetch(&as_spy, vec![(bait.id(), None)]).await;
-    assert_eq!((delivered.len(), delivered[0].1.len()), (1, 0));
+    assert_eq!(listed, [shared]);
 
     let own = fetch(&as_spy, vec![(shared, None)]).await[0].1[0].1;
     let stolen = fetch(&as_b, vec![(secret, None)]).await[0].1[0].1;
     for ticket in [None, Some(own), Some(stolen)] {
-        let all = [shared, bait.id(), secret, secret_issue, note];
+        let all = [shared, secret, secret_issue, note];
         let delivered = fetch(&as_spy, all.map(|id| (id, ticket)).into()).await;
         let delivered = BTreeSet::from_iter(delivered.iter().map(|(it, _)| it.id()));
-        assert_eq!(delivered, [shared, shared_issue, bait.id()].into());
+        assert_eq!(delivered, [shared, shared_issue].into());
     }
     let fetch_attachment = async |node: &OfflineNode, tx: TxId, attachment: AttachmentId| {
         let query = FetchAttachment { transaction: (tx, None), attachment };
@@ -143,6 +129,74 @@ async fn member_gets_only_what_it_exchanged() {
     as_spy.close().await;
     as_b.close().await;
     stop_all([a, b, spy, notary]).await;
+}
+
+/// The spy has learnt a state's reference and an attachment's ID. A node that accepted a transaction
+/// that names them would serve them with its backchain.
+#[tokio::test(flavor = "multi_thread")]
+async fn member_cannot_name_stored_data_that_it_lacks() {
+    let specs = vec![node_spec("PartyA"), node_spec("Spy"), node_spec("Notary").notary()];
+    let world = TestNetwork::new(specs).await;
+    let [a, spy, notary] = world.start_all(["PartyA", "Spy", "Notary"]).await;
+    let client_a = a.client().await;
+    let client_spy = spy.client().await;
+    let secret = issue(&client_a, "100").await;
+    let attachment = client_a.upload_attachment(b"terms").await.unwrap();
+    let notary_identity = keys_in(&world.directory("Notary")).legal_identity().clone();
+    let forger = Forger::new(notary_identity.party());
+    // A non-validating notary signs whatever states a transaction names.
+    let notarised = |builder| {
+        let signed = forger.sign(builder);
+        let signature = try_sign_transaction(notary_identity.key(), &signed.id()).unwrap();
+        signed.with_signatures([signature]).unwrap()
+    };
+    let issuance = forger.issuance(&forger.party, &forger.party);
+    let referring = notarised(issuance.clone().add_reference(StateRef::new(secret, 0)));
+    let spending = notarised(issuance.clone().add_input(StateRef::new(secret, 0)));
+    let child = notarised(issuance.clone().add_reference(StateRef::new(referring.id(), 0)));
+    let attaching = forger.sign(issuance.add_attachment(attachment));
+
+    let victim = name("PartyA");
+    for (history, bait) in [(None, &referring), (None, &spending), (Some(&referring), &child)] {
+        let history = Vec::from_iter(history);
+        let offer = json!({ "peer": victim, "history": history, "transaction": bait });
+        let error = run_err(&client_spy, "test.Offer", offer).await;
+        assert_contains(&error, &format!("the peer does not have transaction {secret}"));
+    }
+    let guess = json!({ "peer": victim, "transaction": attaching });
+    let error = run_err(&client_spy, "test.GuessProof", guess).await;
+    assert_contains(&error, &format!("the peer does not have attachment {attachment}"));
+    stop_all([a, spy]).await;
+
+    // The spy offers the same transactions to a recovery.
+    let baits = [referring, spending, attaching];
+    let ids = baits.each_ref().map(SignedTransaction::id);
+    let mut router = QueryRouter::new();
+    router.register(|_, _: CountExchanges| ready(Ok(3)));
+    router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
+    router.register(|_, _: ProveAttachment| ready(Ok(Some(SecureHash::sha256(b"terms")))));
+    router.register(move |_, query: ListExchanges| {
+        let listed = (0..).zip(ids).map(|(at, id)| exchange(at, id));
+        ready(Ok(Vec::from_iter(listed.filter(|_| query.after.is_none()))))
+    });
+    router.register(move |_, query: FetchTransactions| {
+        let delivered = baits.iter().filter(|it| query.wanted.iter().any(|id| id.0 == it.id()));
+        ready(Ok(Delivery {
+            covered: query.wanted.len() as u32,
+            transactions: delivered.map(|it| (it.clone(), Vec::new())).collect(),
+        }))
+    });
+    let hostile = OfflineNode::open(world.node_options("Spy")).await.unwrap();
+    hostile.serve(router);
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let member = report.members.iter().find(|it| it.name == name("Spy")).unwrap();
+    let reasons = BTreeMap::from_iter(member.unrecovered.first.iter().cloned());
+    for (id, reason) in ids.iter().zip(["is not available", "is not available", "its attachment"]) {
+        assert_contains(&reasons[id], reason);
+    }
+    assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM transactions").await.len(), 1);
+    hostile.close().await;
+    notary.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,7 +226,7 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
         (SignedTransaction::new(gift, valid.signatures().to_vec()).unwrap(), "invalid signature"),
     ];
     let mut offered = Vec::from_iter(forged.iter().map(|(it, _)| it.clone()));
-    // The victim's signature would entitle the member to the whole backchain.
+    // The victim's signature would count as its consent.
     let mut claimed = valid.signatures()[0].clone();
     claimed.by = victim.owning_key.clone();
     offered.push(valid.with_signatures([claimed]).unwrap());

@@ -4,17 +4,14 @@ use std::sync::Arc;
 
 use quorate_cash::cash::{self, Cash};
 use quorate_flow::standard::{
-    VALIDATING_NOTARISE, collect_signatures, finalise, notarise, receive_finality, sign_transaction,
+    collect_signatures, finalise, notarise, receive_finality, sign_transaction,
 };
 use quorate_flow::{
     App, Audience, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::limits::MAX_SIGNATURES;
-use quorate_ledger::{
-    Contract, NotarisationMessage, NotarisationPayload, StateRef, TransactionBuilder,
-    TransactionState, TxId, canonical,
-};
+use quorate_ledger::{Contract, StateRef, TransactionBuilder, TransactionState, TxId};
 use quorate_node::OfflineNode;
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::copy_repair;
@@ -111,45 +108,6 @@ impl Flow for AddReference {
     }
 }
 
-/// Delivers a backchain to the validating notary, and guesses the proof of its references.
-#[derive(Serialize, Deserialize)]
-struct GuessProof {
-    /// A state of each transaction, with children before their parents.
-    backchain: Vec<StateRef>,
-}
-
-impl Flow for GuessProof {
-    const NAME: &'static str = "secret.GuessProof";
-    type Output = ();
-
-    async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        const DELIVER: u8 = 2;
-        const DELIVER_PROOF: u8 = 8;
-        let notary = ctx.party(&name("Notary")).await?;
-        let session = ctx.session_for(&notary.name, VALIDATING_NOTARISE).await?;
-        let builder = TransactionBuilder::new(notary)
-            .add_input(self.backchain[0])
-            .add_command(cash::move_command([ctx.me().owning_key]));
-        let tx = sign(&ctx, builder).await?;
-        let payload = NotarisationPayload::Full { tx, reference_salts: Vec::new() };
-        let mut page = Vec::new();
-        for state in self.backchain {
-            page.extend(ctx.transactions(vec![state.tx]).await?);
-        }
-        let messages = [
-            NotarisationMessage::new(payload, &accomplice(0)).encode(),
-            canonical::encode(&(DELIVER, page)),
-            canonical::encode(&(DELIVER_PROOF, vec![0_u8; 32])),
-        ];
-        for message in messages {
-            session.send_bytes(message).await?;
-            session.receive_bytes().await?;
-        }
-        // The notary ends the transfer before it reports the result.
-        session.receive_bytes().await.map(drop)
-    }
-}
-
 struct Cosign;
 
 impl Responder for Cosign {
@@ -183,7 +141,6 @@ impl App for SecretApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<PayInSecret>().flow::<AddReference>().responder::<Cosign>();
-        registry.flow::<GuessProof>();
     }
 }
 
@@ -251,7 +208,7 @@ async fn transaction_id_reveals_neither_contents_nor_signers() {
     let coin = StateRef::new(issue(&attacker, "1").await, 0);
     let arguments = json!({ "coin": coin, "reference": StateRef::new(tx, 0) });
     let error = run_err(&attacker, PayInSecret::NAME, arguments).await;
-    assert_contains(&error, "does not have the transactions of all reference states");
+    assert_contains(&error, &format!("the peer does not have transaction {tx}"));
 
     let spy = OfflineNode::open(world.node_options("PartyA")).await.unwrap();
     let genuine = *victim.transaction(tx).await.unwrap().signed.wire().privacy_salt();
@@ -447,7 +404,7 @@ async fn owner_recovers_after_the_loss_of_a_worker() {
     let a = start_party(&world, "PartyA").await;
     let attacker = a.client().await;
     let coin = StateRef::new(issue(&attacker, "1").await, 0);
-    // Only one worker sees this transaction, so the other needs a proof of its reference.
+    // Only one worker sees this transaction, so the other must fetch it with its reference.
     let reference = StateRef::new(issue(&attacker, "2").await, 0);
     let arguments = json!({ "coin": coin, "reference": reference });
     let child = run_ok(&attacker, AddReference::NAME, arguments).await;
@@ -500,10 +457,6 @@ async fn owner_recovers_references_under_a_non_validating_notary() {
     let reference = run_ok(&attacker, "cash.Issue", issuance).await;
     let arguments = json!({ "coin": coin["state"], "reference": reference["state"] });
     let child = run_ok(&attacker, AddReference::NAME, arguments).await;
-    let guess = json!({ "backchain": [child, coin["state"], reference["state"]] });
-    let error = run_err(&attacker, GuessProof::NAME, guess).await;
-    assert_contains(&error, "the peer lacks their transactions");
-
     let change = json!({ "states": [child], "notary": name("Notary") });
     let moved = run_ok(&attacker, "quorate.ChangeNotary", change).await;
     let coin = StateRef::new(serde_json::from_value(moved).unwrap(), 0);

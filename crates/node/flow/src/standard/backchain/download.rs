@@ -12,16 +12,15 @@ use std::mem;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::SecureHash;
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
+use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
-use super::proofs::{ProofPolicy, compute_proof};
+use super::possession::Possession;
 use super::staging::{Key, Staging, corrupt, round};
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, PageRequest,
     WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
 };
-use crate::commit::{Deposit, Direction, StatesToRecord};
+use crate::commit::{Deposit, StatesToRecord};
 use crate::context::deposits::DepositBackoff;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
@@ -69,24 +68,38 @@ impl Page {
     }
 
     /// Keeps the transactions that can be reached from the requested ones through `missing` ones.
-    /// Returns the IDs that can be reached in that way but are not in the page.
-    pub(super) fn keep_needed(&mut self, mut missing: BTreeSet<TxId>) -> Vec<TxId> {
+    /// Returns the other IDs that can be reached in that way.
+    pub(super) fn keep_needed(&mut self, missing: &BTreeSet<TxId>) -> Boundary {
         let by_id = self.transactions.iter().map(|it| (it.id(), it));
-        let mut unreached: BTreeMap<TxId, &SignedTransaction> = by_id.collect();
+        let carried: BTreeMap<TxId, &SignedTransaction> = by_id.collect();
         let mut stack = Vec::from_iter(self.requested.iter().copied());
-        let mut wanted = Vec::new();
+        let mut reached = BTreeSet::new();
+        let mut boundary = Boundary::default();
         while let Some(id) = stack.pop() {
-            if missing.remove(&id) {
-                match unreached.remove(&id) {
-                    Some(transaction) => stack.extend(dependencies_of(transaction)),
-                    None => wanted.push(id),
-                }
+            if !reached.insert(id) {
+                continue;
+            }
+            match (carried.get(&id), missing.contains(&id)) {
+                (Some(transaction), true) => stack.extend(dependencies_of(transaction)),
+                (Some(_), false) => boundary.shown.push(id),
+                (None, true) => boundary.missing.push(id),
+                (None, false) => boundary.present.push(id),
             }
         }
-        let unneeded: BTreeSet<TxId> = unreached.into_keys().collect();
-        self.transactions.retain(|it| !unneeded.contains(&it.id()));
-        wanted
+        self.transactions.retain(|it| missing.contains(&it.id()) && reached.contains(&it.id()));
+        boundary
     }
+}
+
+/// The transactions at which the needed part of a page ends.
+#[derive(Default)]
+pub(super) struct Boundary {
+    /// Neither this node nor the page has these.
+    pub(super) missing: Vec<TxId>,
+    /// Only this node has these.
+    pub(super) present: Vec<TxId>,
+    /// Both have these.
+    shown: Vec<TxId>,
 }
 
 /// The value of a [`Key::Summary`].
@@ -111,12 +124,12 @@ struct State {
     bytes: u64,
     /// The number of transactions in the last page that this node lacked.
     last_page_needed: u32,
-    /// The attachments that the last page references and that this node lacks.
+    /// The attachments that the last page references.
     attachments: Vec<AttachmentId>,
     /// Whether the transfer is one of the [`MAX_CONCURRENT_DOWNLOADS`].
     is_admitted: bool,
-    /// The transactions that the last round has verified, and whose references need a proof.
-    unproven: Vec<TxId>,
+    /// The size of the transactions that this node lacked.
+    needed_bytes: u64,
 }
 
 /// The receiving side of a paged transfer.
@@ -126,35 +139,38 @@ pub(super) struct Download {
     offered: SignedTransaction,
     staging: Staging,
     state: State,
-    pub(super) proofs: Option<ProofPolicy>,
+    possession: Possession,
 }
 
 // Fetching.
 impl Download {
-    pub(super) fn new(ctx: &Context, session: &Session, offered: &SignedTransaction) -> Self {
+    pub(super) fn new(
+        ctx: &Context,
+        session: &Session,
+        offered: &SignedTransaction,
+        possession: Possession,
+    ) -> Self {
         Self {
             ctx: ctx.clone(),
             session: session.clone(),
             offered: offered.clone(),
             staging: Staging::new(ctx, session, TransferStatus::Receiving),
             state: State::default(),
-            proofs: None,
+            possession,
         }
     }
 
     /// Stages the `ancestors` from the offer, and then `wanted` with all missing ancestors.
-    /// `attachment_bytes` is the size of the attachments that were fetched for the offer. Returns
-    /// the size of all pages and attachments.
+    /// Returns the size of the transactions and attachments that this node lacked.
     pub(super) async fn fetch(
         &mut self,
         ancestors: Vec<SignedTransaction>,
         wanted: Vec<TxId>,
-        mut attachment_bytes: usize,
     ) -> Result<u64, FlowError> {
         round!(self, self.stage(&ancestors, &wanted));
         loop {
             let attachments = mem::take(&mut self.state.attachments).into_iter().collect();
-            fetch_attachments(&self.ctx, &self.session, attachments, &mut attachment_bytes).await?;
+            self.possession.obtain_attachments(attachments).await?;
             while self.staging.is_in_store() && !self.state.is_admitted {
                 round!(self, self.check_admission());
                 if !self.state.is_admitted {
@@ -165,7 +181,7 @@ impl Download {
                 round!(self, self.request_page());
             }
             if self.state.wanted == 0 {
-                return Ok(self.state.bytes + attachment_bytes as u64);
+                return Ok(self.state.needed_bytes + self.possession.attachment_bytes());
             }
             round!(self, self.receive_page());
         }
@@ -186,8 +202,11 @@ impl Download {
     async fn request_page(&mut self) -> Result<(), FlowError> {
         let mut wanted = BTreeSet::new();
         while wanted.len() < MAX_PAGE_TRANSACTIONS && self.state.wanted > 0 {
-            let chunk = self.staging.pop(Key::Wanted, &mut self.state.wanted).await?;
-            wanted.extend(self.missing(chunk).await?);
+            let mut chunk = self.staging.pop(Key::Wanted, &mut self.state.wanted).await?;
+            let missing = self.missing(chunk.clone()).await?;
+            chunk.retain(|id| !missing.contains(id));
+            wanted.extend(missing);
+            wanted.extend(self.unshown(chunk).await?);
         }
         let wanted = Vec::from_iter(wanted);
         self.staging.push(Key::Wanted, &mut self.state.wanted, &wanted);
@@ -219,7 +238,11 @@ impl Download {
         let mut page = Page::new(&self.session, requested.into_iter().collect(), delivery)?;
         self.charge(&page.transactions)?;
         let missing = self.missing(page.named.iter().copied().collect()).await?;
-        let wanted = page.keep_needed(missing);
+        let boundary = page.keep_needed(&missing);
+        for id in boundary.shown {
+            self.staging.put(Key::Shown(id), &());
+        }
+        let wanted = [boundary.missing, self.unshown(boundary.present).await?].concat();
         self.stage(&page.transactions, &wanted).await
     }
 
@@ -252,18 +275,19 @@ impl Download {
             let id = transaction.id();
             let bytes = transaction.encoded_len() as u64;
             let is_verified = false;
+            self.state.needed_bytes += bytes;
             self.staging.put(Key::Transaction(id), transaction);
             self.staging.put(Key::Summary(id), &Summary { bytes, is_verified });
         }
         let ids: Vec<TxId> = transactions.iter().map(SignedTransaction::id).collect();
         self.staging.push(Key::Unverified, &mut self.state.unverified, &ids);
-        self.staging.push(Key::Wanted, &mut self.state.wanted, wanted);
+        // The order of the requests must not reveal which of the transactions are stored.
+        let mut wanted = wanted.to_vec();
+        wanted.sort();
+        self.staging.push(Key::Wanted, &mut self.state.wanted, &wanted);
         self.state.last_page_needed = ids.len() as u32;
         let attachments: BTreeSet<_> = transactions.iter().flat_map(attachments_of).collect();
-        if !attachments.is_empty() {
-            let ids = attachments.into_iter().collect();
-            self.state.attachments = self.ctx.missing_attachments(ids).await?;
-        }
+        self.state.attachments = attachments.into_iter().collect();
         Ok(())
     }
 
@@ -275,6 +299,15 @@ impl Download {
             ids = self.ctx.missing_transactions(ids).await?;
         }
         Ok(ids.into_iter().collect())
+    }
+
+    /// Returns those of `ids` that the sender has yet to show. Each must be staged or stored.
+    async fn unshown(&self, mut ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
+        let staged = self.summaries(ids.clone()).await?;
+        ids.retain(|id| !staged.contains_key(id));
+        let shown: BTreeMap<TxId, ()> = self.staging.get(Key::Shown, ids.clone()).await?;
+        ids.retain(|id| !shown.contains_key(id));
+        self.possession.unshown(ids).await
     }
 
     async fn summaries(&self, ids: Vec<TxId>) -> Result<BTreeMap<TxId, Summary>, FlowError> {
@@ -331,39 +364,8 @@ impl Download {
     pub(super) async fn verify(&mut self, policy: SignaturePolicy) -> Result<(), FlowError> {
         while self.state.unverified > 0 {
             round!(self, self.verify_next());
-            if !self.state.unproven.is_empty() {
-                let request = ExchangeMessage::RequestProof(self.state.unproven.clone());
-                send_message(&self.session, &request).await?;
-                round!(self, self.receive_proof());
-            }
         }
         round!(self, self.verify_with_parents(&self.offered, Vec::new(), policy));
-        Ok(())
-    }
-
-    async fn receive_proof(&mut self) -> Result<(), FlowError> {
-        const EXPECTED: &str = "a proof of the backchain's reference states";
-        let message = receive_message(&self.session).await?;
-        let ids = mem::take(&mut self.state.unproven);
-        let accepts_marks = self.proofs == Some(ProofPolicy::SendersMarks);
-        let proof = match message {
-            ExchangeMessage::DeliverProof(proof) => proof,
-            ExchangeMessage::DeliverMarks(marks) if accepts_marks => {
-                for (id, _) in ids.into_iter().zip(marks).filter(|(_, is_proven)| *is_proven) {
-                    self.ctx.record_proven_references(id);
-                }
-                return Ok(());
-            }
-            _ => return Err(self.session.malformed(EXPECTED, WRONG_TYPE)),
-        };
-        let expected = compute_proof(&self.ctx, Some(&self.staging), &ids).await?;
-        // The duration of a comparison of hashes does not reveal the expected proof.
-        if SecureHash::sha256(&proof) != SecureHash::sha256(&expected) {
-            return Err(self.session.malformed(EXPECTED, "the peer lacks their transactions"));
-        }
-        for id in ids {
-            self.ctx.record_proven_references(id);
-        }
         Ok(())
     }
 
@@ -383,9 +385,6 @@ impl Download {
             let is_verified = true;
             let key = Key::Summary(transaction.id());
             self.staging.put(key, &Summary { bytes, is_verified });
-            if self.proofs.is_some() && !transaction.wire().references().is_empty() {
-                self.state.unproven.push(transaction.id());
-            }
         }
         let Some(last) = ready.pop() else {
             return Ok(());
@@ -495,13 +494,12 @@ impl Download {
         self.load_parents(self.offered.id(), staged).await
     }
 
-    /// Records the verified transactions. `sender` gets a distribution record for each of them that
-    /// produced a reference state.
-    pub(super) async fn record(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
+    /// Records the verified transactions.
+    pub(super) async fn record(&mut self) -> Result<(), FlowError> {
         let mut backoff = DepositBackoff::default();
         while self.state.recorded < self.state.verified {
             let before = self.state.recorded;
-            round!(self, self.record_next(sender));
+            round!(self, self.record_next());
             // A round must not commit halfway, so it cannot wait for the notary itself.
             if self.state.recorded == before {
                 backoff.pause(&self.ctx).await?;
@@ -510,7 +508,7 @@ impl Download {
         Ok(())
     }
 
-    async fn record_next(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
+    async fn record_next(&mut self) -> Result<(), FlowError> {
         let ids = self.staging.chunk(Key::Verified, self.state.recorded).await?;
         let transactions = self.transactions(ids).await?;
         let deposits =
@@ -519,60 +517,16 @@ impl Download {
             return Ok(());
         }
         self.state.recorded += 1;
-        let is_last = self.state.recorded == self.state.verified;
-        if is_last {
+        if self.state.recorded == self.state.verified {
             self.staging.finish();
-        }
-        if let Some(sender) = sender {
-            let mut referenced = Vec::new();
-            for transaction in transactions.iter().chain(is_last.then_some(&self.offered)) {
-                referenced.extend(transaction.wire().references().iter().map(|it| it.tx));
-            }
-            for id in self.summaries(referenced).await?.into_keys() {
-                sender.record_distribution(id, Direction::Received, StatesToRecord::None);
-            }
         }
         self.ctx.record_in_round(transactions).await
     }
 }
 
-/// Fetches those of `attachments` that this node lacks. `bytes` is the size of the attachments that
-/// the transfer has fetched so far.
-pub(super) async fn fetch_attachments(
-    ctx: &Context,
-    session: &Session,
-    attachments: BTreeSet<AttachmentId>,
-    bytes: &mut usize,
-) -> Result<(), FlowError> {
-    if attachments.is_empty() {
-        return Ok(());
-    }
-    let ids = attachments.into_iter().collect();
-    for id in ctx.missing_attachments(ids).await? {
-        send_message(session, &ExchangeMessage::RequestAttachment(id)).await?;
-        let ExchangeMessage::DeliverAttachment(data) = receive_message(session).await? else {
-            return Err(session.malformed("an attachment", WRONG_TYPE));
-        };
-        let attachment =
-            Attachment::new(data).map_err(|error| session.malformed("an attachment", error))?;
-        if attachment.id() != id {
-            let reason = "the content does not match the requested hash";
-            return Err(session.malformed("an attachment", reason));
-        }
-        *bytes += attachment.content().len();
-        if *bytes > MAX_DEPENDENCY_BYTES {
-            return Err(FlowError::failed(format!(
-                "the attachments of the offered transaction and its backchain exceed \
-                 {MAX_DEPENDENCY_BYTES} bytes"
-            )));
-        }
-        ctx.hold_attachment(attachment);
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_identity::SecureHash;
     use quorate_ledger::canonical::encode;
 
     use super::*;
@@ -590,9 +544,9 @@ mod tests {
             last_page_needed: 7,
             attachments: Vec::new(),
             is_admitted: true,
-            unproven: Vec::new(),
+            needed_bytes: 8,
         };
-        let fields = ([1_u32, 2, 3, 4], [5_u64, 6], [7_u32, 0], 1_u8, 0_u32);
+        let fields = ([1_u32, 2, 3, 4], [5_u64, 6], [7_u32, 0], 1_u8, 8_u64);
         assert_eq!(encode(&state), encode(&fields));
         let bytes = 8;
         let is_verified = true;
@@ -607,7 +561,8 @@ mod tests {
             Key::Verified(0),
             Key::Ancestor(id),
             Key::Attachment(AttachmentId::of(b"file")),
+            Key::Shown(id),
         ];
-        assert_eq!(keys.map(|key| encode(&key)[0]), [0, 1, 2, 3, 4, 5, 6]);
+        assert_eq!(keys.map(|key| encode(&key)[0]), [0, 1, 2, 3, 4, 5, 6, 7]);
     }
 }

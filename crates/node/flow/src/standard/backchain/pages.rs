@@ -88,27 +88,6 @@ impl PageServer {
         Ok(())
     }
 
-    /// Fails unless pages have delivered all of `ids`, and the peer has no proof for them yet.
-    pub(super) async fn authorise_proof(&mut self, ids: &[TxId]) -> Result<(), FlowError> {
-        round!(self, self.claim_proofs(ids));
-        Ok(())
-    }
-
-    async fn claim_proofs(&mut self, ids: &[TxId]) -> Result<(), FlowError> {
-        let mut owed: BTreeMap<TxId, bool> = BTreeMap::new();
-        if ids.len() as u64 <= self.state.transactions {
-            owed = self.staging.get(Key::Proof, ids.to_vec()).await?;
-        }
-        if ids.is_empty() || !ids.iter().all(|id| owed.remove(id) == Some(true)) {
-            let reason = "it must name delivered transactions with reference states, each once";
-            return Err(self.session.malformed("a proof request", reason));
-        }
-        for id in ids {
-            self.staging.put(Key::Proof(*id), &false);
-        }
-        Ok(())
-    }
-
     async fn receive_request(&mut self, offer: &Origins) -> Result<(), FlowError> {
         match receive_message(&self.session).await? {
             ExchangeMessage::RequestPage(request) => self.send_page(request, offer).await?,
@@ -138,9 +117,6 @@ impl PageServer {
             self.charge(origin, transaction, &request)?;
             for parent in dependencies_of(transaction) {
                 origins.entry(parent).or_insert(origin);
-            }
-            if !transaction.wire().references().is_empty() {
-                self.staging.put(Key::Proof(id), &true);
             }
             for attachment in transaction.wire().attachments() {
                 self.staging.put(Key::Attachment(*attachment), &origin);

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use quorate_ledger::{SignedTransaction, TxId};
 
-use super::download::{Download, Page, fetch_attachments};
+use super::download::{Download, Page};
+use super::possession::{Possession, Sender};
 use super::{
-    ExchangeMessage, ProofPolicy, WRONG_TYPE, attachments_of, dependencies_of, receive_message,
-    send_message, topological_sort,
+    ExchangeMessage, WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
+    topological_sort,
 };
 use crate::commit::{Deposit, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Offer, Session};
@@ -18,7 +19,7 @@ use crate::standard::ReceivedTransaction;
 /// An offered transaction with the part of its backchain that was missing from the store.
 pub(in crate::standard) struct ResolvedOffer {
     pub(in crate::standard) transaction: SignedTransaction,
-    /// The size of the attachments and pages that were requested from the sender.
+    /// The size of the requested attachments and transactions that this node lacked.
     pub(in crate::standard) fetched_bytes: u64,
     backchain: Backchain,
 }
@@ -69,7 +70,8 @@ pub(in crate::standard) async fn receive_and_verify(
         let reason = "it is not final, and names the receiver as its submitter";
         return Err(session.malformed("a transaction", reason));
     }
-    let mut received = resolve_backchain(ctx, session, transaction, ancestors).await?;
+    let sender = Sender::Member(BTreeSet::new());
+    let mut received = resolve_backchain(ctx, session, sender, transaction, ancestors).await?;
     if let Some(screen) = session.screen() {
         let offer = Box::pin(received.describe(ctx)).await?;
         screen(offer).await?;
@@ -79,11 +81,12 @@ pub(in crate::standard) async fn receive_and_verify(
     Ok(received)
 }
 
-/// Fetches the backchain transactions and attachments that are missing from the store. `ancestors`
-/// are those that came with the offer.
+/// Fetches the backchain transactions and attachments that are missing from the store, and makes
+/// the sender show the others. `ancestors` are those that came with the offer.
 pub(in crate::standard) async fn resolve_backchain(
     ctx: &Context,
     session: &Session,
+    sender: Sender,
     transaction: SignedTransaction,
     ancestors: Vec<SignedTransaction>,
 ) -> Result<ResolvedOffer, FlowError> {
@@ -92,33 +95,26 @@ pub(in crate::standard) async fn resolve_backchain(
     if !missing.is_empty() {
         missing = ctx.missing_transactions(missing).await?;
     }
-    let wanted = page.keep_needed(missing.into_iter().collect());
+    let boundary = page.keep_needed(&missing.into_iter().collect());
+    let mut possession = Possession::new(ctx, session, sender, &transaction);
+    let unshown = possession.unshown(boundary.present).await?;
+    let wanted = [boundary.missing, unshown].concat();
     let all = page.transactions.iter().chain([&transaction]);
     let attachments: BTreeSet<_> = all.flat_map(attachments_of).collect();
-    let mut attachment_bytes = 0;
-    fetch_attachments(ctx, session, attachments, &mut attachment_bytes).await?;
-    let mut fetched_bytes = attachment_bytes as u64;
+    Box::pin(possession.obtain_attachments(attachments)).await?;
+    let mut fetched_bytes = possession.attachment_bytes();
     let backchain = if wanted.is_empty() {
         let by_id = page.transactions.into_iter().map(|it| (it.id(), it));
         Backchain::Held(topological_sort(by_id.collect()))
     } else {
-        let mut download = Box::new(Download::new(ctx, session, &transaction));
-        fetched_bytes =
-            Box::pin(download.fetch(page.transactions, wanted, attachment_bytes)).await?;
+        let mut download = Box::new(Download::new(ctx, session, &transaction, possession));
+        fetched_bytes = Box::pin(download.fetch(page.transactions, wanted)).await?;
         Backchain::Staged(download)
     };
     Ok(ResolvedOffer { transaction, fetched_bytes, backchain })
 }
 
 impl ResolvedOffer {
-    /// Makes [`Self::verify`] demand [proofs](super::proofs) for the ancestors that were fetched. A
-    /// notarisation request brings no others.
-    pub(in crate::standard) fn require_proofs(&mut self, policy: ProofPolicy) {
-        if let Backchain::Staged(download) = &mut self.backchain {
-            download.proofs = Some(policy);
-        }
-    }
-
     /// Verifies the backchain, and then the transaction according to `policy`.
     pub(in crate::standard) async fn verify(
         &mut self,
@@ -153,7 +149,7 @@ impl ResolvedOffer {
         }
     }
 
-    /// Deposits and records the verified backchain, and writes the distribution records for the
+    /// Deposits and records the verified backchain, and writes the distribution record for the
     /// transaction. `own` is the transaction's deposit, if this node is about to sign or accept it.
     pub(in crate::standard) async fn record_receipt(
         self,
@@ -175,34 +171,20 @@ impl ResolvedOffer {
         let sender = (!backchain.is_empty()).then_some(session);
         ctx.deposit_from(sender, backchain.into_iter().chain(own).collect()).await?;
         let id = self.transaction.id();
-        self.record_backchain(ctx, Some(session)).await?;
+        self.record_backchain(ctx).await?;
         session.record_distribution(id, Direction::Received, visibility);
         Ok(())
     }
 
     /// Records the verified backchain.
-    ///
-    /// Anyone who knows a state's reference can name it as a reference state, so that gives the
-    /// sender no right to recover the state's transaction. `sender` therefore gets a distribution
-    /// record for each such transaction that it has delivered.
     pub(in crate::standard) async fn record_backchain(
         self,
         ctx: &Context,
-        sender: Option<&Session>,
     ) -> Result<(), FlowError> {
         let held = match self.backchain {
             Backchain::Held(held) => held,
-            Backchain::Staged(mut download) => return Box::pin(download.record(sender)).await,
+            Backchain::Staged(mut download) => return Box::pin(download.record()).await,
         };
-        if let Some(sender) = sender {
-            let all = held.iter().chain([&self.transaction]);
-            let references = all.flat_map(|transaction| transaction.wire().references());
-            let referenced: BTreeSet<TxId> = references.map(|state| state.tx).collect();
-            let delivered = held.iter().map(SignedTransaction::id);
-            for id in delivered.filter(|id| referenced.contains(id)) {
-                sender.record_distribution(id, Direction::Received, StatesToRecord::None);
-            }
-        }
         ctx.record_deposited(held, StatesToRecord::None, Finality::Final).await
     }
 }

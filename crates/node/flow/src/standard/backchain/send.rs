@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
-use super::proofs::{check_proven, load_marks, send_proof};
+use super::possession::prove_attachment;
 use super::{
     ExchangeMessage, MAX_DEPENDENCY_BYTES, Origins, WRONG_TYPE, attachments_of, dependencies_of,
     receive_message, send_message,
@@ -79,26 +79,15 @@ pub(in crate::standard) struct ServedBackchain {
     transactions: Origins,
     /// The attachments that the peer may request, each with its origin.
     attachments: BTreeMap<AttachmentId, TxId>,
+    /// A delivered attachment stays in the journal, so each is served only once.
+    served_attachments: BTreeSet<AttachmentId>,
     attachment_bytes: usize,
     /// The size of the delivered attachments of each origin, in bytes.
     shares: BTreeMap<TxId, usize>,
-    purpose: Purpose,
-}
-
-/// Determines the response to a request for a proof.
-#[derive(PartialEq, Eq)]
-enum Purpose {
-    /// The peer gets no proofs, because they reveal which transactions this node has.
-    Exchange,
-    Notarisation,
-    /// This node is a worker that passes on a submitter's request.
-    Copy,
-    /// This node is a worker that passes on a notarised transaction.
-    LateCopy,
 }
 
 impl ServedBackchain {
-    fn new(transaction: &SignedTransaction) -> Self {
+    pub(in crate::standard) fn new(transaction: &SignedTransaction) -> Self {
         let offered = transaction.id();
         let parents = dependencies_of(transaction).into_iter();
         let attachments = attachments_of(transaction).into_iter();
@@ -106,22 +95,10 @@ impl ServedBackchain {
             offered,
             transactions: parents.map(|parent| (parent, parent)).collect(),
             attachments: attachments.map(|id| (id, offered)).collect(),
+            served_attachments: BTreeSet::new(),
             attachment_bytes: 0,
             shares: BTreeMap::new(),
-            purpose: Purpose::Exchange,
         }
-    }
-
-    pub(in crate::standard) fn for_notary(transaction: &SignedTransaction) -> Self {
-        Self { purpose: Purpose::Notarisation, ..Self::new(transaction) }
-    }
-
-    pub(in crate::standard) fn for_copy(transaction: &SignedTransaction) -> Self {
-        Self { purpose: Purpose::Copy, ..Self::new(transaction) }
-    }
-
-    pub(in crate::standard) fn for_late_copy(transaction: &SignedTransaction) -> Self {
-        Self { purpose: Purpose::LateCopy, ..Self::new(transaction) }
     }
 
     /// Allows the peer to request what an ancestor in the offer refers to.
@@ -134,6 +111,26 @@ impl ServedBackchain {
         for attachment in attachments_of(transaction) {
             self.attachments.entry(attachment).or_insert(parent);
         }
+    }
+
+    /// Checks that the peer may request an attachment or its proof, and returns its origin.
+    async fn claim_attachment(
+        &mut self,
+        session: &Session,
+        pages: &mut Option<Box<PageServer>>,
+        id: AttachmentId,
+    ) -> Result<TxId, FlowError> {
+        let malformed = |reason| session.malformed("an attachment request", reason);
+        let mut parent = self.attachments.get(&id).copied();
+        if let (None, Some(pages)) = (parent, pages) {
+            parent = Box::pin(pages.parent_of_attachment(id)).await?;
+        }
+        let reason = "the attachment is not referenced by the offered transaction or its backchain";
+        let parent = parent.ok_or_else(|| malformed(reason))?;
+        if !self.served_attachments.insert(id) {
+            return Err(malformed("the attachment was already delivered"));
+        }
+        Ok(parent)
     }
 
     /// Adds to the share of `parent`, and fails if the attachments now exceed their limit.
@@ -172,8 +169,6 @@ impl ServedBackchain {
         session: &Session,
     ) -> Result<Option<StatesToRecord>, FlowError> {
         let mut pages: Option<Box<PageServer>> = None;
-        // A delivered attachment stays in the journal, so serve each only once.
-        let mut delivered: BTreeSet<AttachmentId> = BTreeSet::new();
         loop {
             let mut message = receive_message(session).await?;
             if let ExchangeMessage::RequestPage(request) = message {
@@ -185,37 +180,15 @@ impl ServedBackchain {
                 ExchangeMessage::Accepted => return Ok(None),
                 ExchangeMessage::AcceptedAsObserver => return Ok(Some(StatesToRecord::AllVisible)),
                 ExchangeMessage::RequestAttachment(id) => {
-                    let mut parent = self.attachments.get(&id).copied();
-                    if let (None, Some(pages)) = (parent, &mut pages) {
-                        parent = Box::pin(pages.parent_of_attachment(id)).await?;
-                    }
-                    let Some(parent) = parent else {
-                        let reason = "the attachment is not referenced by the offered transaction \
-                             or its backchain";
-                        return Err(session.malformed("an attachment request", reason));
-                    };
-                    if !delivered.insert(id) {
-                        let reason = "the attachment was already delivered";
-                        return Err(session.malformed("an attachment request", reason));
-                    }
+                    let parent = self.claim_attachment(session, &mut pages, id).await?;
                     let data = ctx.attachment(id).await?;
                     self.add_attachment(parent, data.len())?;
                     send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
                 }
-                ExchangeMessage::RequestProof(ids) if self.purpose != Purpose::Exchange => {
-                    let Some(pages) = &mut pages else {
-                        return Err(session.malformed("a proof request", "no page was delivered"));
-                    };
-                    Box::pin(pages.authorise_proof(&ids)).await?;
-                    if self.purpose == Purpose::LateCopy {
-                        let marks = Box::pin(load_marks(ctx, &ids)).await?;
-                        send_message(session, &ExchangeMessage::DeliverMarks(marks)).await?;
-                        continue;
-                    }
-                    if self.purpose == Purpose::Copy {
-                        Box::pin(check_proven(ctx, &ids)).await?;
-                    }
-                    Box::pin(send_proof(ctx, session, &ids)).await?;
+                ExchangeMessage::RequestAttachmentProof(id) => {
+                    self.claim_attachment(session, &mut pages, id).await?;
+                    let proof = Box::pin(prove_attachment(ctx, id)).await?;
+                    send_message(session, &ExchangeMessage::DeliverAttachmentProof(proof)).await?;
                 }
                 _ => return Err(session.malformed("a backchain request", WRONG_TYPE)),
             }
@@ -236,9 +209,9 @@ mod tests {
             offered: tx,
             transactions: BTreeMap::new(),
             attachments: BTreeMap::new(),
+            served_attachments: BTreeSet::new(),
             attachment_bytes: 0,
             shares: BTreeMap::new(),
-            purpose: Purpose::Exchange,
         };
         assert_eq!(served.add_attachment(large, MAX_DEPENDENCY_BYTES), Ok(()));
         let error = FlowError::BackchainTooLarge { tx, parent: large };

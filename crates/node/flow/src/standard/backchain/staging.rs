@@ -56,8 +56,8 @@ pub(super) enum Key {
     Ancestor(TxId),
     /// An attachment that the sender's peer may request, mapped to such a parent.
     Attachment(AttachmentId),
-    /// On the sender: whether the peer may still request the proof for a delivered transaction.
-    Proof(TxId),
+    /// A stored transaction that the receiver has been sent all the same.
+    Shown(TxId),
 }
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -43,6 +43,16 @@ impl AncestorWalk {
     /// Adds a transaction of the current level, and queues its parents. Returns false, and ends the
     /// walk, if the transaction does not fit.
     pub fn add(&mut self, transaction: SignedTransaction) -> bool {
+        let parents = dependencies_of(&transaction).into_iter();
+        let is_added = self.add_without_parents(transaction);
+        if is_added {
+            self.queue.extend(parents.filter(|id| self.seen.insert(*id)));
+        }
+        is_added
+    }
+
+    /// Like [`Self::add`], for a transaction whose parents the peer does not need.
+    pub fn add_without_parents(&mut self, transaction: SignedTransaction) -> bool {
         let size = transaction.encoded_len();
         let is_exempt = self.is_requested && self.found.is_empty();
         if size > self.remaining_bytes && !is_exempt {
@@ -50,8 +60,6 @@ impl AncestorWalk {
             return false;
         }
         self.remaining_bytes = self.remaining_bytes.saturating_sub(size);
-        let parents = dependencies_of(&transaction).into_iter();
-        self.queue.extend(parents.filter(|id| self.seen.insert(*id)));
         self.found.push(transaction);
         true
     }

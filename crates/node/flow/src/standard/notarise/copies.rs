@@ -22,9 +22,7 @@ use crate::commit::{Delivery, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{
-    ARE_PROVEN, ProofPolicy, ServedBackchain, accept, resolve_backchain,
-};
+use crate::standard::backchain::{Sender, ServedBackchain, accept, resolve_backchain};
 
 /// The flow name with which a worker sends a copy.
 pub const KEEP_COPY: &str = "quorate.KeepCopy";
@@ -49,9 +47,8 @@ enum CopyKind {
     Request(Party),
     /// A notarised transaction follows, and then its signatures.
     Late,
-    /// Like `Late`, but this notary has not signed the transaction. It is only part of a backchain,
-    /// and `is_proven` is the sender's mark for its references.
-    Ancestor { notary: X500Name, is_proven: bool },
+    /// Like `Late`, but this notary has not signed the transaction. It is only part of a backchain.
+    Ancestor(X500Name),
     /// Nothing follows. The response shows that the worker takes copies for this notary.
     Empty(X500Name),
 }
@@ -158,7 +155,7 @@ async fn send_copy(
     // The request may fill a whole message.
     session.send(&CopyKind::Request(requester.clone())).await?;
     session.send_bytes(message.encode()).await?;
-    ServedBackchain::for_copy(transaction).serve(ctx, session).await.map(drop)
+    ServedBackchain::new(transaction).serve(ctx, session).await.map(drop)
 }
 
 /// Gives a final transaction to one other worker of `notary`. `timeout` applies to each message.
@@ -172,8 +169,7 @@ pub(in crate::standard) async fn deliver_late_copy(
     let kind = if wire.needs_notary() && wire.notary() == Some(notary) {
         CopyKind::Late
     } else {
-        let marks: Vec<bool> = ctx.side_effect(ARE_PROVEN, &[wire.id()]).await?;
-        CopyKind::Ancestor { notary: notary.name.clone(), is_proven: marks == [true] }
+        CopyKind::Ancestor(notary.name.clone())
     };
     let mut failure = FlowError::failed("no other worker of the notary is available; start one");
     for worker in ctx.other_workers(&notary.name).await? {
@@ -196,7 +192,7 @@ async fn send_late_copy(
     // The submitter may have left no space in a message for the notary's signature.
     session.send_bytes(canonical::encode::<WireTransaction>(transaction.wire())).await?;
     session.send_bytes(canonical::encode(&transaction.signatures())).await?;
-    ServedBackchain::for_late_copy(transaction).serve(ctx, session).await.map(drop)
+    ServedBackchain::new(transaction).serve(ctx, session).await.map(drop)
 }
 
 /// Takes a copy from another worker of this node's notary.
@@ -210,9 +206,7 @@ impl Responder for KeepCopy {
         match kind {
             CopyKind::Request(requester) => keep_request(&ctx, &session, &requester).await,
             CopyKind::Late => keep_late_copy(&ctx, &session).await,
-            CopyKind::Ancestor { notary, is_proven } => {
-                keep_ancestor(&ctx, &session, &notary, is_proven).await
-            }
+            CopyKind::Ancestor(notary) => keep_ancestor(&ctx, &session, &notary).await,
             CopyKind::Empty(notary) => {
                 check_sender(&ctx, &session, &notary).await?;
                 accept(&session).await
@@ -233,7 +227,7 @@ async fn keep_request(
         return Err(session.malformed(EXPECTED, "it lacks the whole transaction"));
     };
     check_workers(ctx, session, tx).await?;
-    verify_copy(ctx, session, tx, SignaturePolicy::AllButNotary, ProofPolicy::Required).await?;
+    verify_copy(ctx, session, tx, SignaturePolicy::AllButNotary).await?;
     accept(session).await?;
     let response = await_result(ctx, session, requester, &message, notary_of(tx)?).await?;
     record_if_signed(ctx, &tx.without_unrequired_signatures(), requester, &response).await
@@ -242,7 +236,7 @@ async fn keep_request(
 async fn keep_late_copy(ctx: &Context, session: &Session) -> Result<(), FlowError> {
     let tx = receive_late_copy(session).await?;
     check_workers(ctx, session, &tx).await?;
-    verify_copy(ctx, session, &tx, SignaturePolicy::All, ProofPolicy::SendersMarks).await?;
+    verify_copy(ctx, session, &tx, SignaturePolicy::All).await?;
     record_for_parties(ctx, tx.clone(), tx.wire().submitter()).await?;
     accept(session).await
 }
@@ -252,17 +246,13 @@ async fn keep_ancestor(
     ctx: &Context,
     session: &Session,
     notary: &X500Name,
-    is_proven: bool,
 ) -> Result<(), FlowError> {
     let tx = receive_late_copy(session).await?;
     if !ctx.services().await?.contains(notary) {
         return Err(session.malformed(EXPECTED, "this node is not a worker of that notary"));
     }
     check_sender(ctx, session, notary).await?;
-    verify_copy(ctx, session, &tx, SignaturePolicy::All, ProofPolicy::SendersMarks).await?;
-    if is_proven {
-        ctx.record_proven_references(tx.id());
-    }
+    verify_copy(ctx, session, &tx, SignaturePolicy::All).await?;
     ctx.record(vec![tx], StatesToRecord::None, Finality::Final).await?;
     accept(session).await
 }
@@ -291,13 +281,12 @@ async fn verify_copy(
     session: &Session,
     tx: &SignedTransaction,
     signatures: SignaturePolicy,
-    proofs: ProofPolicy,
 ) -> Result<(), FlowError> {
     let transfer = session.with_timeout(CANCELLATION_DELAY);
-    let mut resolved = resolve_backchain(ctx, &transfer, tx.clone(), Vec::new()).await?;
-    resolved.require_proofs(proofs);
+    let mut resolved =
+        resolve_backchain(ctx, &transfer, Sender::Worker, tx.clone(), Vec::new()).await?;
     resolved.verify(ctx, &transfer, signatures).await?;
-    resolved.record_backchain(ctx, None).await
+    resolved.record_backchain(ctx).await
 }
 
 async fn check_sender(

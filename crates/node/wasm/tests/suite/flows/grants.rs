@@ -2,7 +2,7 @@
 //! already has her signature where a route needs one. Each route works once it is granted.
 
 use quorate_cash::cash::{exit_command, move_command};
-use quorate_flow::standard::{ChangeNotary, UpgradeContract};
+use quorate_flow::standard::{ChangeNotary, UpgradeContract, attachment_proof};
 use quorate_flow::{Flow, Grants, LockTarget, SelectionRequest, SignaturePolicy};
 use quorate_ledger::vault::{
     AggregateQuery, Cmp, Criteria, Field, Group, Sort, SortKey, StateStatus, VaultQuery,
@@ -253,21 +253,22 @@ fn tear_off_cannot_hide_a_command_of_another_application() {
     }
 }
 
-/// Runs Bob's `call` against Alice's responder, which makes `response`. Returns her result.
+/// Runs Bob's `calls` against Alice's responder, which makes `response`. Returns her result.
 fn respond(
     mut network: MockNetwork,
-    call: Call,
+    calls: &[Call],
     response: &Call,
     grants: Grants,
 ) -> Result<(), FlowError> {
+    let open = Call::OpenSession(party("Alice").name, FLOW.to_owned());
+    let initiator = script([&[open], calls, &[finish("1")]].concat());
     let mut calls = vec![response.clone()];
     if matches!(response, Call::SignTransaction(_) | Call::ReceiveFinalityIf(..)) {
         calls.push(Call::Checked(Ok(())));
     }
     calls.push(finish("null"));
-    let open = Call::OpenSession(party("Alice").name, FLOW.to_owned());
     network.install("Alice", script(calls).load().unwrap());
-    network.install("Bob", script([open, call, finish("1")]).load().unwrap());
+    network.install("Bob", initiator.load().unwrap());
     grant(&mut network, "Alice", grants);
     grant(&mut network, "Bob", all_grants());
     network.crash_at_every_commit();
@@ -299,8 +300,9 @@ fn responder_needs_a_grant_to_sign_or_accept() {
             network.import("Bob", issue("Alice"), StatesToRecord::None);
             network
         };
-        assert_error(respond(network(), call.clone(), &response, Grants::default()), remedy);
-        respond(network(), call, &response, all_grants()).unwrap();
+        let calls = [call];
+        assert_error(respond(network(), &calls, &response, Grants::default()), remedy);
+        respond(network(), &calls, &response, all_grants()).unwrap();
     }
 }
 
@@ -322,7 +324,7 @@ fn responder_finds_the_inputs_in_a_backchain_that_is_not_stored_yet() {
                 .add_command(exit_command(&token, 1_000, [party("Bob").owning_key]))
                 .add_command(command("evil.Do", "Alice"));
             let call = Call::CollectSignatures(signed(exit, "Bob"), vec![FIRST]);
-            let result = respond(network, call, &Call::SignTransaction(FIRST), grants);
+            let result = respond(network, &[call], &Call::SignTransaction(FIRST), grants);
             match is_allowed {
                 true => result.unwrap(),
                 false => assert_error(result, SIGN),
@@ -334,19 +336,21 @@ fn responder_finds_the_inputs_in_a_backchain_that_is_not_stored_yet() {
 #[test]
 fn forged_offer_cannot_show_stored_data_to_a_contract() {
     let receive = Call::ReceiveTransaction(FIRST, SignaturePolicy::AllButNotary);
-    for (builder, remedy) in [
-        (own().add_reference(coin().reference), READ),
-        (own().add_input(coin().reference), READ),
-        (own().add_attachment(AttachmentId::of(FILE)), ATTACHMENTS),
+    for (builder, ancestors, remedy) in [
+        (own().add_reference(coin().reference), vec![issue("Alice")], READ),
+        (own().add_input(coin().reference), vec![issue("Alice")], READ),
+        (own().add_attachment(AttachmentId::of(FILE)), Vec::new(), ATTACHMENTS),
     ] {
-        // The first variant of the exchange protocol's message, without ancestors.
-        let offer = encode(&(0_u8, signed(builder, "Alice"), 0_u32));
+        // Bob has the data, so only the grants protect it. The numbers are variants of the exchange
+        // protocol's message: an offer, and the proof of an attachment.
+        let offer = encode(&(0_u8, signed(builder, "Alice"), ancestors));
+        let proof = encode(&(8_u8, attachment_proof(FILE).as_bytes().to_vec()));
+        let calls = [Call::Send(FIRST, offer), Call::Send(FIRST, proof)];
         for (grants, expected) in [(Grants::default(), remedy), (all_grants(), "contract")] {
             let mut network = MockNetwork::new(Arc::new(CashApp), &["Alice", "Bob"]);
             network.import("Alice", issue("Alice"), StatesToRecord::OnlyRelevant);
             network.upload_attachment("Alice", FILE);
-            let send = Call::Send(FIRST, offer.clone());
-            assert_error(respond(network, send, &receive, grants), expected);
+            assert_error(respond(network, &calls, &receive, grants), expected);
         }
     }
 }
