@@ -51,7 +51,7 @@ pub fn serve_with<S, F>(
     let owner = tasks.clone();
     let slots = Slots::new(MAX_CONNECTIONS);
     let admit = move |tcp, peer: SocketAddr| {
-        let slot = slots.acquire_for(peer.ip())?;
+        let slot = slots.acquire_for(peer.ip());
         // Each connection keeps the task group alive. Otherwise its task would be aborted as soon
         // as the accept loop exits.
         let owner = owner.clone();

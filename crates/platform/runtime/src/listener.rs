@@ -179,12 +179,15 @@ where
     }
 }
 
+/// The minimum interval between two warnings about the evictions of one [`Slots`].
+const EVICTION_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// A limit on a set of connections, such as pending handshakes. When it is reached, a new
-/// connection evicts the oldest. Clones share the limit and the connections that count towards it.
+/// connection evicts an old one. Clones share the limit and the connections that count towards it.
 ///
 /// `T` is the state of a connection that decides whether it may be evicted.
 #[derive(Debug, Clone)]
-pub struct Slots<T = ()> {
+pub struct Slots<T = IpAddr> {
     limit: usize,
     occupied: Arc<Mutex<Occupied<T>>>,
 }
@@ -194,11 +197,12 @@ struct Occupied<T> {
     next_id: u64,
     /// Each connection's state and eviction signal, oldest first.
     by_id: BTreeMap<u64, (T, CancellationToken)>,
+    warned_at: Option<std::time::Instant>,
 }
 
 /// A permit for one open connection under the connection limit [`Slots`]. Dropping it releases it.
 #[derive(Debug)]
-pub struct Slot<T = ()> {
+pub struct Slot<T = IpAddr> {
     id: u64,
     evicted: CancellationToken,
     occupied: Arc<Mutex<Occupied<T>>>,
@@ -212,7 +216,7 @@ pub struct Evicted;
 impl<T> Slots<T> {
     /// Creates a connection limit of `limit` slots. A `limit` of 0 is treated as 1.
     pub fn new(limit: usize) -> Self {
-        let occupied = Occupied { next_id: 0, by_id: BTreeMap::new() };
+        let occupied = Occupied { next_id: 0, by_id: BTreeMap::new(), warned_at: None };
         Self { limit: limit.max(1), occupied: Arc::new(Mutex::new(occupied)) }
     }
 
@@ -256,13 +260,6 @@ impl<T> Slots<T> {
     }
 }
 
-impl Slots {
-    /// Admits a connection under the connection limit. At the limit, evicts the oldest connection.
-    pub fn acquire(&self) -> Slot {
-        self.acquire_evicting((), |_| 0)
-    }
-}
-
 /// Returns the client to which limits apply. One IPv6 host can use a whole /64 network.
 pub fn client(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -271,16 +268,42 @@ pub fn client(address: IpAddr) -> IpAddr {
     }
 }
 
-impl Slots<IpAddr> {
+impl Slots {
     /// Admits a connection from `peer`. At the limit, evicts the oldest connection of the
     /// [`client`] that has the most, so that a flood from a few addresses evicts only its own.
-    pub(crate) fn acquire_for(&self, peer: IpAddr) -> Option<Slot<IpAddr>> {
-        let mut counts = BTreeMap::<IpAddr, usize>::new();
-        for (holder, _) in lock(&self.occupied).by_id.values() {
-            *counts.entry(*holder).or_default() += 1;
+    pub fn acquire_for(&self, peer: IpAddr) -> Slot {
+        let mut busiest = None;
+        let slot = self.acquire_evicting(client(peer), |holders| {
+            let mut counts = BTreeMap::<IpAddr, usize>::new();
+            for holder in &holders {
+                *counts.entry(**holder).or_default() += 1;
+            }
+            let most = counts.values().max();
+            let index = holders.iter().position(|it| counts.get(it) == most).unwrap_or(0);
+            busiest = holders.get(index).map(|it| (**it, counts[it]));
+            index
+        });
+        if let Some((client, connections)) = busiest
+            && lock(&self.occupied).is_warning_due()
+        {
+            let limit = self.limit;
+            tracing::warn!(
+                %client, connections, limit,
+                "a port has too many unauthenticated connections, and closes those of the client \
+                 with the most; block that client if it is flooding the port"
+            );
         }
-        let most = counts.values().max();
-        self.try_acquire(client(peer), |holder| counts.get(holder) == most)
+        slot
+    }
+}
+
+impl<T> Occupied<T> {
+    fn is_warning_due(&mut self) -> bool {
+        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= EVICTION_WARNING_INTERVAL);
+        if is_due {
+            self.warned_at = Some(std::time::Instant::now());
+        }
+        is_due
     }
 }
 

@@ -84,9 +84,9 @@ impl Float {
             };
             self.listening.send_replace(Some(listener.address()));
             tracing::info!("listening for peers on {}", listener.address());
-            let admit = |tcp, from| {
+            let admit = |tcp, from: SocketAddr| {
                 let float = self.clone();
-                let slot = self.pending.acquire();
+                let slot = self.pending.acquire_for(from.ip());
                 let shutdown = shutdown.clone();
                 Some(async move { float.serve(tcp, from, slot, &shutdown).await })
             };

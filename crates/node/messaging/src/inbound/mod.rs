@@ -63,7 +63,7 @@ async fn listen_on_broker(
     let config = context.security.server_config();
     let mut streams = broker.listen(context.options.own_name.clone());
     while let Some(Some((stream, from))) = tasks.shutdown().run(streams.recv()).await {
-        let slot = context.pending.acquire();
+        let slot = context.pending.acquire_for(from.ip());
         let limit = context.options.handshake_timeout;
         let handshake = accept_tls(config.clone().into(), stream);
         let context = context.clone();
@@ -96,7 +96,7 @@ async fn accept_forwarded(
         // The firewall audits a rejection at a limited rate, so this kind keeps it out of the log.
         report_handshake(accepted.map(Into::into)).await.map_err(std::io::Error::other)
     };
-    let slot = context.pending_forwarded.acquire();
+    let slot = context.pending_forwarded.acquire_for(from.ip());
     let limit = context.options.handshake_timeout;
     let (stream, path) = await_handshake(slot, Box::pin(handshake), limit, from, shutdown).await?;
     Some((stream, path, from))

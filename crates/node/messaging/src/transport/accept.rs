@@ -43,8 +43,8 @@ impl TlsListener {
     {
         let shutdown = tasks.shutdown().clone();
         let limit = self.handshake_timeout;
-        let admit = move |tcp, from| {
-            let slot = self.pending.acquire();
+        let admit = move |tcp, from: SocketAddr| {
+            let slot = self.pending.acquire_for(from.ip());
             let handshake = handshake(TlsAcceptor::from(self.config.clone()), tcp);
             let serve = serve.clone();
             let shutdown = shutdown.clone();
@@ -135,7 +135,7 @@ pub(crate) async fn await_handshake<T>(
         Ok(Err(_)) => tracing::debug!(%from, "the TLS handshake of a connection timed out"),
         Err(Evicted) => tracing::debug!(
             %from,
-            "dropped the oldest pending connection: too many handshakes are in progress"
+            "dropped a pending connection: too many handshakes are in progress"
         ),
     }
     None

@@ -216,16 +216,16 @@ struct Acceptor {
 async fn accept(socket: listener::Listener, acceptor: Arc<Acceptor>, tasks: Tasks) {
     let pending = Slots::new(acceptor.options.max_pending_handshakes);
     let shutdown = tasks.shutdown().clone();
-    let admit = move |tcp, from| {
+    let admit = move |tcp, from: SocketAddr| {
         let acceptor = acceptor.clone();
         let shutdown = shutdown.clone();
-        let slot = pending.acquire();
+        let slot = pending.acquire_for(from.ip());
         Some(async move {
             let handshake = slot.run(Box::pin(acceptor.establish(tcp, from)));
             if let Some(Err(_)) = shutdown.run(handshake).await {
                 tracing::debug!(
                     target: LOG_TARGET, remoteaddress = %from,
-                    "connection dropped: too many pending handshakes, and this one was the oldest"
+                    "connection dropped: too many pending handshakes, and its client has the most"
                 );
             }
         })

@@ -10,7 +10,7 @@ use quorate_identity::{
 };
 use quorate_testkit::poll::until;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -119,6 +119,23 @@ async fn silent_connections_are_evicted_for_peers() {
         assert_closed(tcp).await;
     }
     fixture.assert_serving().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flood_from_one_address_evicts_only_its_own_connections() {
+    let settings = "inboundConfig.maxPendingHandshakes = 10\nsslHandshakeTimeout = 120000";
+    let fixture = Fixture::start(settings).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.3:0".parse().unwrap()).unwrap();
+    let mut slow_peer = socket.connect(fixture.float_address).await.unwrap();
+    let mut flood = Vec::new();
+    for _ in 0..50 {
+        flood.push(TcpStream::connect(fixture.float_address).await.unwrap());
+    }
+    for tcp in &mut flood[..40] {
+        assert_closed(tcp).await;
+    }
+    assert!(timeout(Duration::from_millis(100), slow_peer.read_u8()).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
