@@ -209,6 +209,7 @@ impl Handle {
             pending_handshakes: self.context.pending.count()
                 + self.context.pending_forwarded.count(),
             inbound_connections: self.context.connections.count(),
+            bridges: self.context.bridges.as_ref().map(|hub| hub.count()),
             peers: self.context.peers.statuses(),
         }
     }

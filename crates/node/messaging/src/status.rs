@@ -16,6 +16,8 @@ pub struct Status {
     pub pending_handshakes: usize,
     /// The number of inbound connections from authenticated peers.
     pub inbound_connections: usize,
+    /// The number of connected firewall bridges, or `None` if the node is not behind a firewall.
+    pub bridges: Option<usize>,
     /// The status of each peer that this node sends to or has received from, sorted by legal name.
     pub peers: Vec<PeerStatus>,
 }

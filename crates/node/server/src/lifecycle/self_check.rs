@@ -32,6 +32,9 @@ const PEERS_WARNING: &str = "peers-unreachable";
 const PEERS_REMEDY: &str = "Check the network path with `quorate node ping`, and contact their \
     operators. The flows continue by themselves.";
 
+const NO_BRIDGE: &str = "no firewall bridge is connected, so peers and notaries are unreachable; \
+    start the bridge, or see its log and its /readyz";
+
 /// The names of the health checks.
 pub(super) const CHECKS: [&str; 5] = [VAULT, P2P_ADDRESS, NOTARY, NOTARY_KIND, NETWORK_MAP];
 
@@ -220,7 +223,11 @@ impl SelfChecks {
             let is_settled = addresses.iter().any(|it| it.was_reached)
                 || failing_since.is_some_and(|since| since.elapsed() >= BALANCER_DELAY);
             reach.report_inbound(works, is_due && is_settled && !works && !has_peers);
-            self.set(P2P_ADDRESS, is_due.then(|| address_failure(&causes)));
+            let describe = || match messaging.status().bridges {
+                Some(0) => NO_BRIDGE.to_owned(),
+                _ => address_failure(&causes),
+            };
+            self.set(P2P_ADDRESS, is_due.then(describe));
         }
     }
 }

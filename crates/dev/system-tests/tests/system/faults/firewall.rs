@@ -301,7 +301,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 #[ignore = "full tier: waits for missed heartbeats"]
 async fn hung_bridge_or_float_fails_over() -> Result<()> {
     let _machine = machine::shared();
-    let (_keys, network, mut firewalls) = start_network(Engine::Sqlite).await?;
+    let (_keys, mut network, mut firewalls) = start_network(Engine::Sqlite).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut settled = vec![a.pay(0, 100).await?];
     let rounds: &[&[&str]] =
@@ -323,6 +323,13 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
         }
     }
     audit(&network, &[(&a, &settled)]).await?;
+
+    firewalls.retain(|process| !process.label.starts_with("bridge-"));
+    within(TIMEOUT, "health names the missing bridge", async || {
+        let (_, health) = network.node("PartyB").get("/healthz").await?;
+        ensure_contains(&health, &["no firewall bridge is connected"])
+    })
+    .await?;
     firewalls.clear();
     network.finish().await
 }
