@@ -339,7 +339,12 @@ impl LinkHandler for FloatLink {
 }
 
 impl ControlHandler for FloatLink {
-    fn set_services(&self, _services: Vec<Service>) {
-        tracing::warn!("ignoring a float's announcement of identities, which only nodes may send");
+    fn set_services(&self, services: Vec<Service>) {
+        // Every link starts with an announcement, which is empty for a float.
+        if !services.is_empty() {
+            tracing::warn!(
+                "ignoring a float's announcement of identities, which only nodes may send"
+            );
+        }
     }
 }

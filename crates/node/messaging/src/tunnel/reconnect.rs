@@ -21,6 +21,7 @@ use super::control::{Control, ControlHandler};
 use super::frame::{Greeting, OpenRequest, Purpose, SessionId, read_frame, write_frame};
 use super::{SPARE_CONNECTIONS, STEP_TIMEOUT};
 use crate::broker::Route;
+use crate::transport::accept::with_readable_reason;
 use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
 
 /// Maximum number of open connections, including idle ones, from a bridge to one float or node.
@@ -81,7 +82,8 @@ impl TlsEndpoint {
         let config =
             self.party.client_config(expected.map(std::slice::from_ref), self.clock.clone());
         let sni = server_name(expected.unwrap_or(self.party.identity().name()));
-        let tls = TlsConnector::from(config).connect(sni, stream).await?;
+        let tls = TlsConnector::from(config).connect(sni, stream).await;
+        let tls = tls.map_err(with_readable_reason)?;
         // Check the name again, independently of the TLS verifier.
         let found = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
             .map_err(io::Error::other)?;
