@@ -270,8 +270,10 @@ impl Membership {
         let Some(own) = self.own_reach() else { return };
         let live = members.iter().filter(|it| !it.expires_in.is_zero() && !self.is_own(&it.lease));
         let profiles = Vec::from_iter(live.filter_map(|member| Profile::of(&member.lease)));
-        let for_another = profiles.iter().any(|it| it.has_inbound_worked);
-        if self.reach.has_inbound_worked(for_another) && !self.profile.has_inbound_worked {
+        if profiles.iter().any(|it| it.has_inbound_worked) {
+            self.reach.record_inbound_worked();
+        }
+        if self.reach.has_inbound_worked() && !self.profile.has_inbound_worked {
             self.profile.has_inbound_worked = true;
             self.candidate.set_profile(self.profile.encode());
         }

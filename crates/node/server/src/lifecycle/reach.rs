@@ -106,10 +106,14 @@ impl ReachMonitor {
         });
     }
 
-    /// Returns whether an advertised address has worked for this instance or, if `for_another` is
-    /// or ever was true, for another one. A restarted instance thus keeps that knowledge.
-    pub(super) fn has_inbound_worked(&self, for_another: bool) -> bool {
-        self.inbound.send_modify(|inbound| inbound.has_worked |= for_another);
+    /// Records that an advertised address has worked for another instance. A restarted instance
+    /// thus keeps that knowledge.
+    pub(super) fn record_inbound_worked(&self) {
+        self.inbound.send_modify(|inbound| inbound.has_worked = true);
+    }
+
+    /// Returns whether an advertised address has ever worked for an instance of this node.
+    pub(super) fn has_inbound_worked(&self) -> bool {
         self.inbound.borrow().has_worked
     }
 
