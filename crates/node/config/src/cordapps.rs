@@ -59,7 +59,10 @@ fn grants(section: &Section<'_>) -> Grants {
     let apps = |key| {
         let names = BTreeSet::from_iter(section.texts(key));
         for name in &names {
-            if name.is_empty() || name == PLATFORM_APP || name.contains(['.', '*']) {
+            // A Boolean is an easy mistake next to `signTearOffs`.
+            if ["", "true", "false", PLATFORM_APP].contains(&name.as_str())
+                || name.contains(['.', '*'])
+            {
                 let reason = format!("'{name}' cannot be granted; list applications, as in [cash]");
                 section.report_problem(key, reason);
             }

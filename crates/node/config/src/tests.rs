@@ -139,6 +139,7 @@ fn grants_and_signers_name_applications() {
     for (key, value, reason) in [
         ("cordapps.grants.deeds.read", "[cash.Cash]", "cannot be granted"),
         ("cordapps.grants.deeds.sign", "[quorate]", "cannot be granted"),
+        ("cordapps.grants.deeds.sign", "true", "cannot be granted"),
         ("cordapps.signers.Deeds", "[]", "no package can have this name"),
     ] {
         assert_rejected(&format!("{key} = {value}"), key, reason);

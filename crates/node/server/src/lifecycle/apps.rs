@@ -127,9 +127,17 @@ impl AppWatcher {
             Err(NodeError::Commit(CommitError::Rejected(_))) => {}
             polled => polled?,
         }
-        for name in configuration.app_settings.keys() {
+        let warn_unless_installed = |key: String, name: &String| {
             if running.names.iter().all(|(app, _)| app != name) {
-                tracing::warn!("apps.{name} is set, but no application '{name}' is installed");
+                tracing::warn!("{key} is set, but no application '{name}' is installed");
+            }
+        };
+        for name in configuration.app_settings.keys() {
+            warn_unless_installed(format!("apps.{name}"), name);
+        }
+        for (name, grants) in &configuration.cordapps.grants {
+            for app in grants.read.union(&grants.sign).chain([name]) {
+                warn_unless_installed(format!("cordapps.grants.{name}"), app);
             }
         }
         Ok(watcher)
