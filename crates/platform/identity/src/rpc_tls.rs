@@ -56,7 +56,10 @@ pub enum RpcTlsError {
         expected: &'static str,
     },
     /// The private key is unsupported or does not match the certificate.
-    #[error("the private key is unsupported or does not match the certificate")]
+    #[error(
+        "the private key is unsupported or does not match the certificate, or the certificate is \
+         not of X.509 version 3"
+    )]
     Key(#[source] rustls::Error),
     /// The RPC client's PEM file of trusted certificates contains too many certificates.
     #[error(

@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
+use rustls::AlertDescription as Alert;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -22,7 +23,7 @@ impl Options {
         for address in &self.addresses {
             reasons.push(format!("{address}: {}", diagnose(self, address).await?));
         }
-        Some(format!("{}; use the node's rpcSettings.address", reasons.join("; ")))
+        Some(reasons.join("; "))
     }
 }
 
@@ -38,15 +39,36 @@ async fn diagnose(options: &Options, address: &str) -> Option<String> {
             }
             Ok(_) => return None,
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                return Some(format!(
-                    "the TLS handshake failed: {error}; the port or the TLS settings are wrong"
-                ));
+                let remedy = handshake_remedy(&error);
+                return Some(format!("the TLS handshake failed: {error}; {remedy}"));
             }
             Err(_) => continue,
         };
-        return Some(reason.to_owned());
+        return Some(format!("{reason}; use the node's rpcSettings.address"));
     }
     None
+}
+
+/// Returns the likely remedy for a failed TLS handshake.
+fn handshake_remedy(error: &io::Error) -> &'static str {
+    let alert = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(alert)) => Some(alert),
+        _ => None,
+    };
+    match alert {
+        Some(Alert::CertificateRequired) => {
+            "the port requires a client certificate (--tls-cert and --tls-key in quorate shell), \
+             or it is not the node's rpcSettings.address"
+        }
+        Some(Alert::CertificateUnknown | Alert::UnknownCA | Alert::UnsupportedCertificate) => {
+            "the client certificate must allow clientAuth, and be issued by a CA in the node's \
+             rpcSettings.ssl.clientCaPath"
+        }
+        Some(Alert::DecodeError) => {
+            "if a proxy sends the PROXY protocol, add it to the node's rpcSettings.trustedProxies"
+        }
+        _ => "the port or the TLS settings are wrong; use the node's rpcSettings.address",
+    }
 }
 
 /// Sends `request` on a new connection, and returns the first bytes of the response.

@@ -106,6 +106,12 @@ async fn client_certificates_are_validated_and_have_their_own_limits() {
         let rejected = client(instance, identity, "secret");
         until("the connection fails", async || has_failed_to_connect(&rejected)).await;
     }
+    let mut anonymous = options(&[required.rpc], "ops");
+    let trust = server.certificates_pem();
+    let config = rpc_client_config(trust.as_bytes(), &[], Arc::new(|| NOW)).unwrap();
+    anonymous.tls = Some(Tls { config, server_name: None });
+    let remedy = anonymous.diagnose_addresses().await.unwrap();
+    assert!(remedy.contains("requires a client certificate"), "{remedy}");
     // A fourth guess without a certificate would be throttled.
     for identity in [None, None, None, Some(&trusted)] {
         let error = client(&optional, identity, "guess").connected().await.unwrap_err();
