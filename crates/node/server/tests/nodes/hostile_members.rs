@@ -39,7 +39,6 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
         "INSERT INTO attachments (id, uploader, stored_at, bytes)
              SELECT id, 'flow', 0, content FROM ({rows}) r"
     );
-    world.sql("Attacker", &attachments).await;
     let plant = format!(
         "{attachments};
          INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
@@ -73,13 +72,19 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     let with_parents = parents.fold(small.clone(), TransactionBuilder::add_reference);
     let in_backchain = signed(with_attachments(12));
     let child = small.clone().add_reference(StateRef::new(in_backchain.id(), 0));
+    // The attacker records its history before it has the attachments, so it need not deposit them.
+    let transaction = unsigned(small.clone());
+    let offer =
+        json!({ "peer": name("Victim"), "history": [in_backchain], "transaction": transaction });
+    run_err(&client, "test.Offer", offer).await;
+    world.sql("Attacker", &attachments).await;
     for (transaction, reason) in [
         (unsigned(with_parents.clone()), "lacks the signatures"),
         (signed(with_parents), "too large to send or verify"),
         (signed(with_attachments(2)), "including its attachments"),
         (signed(child), "attachments and those of its backchain"),
     ] {
-        let offer = json!({ "peer": name("Victim"), "history": [in_backchain], "transaction": transaction });
+        let offer = json!({ "peer": name("Victim"), "history": [], "transaction": transaction });
         let sessions = (0..4).map(|_| run_err(&client, "test.Offer", offer.clone()));
         for error in futures::future::join_all(sessions).await {
             assert_contains(&error, reason);
