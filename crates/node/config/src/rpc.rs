@@ -115,7 +115,7 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
             section.report_problem(
                 "ssl",
                 "useSsl = true requires either ssl { keyStorePath = …, keyStorePassword = … } or \
-                 ssl { certificatePath = …, keyPath = … }",
+                 ssl { certificatePath = …, keyPath = … }, but not both",
             );
             None
         }

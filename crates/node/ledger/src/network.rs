@@ -47,7 +47,9 @@ pub struct NetworkHostAndPort {
 
 /// The error returned for an invalid `host:port` address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not a network address: {text:?}; expected host:port, as in node.example.com:10002")]
+#[error(
+    "not a network address: {text:?}; expected host:port, as in node.example.com:10002 or [::1]:10002"
+)]
 pub struct AddressError {
     text: String,
 }

@@ -159,7 +159,7 @@ pub enum NotarisationPayload {
         /// The transaction, with all required signatures except the notary's.
         tx: SignedTransaction,
         /// The salts of the transactions that produced the reference states, in the order of their
-        /// IDs. They prove that the requester has those transactions.
+        /// IDs. The requester need not send a stored transaction whose salt it knows.
         reference_salts: Vec<[u8; 32]>,
     },
     /// Asks either kind of notary never to commit a transaction. The response is

@@ -368,8 +368,8 @@ async fn run_contracts<H: Host>(
     Err(rejection.into())
 }
 
-/// Returns whether a contract sees an attachment or another application's state. A peer can name
-/// stored ones that it does not have, and a package could return them in its error.
+/// Returns whether a contract sees an attachment or another application's state. A package could
+/// return them in its error, and so pass them to its own flow on the peer.
 fn has_foreign_data(tx: &LedgerTransaction) -> bool {
     let used = tx.inputs().iter().chain(tx.references()).map(|it| &it.state);
     let apps = BTreeSet::from_iter(used.chain(tx.outputs()).map(|it| app_of(&it.contract.name)));
