@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::{Args, FromArgMatches as _};
 use quorate_node::control::SELF_CHECK_TIMEOUT;
+use quorate_rpc::control::CONTROL_SOCKET;
 use rustix::process::{Pid, Signal, kill_process};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -55,7 +56,8 @@ pub(crate) struct Arguments {
     /// Number of consecutive failed health checks after which the node is restarted
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     failures: u32,
-    /// Timeout for the node to start, including migrations and resuming flows, in seconds
+    /// Timeout for the node to start, including migrations and resuming flows, or to stop by itself,
+    /// in seconds
     #[arg(long, value_name = "SECONDS", default_value = "300", value_parser = parse_seconds)]
     start_timeout: Duration,
     /// Timeout for the node to stop after SIGTERM before it is killed, in seconds
@@ -145,7 +147,16 @@ fn base_directory_from_command(parser: clap::Command, command: &[String]) -> Res
 }
 
 /// A health check in progress.
-type PendingCheck = std::pin::Pin<Box<dyn Future<Output = NodeHealth> + Send>>;
+type PendingCheck = std::pin::Pin<Box<dyn Future<Output = Event> + Send>>;
+
+async fn check_health(base: PathBuf, timeout: Duration) -> Event {
+    match NodeHealth::check(&base, timeout).await {
+        NodeHealth::Failed(reason) if !base.join(CONTROL_SOCKET).exists() => {
+            Event::SocketMissing(reason)
+        }
+        health => Event::HealthChecked(health),
+    }
+}
 
 /// Feeds events to the [`Supervisor`] and performs its actions until it finishes. Cancelling this
 /// future leaves the node process running.
@@ -171,9 +182,9 @@ async fn supervise(
                 check = None;
                 Event::Exited(child_exit(status?))
             }
-            health = or_pending(check.as_mut()) => {
+            event = or_pending(check.as_mut()) => {
                 check = None;
-                Event::HealthChecked(health)
+                event
             }
             () = or_pending(wakes_at.map(|at| sleep_until(at.into()))) => Event::Timer,
             _ = terminate.recv() => Event::Stop,
@@ -198,12 +209,8 @@ async fn supervise(
                         }
                     },
                     Action::Check => {
-                        let base = base.to_owned();
-                        let check_timeout = arguments.check_timeout;
-                        check =
-                            Some(Box::pin(
-                                async move { NodeHealth::check(&base, check_timeout).await },
-                            ));
+                        let timeout = arguments.check_timeout;
+                        check = Some(Box::pin(check_health(base.to_owned(), timeout)));
                     }
                     Action::Terminate => send_signal(child.as_ref(), Signal::TERM),
                     Action::Kill => send_signal(child.as_ref(), Signal::KILL),

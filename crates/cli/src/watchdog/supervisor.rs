@@ -58,6 +58,9 @@ pub(super) enum Event {
     /// The deadline returned by [`Supervisor::next_deadline`] was reached.
     Timer,
     HealthChecked(NodeHealth),
+    /// A health check failed for this reason, and the control socket does not exist. A node removes
+    /// it when it begins to stop.
+    SocketMissing(String),
     Exited(ChildExit),
     /// The watchdog received a signal to stop.
     Stop,
@@ -67,8 +70,8 @@ pub(super) enum Event {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     Start,
-    /// Check the node's health and report it as [`Event::HealthChecked`], unless the node exits
-    /// first.
+    /// Check the node's health and report [`Event::HealthChecked`] or [`Event::SocketMissing`],
+    /// unless the node exits first.
     Check,
     /// Send SIGTERM to the supervised node process.
     Terminate,
@@ -157,6 +160,7 @@ impl Supervisor {
         match event {
             Event::Timer => self.on_timer(now),
             Event::HealthChecked(health) => self.on_health_checked(now, health),
+            Event::SocketMissing(reason) => self.on_socket_missing(now, reason),
             Event::Exited(exit) => self.on_exit(now, exit),
             Event::Stop => self.on_stop(now),
         }
@@ -220,8 +224,7 @@ impl Supervisor {
                 )
             }
             NodeHealth::Failed(reason) => {
-                // Failed checks do not count during startup, when the child may be migrating or
-                // connecting.
+                // Failed checks do not count while the child starts or stops.
                 let since = running.transitioning_since;
                 if since.is_some_and(|since| now.saturating_sub(since) < limits.start_timeout) {
                     return Vec::new();
@@ -241,6 +244,20 @@ impl Supervisor {
             Action::Log(format!("the node is unhealthy; stopping it: {reason}")),
             Action::Terminate,
         ]
+    }
+
+    /// Gives the node time to exit. Stopping it now would turn an operator's stop into a restart.
+    fn on_socket_missing(&mut self, now: Duration, reason: String) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if let State::Running(running) = &mut self.state
+            && running.transitioning_since.is_none()
+        {
+            running.transitioning_since = Some(now);
+            let timeout = self.limits.start_timeout;
+            actions.push(Action::Log(format!("the node is stopping; waiting up to {timeout:?}")));
+        }
+        actions.extend(self.on_health_checked(now, NodeHealth::Failed(reason)));
+        actions
     }
 
     fn on_exit(&mut self, now: Duration, exit: ChildExit) -> Vec<Action> {

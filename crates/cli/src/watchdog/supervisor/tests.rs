@@ -153,6 +153,21 @@ fn activating_standby_gets_start_timeout() {
 }
 
 #[test]
+fn node_without_its_socket_is_restarted_only_after_the_start_timeout() {
+    let mut harness = Harness::running();
+    let started_at = harness.now;
+    let final_actions = loop {
+        assert_eq!(harness.fire_timer(), [Action::Check]);
+        let actions = harness.handle(Event::SocketMissing("no response".to_owned()));
+        if !actions.is_empty() {
+            break actions;
+        }
+    };
+    assert_eq!(final_actions, [Action::Terminate]);
+    assert!(harness.now - started_at >= limits().start_timeout);
+}
+
+#[test]
 fn blocked_standby_is_not_restarted() {
     let mut harness = Harness::running();
     let started_at = harness.now;
@@ -221,6 +236,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         1 => Just(Event::HealthChecked(NodeHealth::Healthy)),
         1 => Just(Event::HealthChecked(NodeHealth::Transitioning)),
         1 => Just(Event::HealthChecked(NodeHealth::Blocked("why".to_owned()))),
+        1 => Just(Event::SocketMissing("why".to_owned())),
         2 => Just(Event::HealthChecked(NodeHealth::Failed("why".to_owned()))),
         2 => (0_u8..80).prop_map(|code| Event::Exited(ChildExit::Code(code))),
         1 => Just(Event::Exited(ChildExit::Signal(9))),

@@ -125,6 +125,22 @@ fn node_stopped_by_operator_is_not_restarted() {
 }
 
 #[test]
+fn node_that_stops_slowly_is_not_restarted() {
+    let base = BaseDirectory::new("");
+    // The child outlives the node's control socket by many checks.
+    let script = r#"trap 'kill $!' TERM; "$0" node -b "$1" & echo $! >"$1/pid"; wait; sleep 3"#;
+    let directory = base.path().to_str().unwrap();
+    let command = ["-b", directory, "--", "sh", "-c", script, crate::binary(), directory];
+    let arguments = [&["watchdog"], &FAST_WATCHDOG_ARGS[..], &command].concat();
+    let mut watchdog = Process::start(&arguments, &[]);
+    let child = wait_until_healthy(&watchdog, &base, 1);
+    let node = std::fs::read_to_string(base.path().join("pid")).unwrap();
+    processes::send_signal(node.trim().parse().unwrap(), Signal::TERM);
+    watchdog.expect_exit(0);
+    assert_eq!(child_pids(&watchdog), [child]);
+}
+
+#[test]
 fn watchdog_gives_up_after_max_restarts() {
     let mut watchdog = watch_script("--max-restarts=3", "exit 5");
     let output = watchdog.expect_exit(69);
