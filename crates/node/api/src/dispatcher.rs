@@ -23,7 +23,7 @@ use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 
 use super::access::{Authenticator, Caller, Connection, LocalConnection};
-use super::audit_limit;
+use super::audit_limit::{self, AdminCallLimit};
 use super::oidc::{Oidc, bearer_token};
 use super::shares::{Permit, Shares};
 use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
@@ -98,6 +98,7 @@ pub struct RpcDispatcher {
     pub(crate) oidc: Option<Arc<Oidc>>,
     call_permits: Shares,
     wait_permits: Shares,
+    admin_calls: AdminCallLimit,
     pub(crate) legal_name: X500Name,
     pub(crate) release: String,
     traces: Traces,
@@ -113,6 +114,7 @@ impl RpcDispatcher {
             oidc: options.oidc,
             call_permits: Shares::new(MAX_CONCURRENT_CALLS),
             wait_permits: Shares::new(MAX_CONCURRENT_WAITS),
+            admin_calls: AdminCallLimit::default(),
             legal_name: options.legal_name,
             release: options.release,
             traces: options.traces,
@@ -256,26 +258,32 @@ impl RpcDispatcher {
             }
             let _permit = self.admit_call(caller, C::METHOD, request.wait())?;
             request.validate()?;
+            audit.may_have_effect = true;
             self.execute(caller, request).await
         }
         .await;
-        audit.had_no_effect = outcome.as_ref().is_ok_and(|response| is_false(response));
+        audit.may_have_effect &= !outcome.as_ref().is_ok_and(C::had_no_effect);
         audit.finish(outcome.as_ref().err());
         outcome
     }
 
-    /// Takes the concurrency permit that a call needs. `wait` is set for a long poll.
+    /// Applies the user's limits to a call, and takes the concurrency permit that it needs. `wait`
+    /// is set for a long poll.
     fn admit_call(
         &self,
         caller: &Caller,
         method: Method,
         wait: Option<Duration>,
     ) -> RpcResult<Option<Permit>> {
-        match wait {
-            _ if method.spec().always_available => Ok(None),
-            Some(_) => self.admit(caller, &self.wait_permits).map(Some),
-            None => self.admit(caller, &self.call_permits).map(Some),
+        if method.spec().always_available {
+            return Ok(None);
         }
+        let permits = if wait.is_some() { &self.wait_permits } else { &self.call_permits };
+        let permit = self.admit(caller, permits)?;
+        if method.spec().administrative && caller.interface != SOCKET_INTERFACE {
+            self.admin_calls.admit(&caller.user)?;
+        }
+        Ok(Some(permit))
     }
 
     /// Executes a request that has already passed the permission and concurrency checks.
@@ -471,7 +479,8 @@ struct AuditLine<'a> {
     subject: Option<String>,
     started_at: i64,
     outcome: &'static str,
-    had_no_effect: bool,
+    /// Whether the call has begun to run, and its response has not shown that it changed nothing.
+    may_have_effect: bool,
 }
 
 impl<'a> AuditLine<'a> {
@@ -489,7 +498,7 @@ impl<'a> AuditLine<'a> {
             subject,
             started_at,
             outcome: INTERRUPTED,
-            had_no_effect: false,
+            may_have_effect: false,
         }
     }
 
@@ -504,7 +513,9 @@ impl Drop for AuditLine<'_> {
         let subject = self.subject.as_deref().map(sanitise_for_log);
         // Watchdogs and probes poll the control socket, which would fill the audit log.
         if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
-            log_outcome(caller, method.name(), subject.as_deref(), outcome, self.had_no_effect);
+            // The outcome cannot decide this, because even `NOT_READY` can follow an effect.
+            let must_record = method.spec().administrative && self.may_have_effect;
+            log_outcome(caller, method.name(), subject.as_deref(), outcome, must_record);
         }
         let Some(trace) = &caller.trace else {
             return;
@@ -572,12 +583,13 @@ pub(crate) fn log_call(
     log_outcome(caller, method, subject, outcome_of(error), false);
 }
 
+/// Writes a call to the audit log. Without `must_record`, similar calls are only counted.
 fn log_outcome(
     caller: &Caller,
     method: &'static str,
     subject: Option<&str>,
     outcome: &str,
-    had_no_effect: bool,
+    must_record: bool,
 ) {
     let user = sanitise_for_log(&caller.user);
     let subject = subject.unwrap_or_default();
@@ -586,27 +598,13 @@ fn log_outcome(
         [SUCCEEDED, INTERRUPTED, ErrorCode::TimedOut.as_str(), ErrorCode::Internal.as_str()]
             .contains(&outcome);
     let action = if may_have_run { method } else { "refused" };
-    let may_have_changed = may_have_run && !had_no_effect && is_always_audited(method);
-    if caller.interface == SOCKET_INTERFACE || may_have_changed {
+    if caller.interface == SOCKET_INTERFACE || must_record {
         tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, "RPC");
     } else if let Some(count) = audit_limit::admit(&user, action, outcome) {
         tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, count, "RPC");
     } else {
         tracing::info!(%user, %origin, method, subject, outcome, "RPC");
     }
-}
-
-/// A method that changes the node and returns a Boolean returns `false` if it had nothing to do.
-fn is_false(response: &dyn std::any::Any) -> bool {
-    response.downcast_ref() == Some(&false)
-}
-
-/// Returns whether a method changes the node. This omits the two that any user who starts flows can
-/// repeat without an effect. The flow driver records each flow that does start.
-fn is_always_audited(method: &str) -> bool {
-    method.parse::<Method>().is_ok_and(|method| {
-        !method.spec().read_only && !matches!(method, Method::StartFlow | Method::RemoveClientId)
-    })
 }
 
 /// Removes control characters from client-supplied text and truncates it for logging.

@@ -72,6 +72,8 @@ methods! {
             "startFlowWithClientId", "startFlowDynamicWithClientId",
         ],
         idempotent: false,
+        // The flow driver records each flow that starts.
+        administrative: false,
     }
 
     /// Returns the status of a running or finished flow, after waiting for it to finish. Returns
@@ -121,6 +123,7 @@ methods! {
         grpc: { RemoveClientId(ClientIdRequest { client_id }) -> BoolReply },
         policy: custom,
         usage: "clientId: <id>",
+        administrative: false,
     }
 
     /// Like `removeClientId`, but the client id may belong to any user, or to a flow that was lost
@@ -543,6 +546,8 @@ methods! {
         usage: "file: <path>",
         aliases: &["uploadAttachmentWithMetadata"],
         http_status: 201,
+        // The attachment is stored with its uploader and the time.
+        administrative: false,
     }
 
     /// Returns whether the node has the attachment with this id.

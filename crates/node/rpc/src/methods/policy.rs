@@ -59,8 +59,16 @@ pub trait Call: Signature {
     }
 
     /// Returns what the RPC call acts on, such as a flow id, for the log line and the trace span.
+    /// For a method that changes the node, the default is [`Self::audit_parameters`].
     fn log_subject(&self) -> Option<String> {
-        None
+        let is_change = !Self::METHOD.spec().read_only;
+        is_change.then(|| self.audit_parameters()).filter(|text| !text.is_empty())
+    }
+
+    /// Returns whether the response shows that the call has changed nothing, so that the audit log
+    /// need not record it.
+    fn had_no_effect(_response: &Self::Response) -> bool {
+        false
     }
 
     /// Returns the parameters for the audit record: by default, all arguments in shell syntax,
@@ -209,6 +217,10 @@ impl Call for RemoveClientId {
 }
 
 impl Call for RemoveClientIdAsAdmin {
+    fn had_no_effect(changed: &bool) -> bool {
+        !changed
+    }
+
     fn log_subject(&self) -> Option<String> {
         let id = &self.client_id;
         Some(
@@ -220,24 +232,40 @@ impl Call for RemoveClientIdAsAdmin {
 }
 
 impl Call for KillFlow {
+    fn had_no_effect(changed: &bool) -> bool {
+        !changed
+    }
+
     fn log_subject(&self) -> Option<String> {
         Some(self.flow_id.to_string())
     }
 }
 
 impl Call for ForceKillFlow {
+    fn had_no_effect(changed: &bool) -> bool {
+        !changed
+    }
+
     fn log_subject(&self) -> Option<String> {
         Some(self.flow_id.to_string())
     }
 }
 
 impl Call for PauseFlow {
+    fn had_no_effect(changed: &bool) -> bool {
+        !changed
+    }
+
     fn log_subject(&self) -> Option<String> {
         Some(self.flow_id.to_string())
     }
 }
 
 impl Call for RetryFlow {
+    fn had_no_effect(changed: &bool) -> bool {
+        !changed
+    }
+
     fn log_subject(&self) -> Option<String> {
         Some(self.flow_id.to_string())
     }

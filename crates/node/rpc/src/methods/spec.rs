@@ -60,6 +60,10 @@ pub struct MethodSpec {
     pub idempotent: bool,
     /// Whether the RPC method is served even if the node instance is not ready or is overloaded.
     pub always_available: bool,
+    /// Whether the method changes the node, and is not one that applications call for each
+    /// transaction. The audit log records every such call that may have had an effect, so a user's
+    /// rate of them is limited. The default is `true` unless the method is read-only.
+    pub administrative: bool,
     /// Whether only the control socket serves the method. No permission grants it, and it is absent
     /// from gRPC, the web port, the OpenAPI document and the shell.
     pub local_only: bool,
@@ -86,6 +90,7 @@ impl MethodSpec {
             admin_only: false,
             idempotent: true,
             always_available: false,
+            administrative: !read_only,
             local_only: false,
         }
     }

@@ -231,7 +231,11 @@ async fn clients_cannot_flood_or_disable_the_audit_log() {
     for _ in 0..20 {
         admin.set_flows_draining_mode(false).await.unwrap();
     }
-    assert_eq!(log.take().iter().filter(|line| line.contains("setFlowsDraining")).count(), 20);
+    assert_eq!(log.take().iter().filter(|line| line.contains("enabled: false")).count(), 20);
+    for _ in 0..60 {
+        admin.upload_attachment(b"invoice").await.unwrap();
+    }
+    assert!(log.take().len() < 45);
     let finished = admin.start_flow("test.Nap", json!({ "millis": 1 })).await.unwrap();
     finished.result(TIMEOUT).await.unwrap();
     for _ in 0..30 {

@@ -41,6 +41,33 @@ async fn guesses_from_the_same_address_do_not_lock_a_user_out() {
 }
 
 #[tokio::test]
+async fn administrative_calls_of_a_user_are_limited() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let request = |line: &str, body: &str| {
+        let credentials = STANDARD.encode("ops:secret");
+        format!(
+            "{line} HTTP/1.1\r\nHost: node\r\nAuthorization: Basic {credentials}\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )
+    };
+    let mut changes = 0;
+    loop {
+        let body = format!(r#"{{"enabled":{}}}"#, changes % 2 == 0);
+        match send(&instance, request("PUT /api/v1/draining", &body).as_bytes()).await.0 {
+            204 if changes < 3000 => changes += 1,
+            status => break assert_eq!(status, 503),
+        }
+    }
+    assert!(changes >= 1000, "{changes}");
+
+    // The limit does not affect the calls of an application.
+    let client = super::connect(&[instance.rpc], "ops").await;
+    client.upload_attachment(b"invoice").await.unwrap();
+    client.node_info().await.unwrap();
+}
+
+#[tokio::test]
 async fn user_cannot_take_all_connections() {
     let mut listen = ListenOptions::new("127.0.0.1:0", None);
     listen.max_connections = 8;
