@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::net;
 use crate::tasks::{Tasks, lock};
+use crate::telemetry::LogLimiter;
 
 /// The number of connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
@@ -197,7 +198,7 @@ struct Occupied<T> {
     next_id: u64,
     /// Each connection's state and eviction signal, oldest first.
     by_id: BTreeMap<u64, (T, CancellationToken)>,
-    warned_at: Option<std::time::Instant>,
+    warnings: LogLimiter,
 }
 
 /// A permit for one open connection under the connection limit [`Slots`]. Dropping it releases it.
@@ -216,7 +217,8 @@ pub struct Evicted;
 impl<T> Slots<T> {
     /// Creates a connection limit of `limit` slots. A `limit` of 0 is treated as 1.
     pub fn new(limit: usize) -> Self {
-        let occupied = Occupied { next_id: 0, by_id: BTreeMap::new(), warned_at: None };
+        let warnings = LogLimiter::new(1, EVICTION_WARNING_INTERVAL);
+        let occupied = Occupied { next_id: 0, by_id: BTreeMap::new(), warnings };
         Self { limit: limit.max(1), occupied: Arc::new(Mutex::new(occupied)) }
     }
 
@@ -284,26 +286,16 @@ impl Slots {
             index
         });
         if let Some((client, connections)) = busiest
-            && lock(&self.occupied).is_warning_due()
+            && let Some(suppressed) = lock(&self.occupied).warnings.admit()
         {
             let limit = self.limit;
             tracing::warn!(
                 %client, connections, limit,
                 "a port has too many unauthenticated connections, and closes those of the client \
-                 with the most; block that client if it is flooding the port"
+                 with the most; block that client if it is flooding the port{suppressed}"
             );
         }
         slot
-    }
-}
-
-impl<T> Occupied<T> {
-    fn is_warning_due(&mut self) -> bool {
-        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= EVICTION_WARNING_INTERVAL);
-        if is_due {
-            self.warned_at = Some(std::time::Instant::now());
-        }
-        is_due
     }
 }
 

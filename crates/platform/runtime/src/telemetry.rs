@@ -17,6 +17,7 @@ mod audit_monitor;
 mod corda;
 mod fabric;
 mod filter;
+mod limiter;
 mod rolling_file;
 mod spec;
 
@@ -38,6 +39,7 @@ use crate::tasks::lock;
 use filter::LevelFilterLayer;
 
 pub use fabric::{FabricFormat, FormatError};
+pub use limiter::LogLimiter;
 pub use rolling_file::{RollingFile, reopen_files};
 pub use spec::{Level, LogSpec, SpecError};
 

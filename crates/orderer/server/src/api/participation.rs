@@ -27,10 +27,10 @@ use quorate_orderer_admin::admin_client::{
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Entropy;
 use quorate_runtime::go_json::{error_response, line_response};
+use quorate_runtime::telemetry::LogLimiter;
 
 use crate::config::ChannelParticipation;
 use crate::transport::https::{REQUEST_ID_HEADER, not_found, set_request_id};
-use crate::transport::rejection::LogLimiter;
 
 /// The channel operations behind the channel participation API.
 pub trait Participation: Send + Sync + 'static {
@@ -329,7 +329,7 @@ pub fn router(
         enabled: options.enabled,
         max_body_bytes: usize::try_from(options.max_request_body_size).unwrap_or(usize::MAX),
         participation,
-        rejected_forms: LogLimiter::new(),
+        rejected_forms: LogLimiter::default(),
         entropy,
     });
     Router::new().fallback(move |request: Request<Body>| {

@@ -12,6 +12,7 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
 use quorate_runtime::listener::Listener;
+use quorate_runtime::telemetry::LogLimiter;
 use quorate_runtime::{Entropy, Tasks, http};
 use rustls_pki_types::CertificateDer;
 use tokio::io::AsyncWriteExt as _;
@@ -20,7 +21,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::rejection::{LINGER_TIMEOUT, LogLimiter, linger};
+use super::rejection::{LINGER_TIMEOUT, linger};
 
 /// The timeout for a new connection's first byte, and separately for its TLS handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +72,7 @@ pub(crate) fn serve_tls(
 ) {
     let router = Arc::new(router);
     let address = listener.address();
-    let limiter = Arc::new(LogLimiter::new());
+    let limiter = Arc::new(LogLimiter::default());
     http::serve_with(listener, tasks, move |tcp| {
         let tls = tls.clone();
         let router = router.clone();

@@ -28,6 +28,7 @@ use quorate_orderer_admin::grpc::{MAX_FRAME_BYTES, ReadAheadStream};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::{self, Slots};
 use quorate_runtime::metrics::IntCounter;
+use quorate_runtime::telemetry::LogLimiter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -40,7 +41,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
-use super::rejection::{LogLimiter, linger};
+use super::rejection::linger;
 use crate::metrics::Grpc;
 
 /// The maximum number of open connections per listener.
@@ -176,7 +177,7 @@ impl Listener {
             accepted,
             force_close: force_close.clone(),
             connections: Arc::default(),
-            failed_handshakes: LogLimiter::new(),
+            failed_handshakes: LogLimiter::default(),
             opened: metrics.conn_opened.clone(),
             closed: metrics.conn_closed.clone(),
         });
