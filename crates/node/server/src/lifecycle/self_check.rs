@@ -76,14 +76,15 @@ impl SelfChecks {
                 address: HostAndPort { host: it.host().to_owned(), port: it.port() },
                 was_reached: false,
             });
-            let has_standbys = configuration.mutual_exclusion.enabled;
-            let poll = checks.clone().poll_addresses(
-                messaging.clone(),
-                addresses.collect(),
-                has_standbys,
-                prepared.reach.clone(),
-            );
+            let probe = AddressProbe {
+                messaging: messaging.clone(),
+                addresses: addresses.collect(),
+                has_standbys: configuration.mutual_exclusion.enabled,
+            };
+            let poll = checks.clone().poll_addresses(probe, prepared.reach.clone());
             checks.spawn(P2P_ADDRESS, poll, tasks);
+        } else if messaging.status().bridges.is_some() {
+            checks.spawn(P2P_ADDRESS, checks.clone().poll_bridges(messaging.clone()), tasks);
         }
         if let Some((notary, spent)) = configuration.notary.as_ref().zip(prepared.spent_states()) {
             let name = spent.notary.name().clone();
@@ -184,51 +185,86 @@ impl SelfChecks {
         }
     }
 
-    async fn poll_addresses(
-        self,
-        messaging: Messaging,
-        mut addresses: Vec<Advertised>,
-        has_standbys: bool,
-        reach: ReachMonitor,
-    ) {
-        let client = messaging.queries();
-        let mut failing_since: Option<Instant> = None;
+    async fn poll_addresses(self, mut probe: AddressProbe, reach: ReachMonitor) {
+        let mut failing = FailingSince::default();
         let mut started = Instant::now();
         loop {
             sleep(INTERVAL.saturating_sub(started.elapsed())).await;
             started = Instant::now();
-            let has_peers = messaging.status().inbound_connections > 0;
-            let mut probes = Vec::new();
-            for advertised in &addresses {
-                probes.push(client.probe_self(&advertised.address, INTERVAL));
-            }
-            let results = join_all(probes).await;
-            // A standby's port is closed, so one working address is enough.
-            let works = results.iter().any(Result::is_ok);
-            let may_be_standby = has_standbys && works;
-            let mut causes = Vec::new();
-            for (advertised, result) in addresses.iter_mut().zip(results) {
-                advertised.was_reached |= result.is_ok();
-                // Behind NAT without hairpinning, an address works only for peers.
-                let may_be_nat = has_peers && !advertised.was_reached;
-                if let Err(error) = result
-                    && (error.is_other_server() || !(may_be_standby || may_be_nat))
-                {
-                    causes.push(error_chain(&error));
-                }
-            }
-            failing_since = (!causes.is_empty()).then_some(failing_since.unwrap_or(started));
-            let is_due = failing_since.is_some_and(|since| since.elapsed() >= ADDRESS_GRACE);
+            let has_peers = probe.messaging.status().inbound_connections > 0;
+            let (works, causes) = probe.run(has_peers).await;
+            let failing_for = failing.update(!causes.is_empty(), started);
+            let is_due = failing_for >= ADDRESS_GRACE;
+            let is_settled = probe.has_ever_worked() || failing_for >= BALANCER_DELAY;
             // An overloaded instance can fail its own probes, but it keeps its peers' connections.
-            let is_settled = addresses.iter().any(|it| it.was_reached)
-                || failing_since.is_some_and(|since| since.elapsed() >= BALANCER_DELAY);
             reach.report_inbound(works, is_due && is_settled && !works && !has_peers);
-            let describe = || match messaging.status().bridges {
+            let describe = || match probe.messaging.status().bridges {
                 Some(0) => NO_BRIDGE.to_owned(),
                 _ => address_failure(&causes),
             };
             self.set(P2P_ADDRESS, is_due.then(describe));
         }
+    }
+
+    /// Checks what an instance knows without connecting to its own addresses.
+    async fn poll_bridges(self, messaging: Messaging) {
+        let mut failing = FailingSince::default();
+        loop {
+            sleep(PEERS_INTERVAL).await;
+            let has_no_bridge = messaging.status().bridges == Some(0);
+            let is_due = failing.update(has_no_bridge, Instant::now()) >= ADDRESS_GRACE;
+            self.set(P2P_ADDRESS, is_due.then(|| NO_BRIDGE.to_owned()));
+        }
+    }
+}
+
+/// The start of the current series of failed polls.
+#[derive(Default)]
+struct FailingSince(Option<Instant>);
+
+impl FailingSince {
+    /// Records a poll that began at `started`, and returns for how long all polls have failed.
+    fn update(&mut self, has_failed: bool, started: Instant) -> Duration {
+        self.0 = has_failed.then_some(self.0.unwrap_or(started));
+        self.0.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
+
+/// Connects to the node's own advertised addresses.
+struct AddressProbe {
+    messaging: Messaging,
+    addresses: Vec<Advertised>,
+    has_standbys: bool,
+}
+
+impl AddressProbe {
+    /// Returns whether any address works, and the failures that have no harmless explanation.
+    async fn run(&mut self, has_peers: bool) -> (bool, Vec<String>) {
+        let client = self.messaging.queries();
+        let mut probes = Vec::new();
+        for advertised in &self.addresses {
+            probes.push(client.probe_self(&advertised.address, INTERVAL));
+        }
+        let results = join_all(probes).await;
+        // A standby's port is closed, so one working address is enough.
+        let works = results.iter().any(Result::is_ok);
+        let may_be_standby = self.has_standbys && works;
+        let mut causes = Vec::new();
+        for (advertised, result) in self.addresses.iter_mut().zip(results) {
+            advertised.was_reached |= result.is_ok();
+            // Behind NAT without hairpinning, an address works only for peers.
+            let may_be_nat = has_peers && !advertised.was_reached;
+            if let Err(error) = result
+                && (error.is_other_server() || !(may_be_standby || may_be_nat))
+            {
+                causes.push(error_chain(&error));
+            }
+        }
+        (works, causes)
+    }
+
+    fn has_ever_worked(&self) -> bool {
+        self.addresses.iter().any(|it| it.was_reached)
     }
 }
 

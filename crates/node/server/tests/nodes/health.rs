@@ -3,6 +3,7 @@
 use quorate_node_config::Mode;
 use quorate_runtime::Clock;
 use quorate_testkit::assert_contains;
+use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::poll::until;
 
 use crate::copies::confirm_addresses;
@@ -44,6 +45,26 @@ async fn wrong_notary_kind_and_wrong_addresses_are_all_reported() {
     }
     // This field keeps the watchdog from restarting the node.
     assert!(node.socket.check_health().await.unwrap().report["failure"].is_string());
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_bridge_is_reported_without_address_checks() {
+    let settings = "enterpriseConfiguration.externalBridge = true, checkP2PAddresses = false";
+    let world = TestNetwork::new(vec![node_spec("PartyA").with(settings)]).await;
+    let node = world.start("PartyA").await;
+    wait_for_causes(&node, &["no firewall bridge is connected"]).await;
+    node.stop().await;
+}
+
+/// The runtime has one thread, because the capture sees only the events of its own thread.
+#[tokio::test]
+async fn grant_for_a_missing_application_causes_a_warning() {
+    let log = LogCapture::start(|event| event.target().starts_with("quorate_node"));
+    let spec = node_spec("PartyA").with("cordapps.grants.cash.read = [deds]");
+    let world = TestNetwork::new(vec![spec]).await;
+    let node = world.start("PartyA").await;
+    log.wait_for("cordapps.grants.cash is set, but no application 'deds' is installed").await;
     node.stop().await;
 }
 
