@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_flow::Delivery;
 use quorate_flow::standard::late_copy;
-use quorate_flow::{Delivery, HostError};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, TxId, canonical};
 use quorate_node_network::map::NetworkSnapshot;
@@ -18,12 +18,13 @@ use quorate_node_network::notary_queries::{Copies, FindCopies};
 use quorate_node_network::peer_queries::{PeerClient, QueryFailure, QueryRouter};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, CopyLevel, DatabaseIncarnation, Store, UnitOfWork, Writer};
+use quorate_storage::{CopyLevel, DatabaseIncarnation, Store, UnitOfWork, Writer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::forgeries::Forgeries;
+use crate::job_error::JobError;
 
 /// The setting with the job's state. Deleting it starts a repair.
 pub const SETTING: &str = "copyRepair";
@@ -36,16 +37,6 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The pause between two pages of a scan, which leaves the databases to payments.
 const PAGE_PAUSE: Duration = Duration::from_millis(100);
-
-#[derive(Debug, thiserror::Error)]
-enum RepairError {
-    #[error(transparent)]
-    Read(#[from] quorate_storage::Error),
-    #[error(transparent)]
-    Commit(#[from] CommitError),
-    #[error(transparent)]
-    Audit(#[from] HostError),
-}
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct State {
@@ -205,7 +196,7 @@ impl CopyRepair {
     }
 
     /// Polls the other workers, and advances a repair by one page. Returns the pause that follows.
-    async fn step(&self, all_responded_at: &mut Instant) -> Result<Duration, RepairError> {
+    async fn step(&self, all_responded_at: &mut Instant) -> Result<Duration, JobError> {
         let Some(notary) = OwnNotary::find(&self.network.borrow()) else {
             return Ok(POLL_INTERVAL);
         };
@@ -296,7 +287,7 @@ impl CopyRepair {
         notary: &Party,
         page: &[TxId],
         responses: &BTreeMap<X500Name, Copies>,
-    ) -> Result<Vec<Delivery>, RepairError> {
+    ) -> Result<Vec<Delivery>, JobError> {
         let own_levels = self.store.copy_levels(page).await?;
         let mut deliveries = Vec::new();
         // Mere ancestors are copied too. A member could otherwise build a backchain in steps, until

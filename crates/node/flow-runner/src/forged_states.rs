@@ -7,29 +7,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_flow::HostError;
 use quorate_ledger::TxId;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
 use tokio::time::sleep;
 
 use crate::forgeries::Forgeries;
+use crate::job_error::JobError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_SIZE: u32 = 500;
 
 /// The pause after each page, which leaves the database to payments.
 const PAGE_PAUSE: Duration = Duration::from_millis(100);
-
-#[derive(Debug, thiserror::Error)]
-enum MarkError {
-    #[error(transparent)]
-    Read(#[from] quorate_storage::Error),
-    #[error(transparent)]
-    Commit(#[from] CommitError),
-    #[error(transparent)]
-    Audit(#[from] HostError),
-}
 
 /// The job. After its first comparison, it is idle while no notary has retired.
 pub struct ForgedStates {
@@ -56,7 +46,7 @@ impl ForgedStates {
         }
     }
 
-    async fn compare(&self) -> Result<(), MarkError> {
+    async fn compare(&self) -> Result<(), JobError> {
         let mut page = self.forgeries.page(None, PAGE_SIZE).await?;
         while let Some(last) = page.last().copied() {
             self.mark(self.store.with_spendable_outputs(&page).await?, true).await?;

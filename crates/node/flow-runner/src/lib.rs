@@ -35,6 +35,7 @@ pub mod forgeries;
 pub mod host;
 pub mod http;
 pub mod in_flight;
+mod job_error;
 mod load_budget;
 pub mod metrics;
 pub mod monitor;
