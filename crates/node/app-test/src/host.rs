@@ -78,7 +78,7 @@ impl Host<'_> {
                 Reply::TxIds(ids)
             }
             // The kit keeps no distribution records, so a sender shows every stored parent.
-            HostRequest::Unshared { ids, .. } => Reply::TxIds(ids),
+            HostRequest::Unshown { ids, .. } => Reply::TxIds(ids),
             HostRequest::Transactions { ids, max_bytes } => {
                 Reply::Transactions(self.transactions(&ids, max_bytes))
             }

@@ -381,8 +381,8 @@ impl FlowHost {
                 let missing = ids.into_iter().filter(|id| !known.contains_key(id));
                 Ok(Reply::TxIds(missing.collect()))
             }
-            HostRequest::Unshared { peer, offered, ids } => {
-                Ok(Reply::TxIds(self.unshared(peer, offered, ids).await?))
+            HostRequest::Unshown { peer, offered, ids } => {
+                Ok(Reply::TxIds(self.unshown(peer, offered, ids).await?))
             }
             HostRequest::Transactions { ids, max_bytes } => {
                 let found = self.transactions_within(ids, max_bytes).await?;

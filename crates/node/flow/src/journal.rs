@@ -107,7 +107,7 @@ pub enum HostRequest {
     /// Finds the final transactions that a peer may lack: those that were not exchanged with it, and
     /// to which it is not [entitled](crate::standard::is_entitled). A host may return more, which
     /// costs a round trip. The reply is [`Reply::TxIds`].
-    Unshared {
+    Unshown {
         /// The peer that has named the transactions.
         peer: X500Name,
         /// Their descendant. If it was exchanged with the peer, so was its backchain.
@@ -229,7 +229,7 @@ impl HostRequest {
             Self::ChargeMember { .. } => "charge-member",
             Self::Verify { .. } => "verify",
             Self::MissingTransactions { .. } => "missing",
-            Self::Unshared { .. } => "unshared",
+            Self::Unshown { .. } => "unshown",
             Self::Transactions { .. } => "transactions",
             Self::Ancestors(_) => "ancestors",
             Self::Deposit { .. } => "deposit",
@@ -535,7 +535,7 @@ impl HostRequest {
                 }
             }
             Self::MissingTransactions { ids }
-            | Self::Unshared { ids, .. }
+            | Self::Unshown { ids, .. }
             | Self::Transactions { ids, .. } => fingerprint.texts(ids),
             Self::Ancestors(query) => fingerprint.texts(&query.ids),
             Self::Deposit { deposits, .. } => {

@@ -133,7 +133,7 @@ impl Host {
                 ids.retain(|id| !self.recorded.contains(id));
                 Reply::TxIds(ids)
             }
-            HostRequest::Unshared { ids, .. } => Reply::TxIds(ids),
+            HostRequest::Unshown { ids, .. } => Reply::TxIds(ids),
             HostRequest::MissingAttachments { ids } => Reply::Attachments(ids),
             HostRequest::Attachment { .. } => Reply::Payload(ATTACHMENT.to_vec()),
             HostRequest::Verify { transaction, dependencies, .. } => {

@@ -73,19 +73,19 @@ impl FlowHost {
         Ok(walk.finish())
     }
 
-    /// Handles [`HostRequest::Unshared`](quorate_flow::HostRequest::Unshared). It needs no read if
+    /// Handles [`HostRequest::Unshown`](quorate_flow::HostRequest::Unshown). It needs no read if
     /// the peer spends its own states and they are in the cache.
-    pub(super) async fn unshared(
+    pub(super) async fn unshown(
         &self,
         peer: X500Name,
         offered: TxId,
         mut ids: Vec<TxId>,
     ) -> Result<Vec<TxId>, HostError> {
         let key = self.key_of(&peer);
-        let is_shared =
+        let is_known =
             |it: &SignedTransaction| key.as_ref().is_some_and(|key| is_entitled(it, key));
         let cached = self.in_memory(&ids, &[]);
-        ids.retain(|id| !cached.get(id).and_then(Option::as_ref).is_some_and(is_shared));
+        ids.retain(|id| !cached.get(id).and_then(Option::as_ref).is_some_and(is_known));
         if ids.is_empty() {
             return Ok(ids);
         }
@@ -96,10 +96,9 @@ impl FlowHost {
         ids.retain(|id| !was_exchanged(id) && !was_exchanged(&offered));
         // The peer chose the IDs. It must deliver whatever exceeds the limit of a verification.
         let loaded = self.transactions_within(ids.clone(), MAX_DEPENDENCY_BYTES).await?;
-        let shared = BTreeSet::from_iter(
-            loaded.iter().filter(|it| is_shared(it)).map(SignedTransaction::id),
-        );
-        ids.retain(|id| !shared.contains(id));
+        let known =
+            BTreeSet::from_iter(loaded.iter().filter(|it| is_known(it)).map(SignedTransaction::id));
+        ids.retain(|id| !known.contains(id));
         Ok(ids)
     }
 

@@ -49,15 +49,15 @@ impl Context {
     }
 
     /// Returns those of the final transactions `ids` that `peer` is not known to have. See
-    /// [`HostRequest::Unshared`].
-    pub(crate) async fn unshared(
+    /// [`HostRequest::Unshown`].
+    pub(crate) async fn unshown(
         &self,
         peer: &X500Name,
         offered: TxId,
         ids: Vec<TxId>,
     ) -> Result<Vec<TxId>, FlowError> {
         let peer = peer.clone();
-        let reply = self.host_request(HostRequest::Unshared { peer, offered, ids }).await?;
+        let reply = self.host_request(HostRequest::Unshown { peer, offered, ids }).await?;
         expect_reply!(reply, Reply::TxIds, "transaction ids")
     }
 

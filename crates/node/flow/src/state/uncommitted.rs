@@ -78,7 +78,7 @@ impl StepOutput {
             // because only a stored one is exempt from later changes of the network parameters.
             HostRequest::Verify { transaction, .. } => is_recorded(transaction.id()),
             HostRequest::MissingTransactions { ids }
-            | HostRequest::Unshared { ids, .. }
+            | HostRequest::Unshown { ids, .. }
             | HostRequest::Transactions { ids, .. } => ids.iter().copied().any(is_recorded),
             HostRequest::States { refs } => refs.iter().any(|state| is_recorded(state.tx)),
             _ => true,

@@ -129,7 +129,7 @@ pub(crate) fn handle_request(
         HostRequest::MissingTransactions { ids } => Reply::TxIds(
             ids.iter().filter(|id| store.final_transaction(id).is_none()).copied().collect(),
         ),
-        HostRequest::Unshared { ids, .. } => Reply::TxIds(ids.clone()),
+        HostRequest::Unshown { ids, .. } => Reply::TxIds(ids.clone()),
         // The transactions are small, so the size limit is ignored.
         HostRequest::Transactions { ids, .. } => Reply::Transactions(
             ids.iter().filter_map(|id| store.final_transaction(id).cloned()).collect(),

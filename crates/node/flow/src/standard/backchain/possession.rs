@@ -79,7 +79,7 @@ impl Possession {
         }
         if !stored.is_empty() {
             let peer = self.session.counterparty();
-            unshown.extend(self.ctx.unshared(peer, self.offered.id(), stored).await?);
+            unshown.extend(self.ctx.unshown(peer, self.offered.id(), stored).await?);
         }
         Ok(unshown)
     }
