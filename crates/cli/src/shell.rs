@@ -194,7 +194,7 @@ pub(crate) fn client_options(args: &ConnectionArgs) -> anyhow::Result<Options> {
     } else {
         let host = args.host.as_deref().unwrap_or("localhost");
         let port = args.port.unwrap_or(DEFAULT_PORT);
-        vec![format!("{}:{port}", quorate_runtime::net::bracketed(host))]
+        vec![quorate_runtime::net::join(host, port)]
     };
     let password = match (&args.password_file, &args.password) {
         (None, Some(password)) => Password::new(password.clone()),

@@ -82,7 +82,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     show!("genesis block of channel {channel} written to {}", path.display());
     for consenter in &config.raft_metadata().consenters {
-        show!("  consenter {}:{}", consenter.host, consenter.port);
+        show!("  consenter {}", quorate_runtime::net::join(&consenter.host, consenter.port));
     }
     Ok(ExitCode::SUCCESS)
 }

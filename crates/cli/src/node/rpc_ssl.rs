@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_identity::rpc_tls::RpcIdentity;
+use quorate_runtime::net;
 
 use crate::password_file;
 
@@ -41,7 +42,8 @@ pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
                 .with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
     }
-    let identity = RpcIdentity::self_signed(&arguments.hosts, crate::now())?;
+    let hosts = Vec::from_iter(arguments.hosts.iter().map(|it| net::unbracketed(it).to_owned()));
+    let identity = RpcIdentity::self_signed(&hosts, crate::now())?;
     identity.save(&key_store, &password)?;
     let mut trust_file = fs::File::create_new(&trust)
         .with_context(|| format!("cannot create the trust file {}", trust.display()))?;

@@ -217,7 +217,7 @@ impl NetworkPlan {
                 let mut others = taken.iter().filter(|(name, _)| *name != node.name());
                 if let Some((name, other)) = others.find(|(_, other)| other.conflicts_with(&port)) {
                     return Err(BootstrapError::PortConflict {
-                        address: format!("{}:{}", port.host, port.number),
+                        address: quorate_runtime::net::join(&port.host, port.number),
                         first: (*name).clone(),
                         first_option: other.option,
                         second: node.name().clone(),

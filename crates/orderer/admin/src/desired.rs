@@ -17,6 +17,7 @@ use quorate_fabric::proto::common::{self, Config, ConfigGroup};
 use quorate_fabric::proto::protos::{self, ApiResource};
 use quorate_fabric::proto::{etcdraft, msp, orderer};
 use quorate_fabric::yaml::Dialect;
+use quorate_runtime::net;
 use serde::Deserialize;
 
 use crate::genesis::yaml::{self, Organization, Policy, ScalarText};
@@ -237,9 +238,12 @@ impl ListChange {
         match self {
             Self::Replace(replacement) => list.clone_from(replacement),
             Self::Edit(edit) => {
-                list.retain(|element| !edit.remove.contains(element));
+                let contains = |addresses: &[String], address: &str| {
+                    addresses.iter().any(|listed| net::is_same_address(listed, address))
+                };
+                list.retain(|element| !contains(&edit.remove, element));
                 for element in &edit.add {
-                    if !list.contains(element) {
+                    if !contains(list, element) {
                         list.push(element.clone());
                     }
                 }
@@ -507,6 +511,7 @@ fn change_addresses(
 fn change_anchor_peers(group: &mut ConfigGroup, list: &ListChange) -> Result<()> {
     let mut value: protos::AnchorPeers = read_value(group, "AnchorPeers")?;
     let peers = value.anchor_peers.drain(..);
+    // Each host keeps its spelling, so that the update changes no other anchor peer.
     let mut addresses = peers.map(|peer| format!("{}:{}", peer.host, peer.port)).collect();
     list.apply(&mut addresses);
     for address in &addresses {
@@ -534,9 +539,9 @@ fn change_consenter(
     files: &dyn ProfileFiles,
 ) -> Result<()> {
     let (host, port) = split_address("Orderer.EtcdRaft.Consenters", address)?;
-    let index = consenters
-        .iter()
-        .position(|candidate| candidate.host == host && candidate.port == u32::from(port));
+    let index = consenters.iter().position(|candidate| {
+        net::is_same_address(&net::join(&candidate.host, candidate.port), address)
+    });
     let Some(desired) = desired else {
         if let Some(index) = index {
             consenters.remove(index);
@@ -544,7 +549,8 @@ fn change_consenter(
         return Ok(());
     };
     let desired = yaml::Consenter {
-        host: Some(host),
+        // A certificate rotation must not change how the host is written.
+        host: Some(index.map_or(host, |index| consenters[index].host.clone())),
         port: Some(port.into()),
         client_tls_cert: Some(desired.client_tls_cert.clone()),
         server_tls_cert: Some(desired.server_tls_cert.clone()),

@@ -11,6 +11,7 @@ use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::check_server_name;
 use quorate_identity::x509::{Certificate, KeyKind};
+use quorate_runtime::net;
 
 /// The largest `AbsoluteMaxBytes` that a channel can set without a warning, as in Fabric. A block
 /// of larger messages may exceed the gRPC limit (`General.MaxRecvMsgSize`, 100 MiB by default).
@@ -77,7 +78,7 @@ fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<S
     let mut addresses = BTreeSet::new();
     let mut reported = BTreeSet::new();
     for consenter in consenters {
-        let address = format!("{}:{}", consenter.host, consenter.port);
+        let address = net::join(&consenter.host, consenter.port);
         if u16::try_from(consenter.port).is_err() {
             out.push(format!(
                 "consenter {address} is unreachable, because the highest port is 65535"

@@ -3,6 +3,7 @@
 //! Addresses mean what they mean to Go's `net` package, because the orderer reads Fabric's
 //! configuration. Timeouts and TLS are left to the caller.
 
+use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -26,6 +27,19 @@ pub fn unbracketed(host: &str) -> &str {
 pub fn bracketed(host: &str) -> String {
     let host = unbracketed(host);
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
+/// Returns `host:port`, with an IPv6 address in brackets whether or not `host` has them.
+pub fn join(host: &str, port: impl Display) -> String {
+    format!("{}:{port}", bracketed(host))
+}
+
+/// Returns whether two `host:port` addresses are equal, apart from the brackets of an IPv6 address.
+pub fn is_same_address(left: &str, right: &str) -> bool {
+    fn split(address: &str) -> Option<(&str, &str)> {
+        address.rsplit_once(':').map(|(host, port)| (unbracketed(host), port))
+    }
+    left == right || split(left).is_some_and(|left| Some(left) == split(right))
 }
 
 /// Returns whether `host` is `localhost` or a loopback address. It resolves no name, because the

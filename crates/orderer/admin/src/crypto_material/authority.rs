@@ -6,6 +6,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use aws_lc_rs::signature::Ed25519KeyPair;
 use quorate_identity::x509;
+use quorate_runtime::net;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateRevocationListParams,
     CustomExtension, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -155,9 +156,10 @@ impl Ca {
             vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let sans = Vec::from_iter(sans.iter().map(|san| net::unbracketed(san)));
         // Go writes DNS names before IP addresses.
         for san in sans.iter().filter(|san| san.parse::<IpAddr>().is_err()) {
-            let dns = san.as_str().try_into().map_err(certificate_error(name))?;
+            let dns = (*san).try_into().map_err(certificate_error(name))?;
             params.subject_alt_names.push(SanType::DnsName(dns));
         }
         for address in sans.iter().filter_map(|san| san.parse::<IpAddr>().ok()) {

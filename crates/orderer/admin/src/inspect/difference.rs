@@ -211,7 +211,7 @@ fn one_line(value: &Value) -> String {
 /// Renders a consenter or an anchor peer as its address, followed by its certificates if it has
 /// any.
 fn address(members: &Map<String, Value>, host: &Value, port: &Value) -> String {
-    let mut rendered = format!("{}:{port}", text::inline(host));
+    let mut rendered = quorate_runtime::net::join(&text::inline(host), port);
     let certificates = ["client_tls_cert", "server_tls_cert"].map(|name| members.get(name));
     let [Some(client), Some(server)] = certificates else {
         return rendered;

@@ -10,6 +10,7 @@ use quorate_fabric::block;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader};
 use quorate_fabric::proto::common::HeaderType;
 use quorate_fabric::proto::{common, etcdraft, msp, orderer};
+use quorate_runtime::net;
 use serde_json::Value;
 use x509_parser::pem::Pem;
 
@@ -142,7 +143,7 @@ fn summarise_consenters(out: &mut TreeWriter, depth: usize, config: &common::Con
         let etcdraft::Consenter { host, port, .. } = consenter;
         let rendered = certificate(&consenter.client_tls_cert);
         let rendered = rendered.unwrap_or_else(|| "without a readable certificate".to_owned());
-        out.line(depth, &format!("consenter {host}:{port}, {rendered}"));
+        out.line(depth, &format!("consenter {}, {rendered}", net::join(host, port)));
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_blockstore::StoredBlock;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, is_system_channel};
 use quorate_fabric::proto::etcdraft::Consenter;
+use quorate_runtime::net;
 use quorate_runtime::tasks::error_chain;
 use tokio::time::{Instant, sleep};
 
@@ -214,8 +215,9 @@ impl Reconfiguration<'_> {
     ) -> Result<Vec<u8>> {
         let pem = self.read_certificate(file)?;
         for other in &config.raft_metadata().consenters {
-            let owner = cluster_address(other);
-            if owner != address && (other.client_tls_cert == pem || other.server_tls_cert == pem) {
+            let uses_it = other.client_tls_cert == pem || other.server_tls_cert == pem;
+            if uses_it && !health::is_at(other, address) {
+                let owner = cluster_address(other);
                 let file = file.to_owned();
                 return Err(ReconfigureError::CertificateInUse { file, owner });
             }
@@ -229,7 +231,7 @@ impl Reconfiguration<'_> {
         let config = CurrentConfig::fetch(self.session).await?.config;
         let endpoints = health::client_endpoints(self.session, &config).await;
         let mut pairs = config.raft_metadata().consenters.iter().zip(endpoints);
-        let found = pairs.find(|(member, _)| cluster_address(member) == address);
+        let found = pairs.find(|(member, _)| health::is_at(member, address));
         // An address that is not a consenter is rejected later, when the update is built.
         Ok(found.map_or_else(|| address.to_owned(), |(_, endpoint)| endpoint))
     }
@@ -466,7 +468,7 @@ fn consenter_change(address: &str, to: Option<&ConsenterCertificates>) -> Desire
 
 fn find_consenter<'a>(config: &'a ChannelConfig, address: &str) -> Result<&'a Consenter> {
     let consenters = &config.raft_metadata().consenters;
-    let found = consenters.iter().find(|member| cluster_address(member) == address);
+    let found = consenters.iter().find(|member| health::is_at(member, address));
     found.ok_or_else(|| ReconfigureError::NotAConsenter {
         address: address.to_owned(),
         channel: config.channel_id().to_owned(),
@@ -488,17 +490,18 @@ fn remove_endpoint(
     desired: &mut DesiredConfig,
 ) -> Vec<String> {
     let removal = || Some(ListChange::removing(endpoint.to_owned()));
+    let is_endpoint = |listed: &String| net::is_same_address(listed, endpoint);
     let mut kept = Vec::new();
     for (name, org) in &config.orderer().organisations {
-        let is_last = org.endpoints.iter().all(|listed| listed == endpoint);
+        let is_last = org.endpoints.iter().all(is_endpoint);
         if is_last && config.capabilities().has_v3_0() {
             kept.push(name.clone());
-        } else if org.endpoints.iter().any(|listed| listed == endpoint) {
+        } else if org.endpoints.iter().any(is_endpoint) {
             change_org_endpoints(desired, name, removal());
         }
     }
     let addresses = config.orderer_addresses();
-    if addresses.iter().any(|listed| listed == endpoint) {
+    if addresses.iter().any(is_endpoint) {
         desired.orderer.addresses = removal();
     }
     kept

@@ -18,6 +18,7 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::config::raft_config::{MembershipChange, loses_quorum};
 use quorate_fabric::proto::etcdraft::Consenter;
 use quorate_identity::mutual_tls::public_key;
+use quorate_runtime::net;
 
 use super::session::ChannelSession;
 use crate::deliver_client::{BlockRequest, BlockSelector};
@@ -91,7 +92,16 @@ impl fmt::Display for HealthState {
 
 /// Returns the `host:port` at which other orderers reach a consenter.
 pub(super) fn cluster_address(consenter: &Consenter) -> String {
-    format!("{}:{}", consenter.host, consenter.port)
+    net::join(&consenter.host, consenter.port)
+}
+
+/// Returns whether `address` is the consenter's [`cluster_address`].
+pub(super) fn is_at(consenter: &Consenter, address: &str) -> bool {
+    net::is_same_address(&cluster_address(consenter), address)
+}
+
+fn is_on_host(consenter: &Consenter, host: &str) -> bool {
+    net::unbracketed(&consenter.host) == net::unbracketed(host)
 }
 
 /// Returns the address at which clients reach each consenter, in configuration order. Falls back to
@@ -151,10 +161,8 @@ fn match_endpoint<'a>(
     presents: impl Fn(&str, &Consenter) -> bool,
     consenter: &Consenter,
 ) -> Option<&'a String> {
-    let at_own_address = |member: &Consenter| {
-        let own_address = cluster_address(member);
-        endpoints.iter().find(|endpoint| **endpoint == own_address)
-    };
+    let at_own_address =
+        |member: &Consenter| endpoints.iter().find(|endpoint| is_at(member, endpoint));
     if let Some(own_address) = at_own_address(consenter) {
         return Some(own_address);
     }
@@ -167,7 +175,7 @@ fn match_endpoint<'a>(
         return Some(presented);
     }
     let mut unmatched_consenters = consenters.iter().filter(|member| {
-        member.host == consenter.host
+        is_on_host(member, &consenter.host)
             && at_own_address(member).is_none()
             && !candidates.iter().any(|endpoint| presents(endpoint, member))
     });
@@ -184,9 +192,8 @@ fn match_endpoint<'a>(
 /// Returns whether `endpoint` could be the address at which clients reach `consenter`: it is on the
 /// same host, and is not the cluster address of any consenter.
 fn is_candidate_endpoint(endpoint: &str, consenter: &Consenter, consenters: &[Consenter]) -> bool {
-    let host = endpoint.rsplit_once(':').map(|(host, _)| host);
-    host == Some(consenter.host.as_str())
-        && !consenters.iter().any(|member| cluster_address(member) == endpoint)
+    endpoint.rsplit_once(':').is_some_and(|(host, _)| is_on_host(consenter, host))
+        && !consenters.iter().any(|member| is_at(member, endpoint))
 }
 
 /// Returns whether a PEM or DER certificate contains the public key `key`.
@@ -369,6 +376,18 @@ mod tests {
         check(&[(first, 0), (second, 2)], &[1, 2], Some(first));
         check(&[(first, 2)], &[1, 2], None);
         check(&[("here:2", 1), ("there:1", 1)], &[1, 2], None);
+    }
+
+    #[test]
+    fn brackets_do_not_affect_the_match() {
+        for host in ["::1", "[::1]"] {
+            let all = [Consenter { host: host.to_owned(), port: 1, ..Consenter::default() }];
+            assert_eq!(cluster_address(&all[0]), "[::1]:1");
+            for endpoint in ["[::1]:1", "::1:1", "[::1]:7050"] {
+                let known = [endpoint.to_owned()];
+                assert_eq!(match_endpoint(&known, &all, |_, _| false, &all[0]), Some(&known[0]));
+            }
+        }
     }
 
     #[test]

@@ -37,7 +37,7 @@ impl Member {
     /// Returns the address of the consenter's cluster service as `host:port`.
     #[must_use]
     pub fn address(&self) -> String {
-        format!("{}:{}", self.host, self.port)
+        quorate_runtime::net::join(&self.host, self.port)
     }
 }
 

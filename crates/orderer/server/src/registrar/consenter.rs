@@ -16,6 +16,7 @@ use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::Tasks;
+use quorate_runtime::net;
 
 use super::error::{StartError, try_blocking};
 use super::incarnation::Incarnation;
@@ -114,7 +115,7 @@ impl StoredChain {
                     // A consenter that replaces this one in a single update inherits its Raft ID.
                     context.incarnations.set_raft_id(channel, incarnation, None)?;
                 }
-                return Ok(rotated.then(|| format!("{}:{}", own.host, own.port)));
+                return Ok(rotated.then(|| net::join(&own.host, own.port)));
             }
         }
         let Some(incarnation) = incarnation.filter(Incarnation::has_started) else {
@@ -129,12 +130,12 @@ impl StoredChain {
             let theirs = CertificateSummary::parse(&member.server_cert);
             !name.is_empty() && theirs.is_ok_and(|theirs| theirs.common_name == name)
         });
-        let address = |member: &Member| format!("{}:{}", member.host, member.port);
         if let (Some(only), None) = (same_name.next(), same_name.next()) {
-            return Ok(Some(address(only)));
+            return Ok(Some(only.address()));
         }
         let none_removed = !ids.is_empty() && candidates.len() == ids.len();
-        Ok(none_removed.then(|| Vec::from_iter(candidates.iter().map(address)).join(" or ")))
+        Ok(none_removed
+            .then(|| Vec::from_iter(candidates.iter().map(Member::address)).join(" or ")))
     }
 
     /// Returns the configuration that preceded configuration block `number`, with its block.

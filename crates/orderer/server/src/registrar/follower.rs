@@ -18,6 +18,7 @@ use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Tasks;
+use quorate_runtime::net;
 use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -119,7 +120,7 @@ impl Follower {
         let config = self.config.borrow();
         let is_listed = |address: &str| {
             let mut consenters = config.raft_metadata().consenters.iter();
-            consenters.any(|listed| format!("{}:{}", listed.host, listed.port) == address)
+            consenters.any(|listed| net::join(&listed.host, listed.port) == address)
         };
         candidates.split(" or ").all(is_listed).then_some(candidates)
     }
