@@ -48,9 +48,13 @@ async fn role(node: &ActiveNode) -> String {
 
 /// Waits until `/readyz` and `/healthz` both return `status`.
 pub(crate) async fn wait_for_status(node: &ActiveNode, status: u16, timeout: Duration) {
+    wait_for_probes(node, "/healthz", status, timeout).await;
+}
+
+async fn wait_for_probes(node: &ActiveNode, health_path: &str, status: u16, timeout: Duration) {
     within(timeout, "both probes change", async || {
         http(node.operations, "GET", "/readyz", None, "").await.0 == status
-            && http(node.operations, "GET", "/healthz", None, "").await.0 == status
+            && http(node.operations, "GET", health_path, None, "").await.0 == status
     })
     .await
     .unwrap();
@@ -131,8 +135,9 @@ async fn survive_full_disk(spec: NodeSpec, disk: &SmallDisk) {
     issue(&client, "1").await;
     // The node would otherwise write the notary's next receipt, and not be idle.
     notary.stop().await;
+    let health_path = "/healthz?exclude=notary";
     disk.fill();
-    wait_for_status(&node, 503, DETECTION_LIMIT).await;
+    wait_for_probes(&node, health_path, 503, DETECTION_LIMIT).await;
     let cash = json!({ "amount": "1", "currency": "GBP" });
     run_err(&client, "cash.Issue", cash).await;
     // This is longer than a failed write is remembered.
@@ -141,9 +146,10 @@ async fn survive_full_disk(spec: NodeSpec, disk: &SmallDisk) {
     });
     assert!(ready.await.is_err(), "the node is ready on a full disk");
     disk.grow(128);
-    wait_for_status(&node, 200, TIMEOUT).await;
+    wait_for_probes(&node, health_path, 200, TIMEOUT).await;
     let notary = world.start("Notary").await;
     issue(&node.client().await, "1").await;
+    wait_for_status(&node, 200, TIMEOUT).await;
     stop_all([node, notary]).await;
 }
 
