@@ -45,5 +45,6 @@ pub mod notary_availability;
 pub mod notary_status;
 pub mod open_notaries;
 mod permits;
+mod query_timeout;
 pub mod scheduler;
 pub mod system;

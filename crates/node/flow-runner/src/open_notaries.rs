@@ -15,16 +15,22 @@ use quorate_runtime::tasks::{error_chain, lock};
 use tokio::time::Instant;
 
 use crate::deposits::DepositError;
+use crate::query_timeout::next_timeout;
 
 /// The first attempt soon gives up on a hung instance. Later ones allow for a distant worker.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an open worker's response counts, so that a busy issuer rarely waits for one.
 const VALIDITY: Duration = Duration::from_secs(1);
 
-/// The last result for one notary, and the time until which new callers get it.
-type LastResult = tokio::sync::Mutex<Option<(Result<(), DepositError>, Instant)>>;
+/// The last round of queries for one notary.
+struct LastRound {
+    result: Result<(), DepositError>,
+    /// The time until which new callers get the result.
+    valid_until: Instant,
+    next_timeout: Duration,
+}
 
 /// Responds to the members' checks on a notary's worker.
 pub fn serve(router: &mut QueryRouter, is_open: bool) {
@@ -33,7 +39,7 @@ pub fn serve(router: &mut QueryRouter, is_open: bool) {
 
 pub(crate) struct OpenNotaries {
     peers: PeerClient,
-    results: Mutex<BTreeMap<X500Name, Arc<LastResult>>>,
+    results: Mutex<BTreeMap<X500Name, Arc<tokio::sync::Mutex<Option<LastRound>>>>>,
 }
 
 impl OpenNotaries {
@@ -55,16 +61,21 @@ impl OpenNotaries {
         let called_at = Instant::now();
         let shared = Arc::clone(lock(&self.results).entry(notary.clone()).or_default());
         let mut last = shared.lock().await;
-        if let Some((result, until)) = &*last
-            && called_at < *until
+        if let Some(round) = &*last
+            && called_at < round.valid_until
         {
-            return result.clone();
+            return round.result.clone();
         }
-        let timeout =
-            if matches!(&*last, Some((Err(_), _))) { RETRY_TIMEOUT } else { FIRST_TIMEOUT };
+        let timeout = last.as_ref().map_or(FIRST_TIMEOUT, |round| round.next_timeout);
+        let started = Instant::now();
         let result = self.ask(notary, network, timeout).await;
-        let validity = if result.is_ok() { VALIDITY } else { Duration::ZERO };
-        *last = Some((result.clone(), Instant::now() + validity));
+        let (validity, minimum) = match result {
+            Ok(()) => (VALIDITY, FIRST_TIMEOUT),
+            Err(_) => (Duration::ZERO, MIN_RETRY_TIMEOUT),
+        };
+        let next_timeout = next_timeout(minimum, started.elapsed());
+        let valid_until = Instant::now() + validity;
+        *last = Some(LastRound { result: result.clone(), valid_until, next_timeout });
         result
     }
 

@@ -8,12 +8,16 @@ use quorate_fabric::msp::Signer;
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_orderer_admin::deliver_client::{DeliverClient, DeliverContext, DeliverError};
 use quorate_runtime::tasks::lock;
-use quorate_runtime::{Clock, Entropy, Tasks};
+use quorate_runtime::{Backoff, Clock, Entropy, Tasks};
 use tokio::time::Instant;
 
 /// The timeout for connecting to an orderer and for each response. Requests do not wait this long
 /// for a frozen orderer, because the other orderers are connected already.
 pub(super) const ORDERER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest timeout for connecting. It grows after each timeout, because an overloaded worker
+/// might otherwise never finish a handshake.
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The delay before a lost or refused connection is attempted again.
 pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(150);
@@ -49,18 +53,21 @@ impl Channel {
     /// Opens a new connection to `orderer`. Cancellation-safe.
     pub(super) async fn connect(&self, orderer: &Orderer) -> Result<Connection, DeliverError> {
         let scope = TaskScope(self.tasks.child("orderer connection"));
+        let timeouts = orderer.health().connect_timeouts;
         let context = DeliverContext {
             tls: Some(self.tls.clone()),
             signer: self.signer.clone(),
-            timeout: ORDERER_TIMEOUT,
+            timeout: Backoff::new(ORDERER_TIMEOUT, MAX_CONNECT_TIMEOUT).delay(timeouts),
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
             tasks: scope.0.clone(),
         };
-        Ok(Connection {
-            client: DeliverClient::connect(&orderer.address, context).await?,
-            _scope: scope,
-        })
+        let client = DeliverClient::connect(&orderer.address, context).await;
+        orderer.health().connect_timeouts = match client {
+            Err(DeliverError::Timeout { .. }) => timeouts.saturating_add(1),
+            _ => 0,
+        };
+        Ok(Connection { client: client?, _scope: scope })
     }
 }
 
@@ -111,6 +118,8 @@ pub(super) struct Health {
     pub(super) failed_at: Option<Instant>,
     /// When the oldest record without a response was sent to it.
     pub(super) waiting_since: Option<Instant>,
+    /// The number of consecutive connection attempts that have timed out.
+    connect_timeouts: u32,
 }
 
 impl Health {

@@ -22,12 +22,14 @@ use super::parcel::Packer;
 use super::repair::RepairError;
 use super::shares::Shares;
 use super::{DepositContext, DepositError, repair};
+use crate::query_timeout::next_timeout;
 
 /// The number of workers that store each parcel, if that many respond.
 const COPIES: usize = 2;
 
 const QUEUE_CAPACITY: usize = 1_024;
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The timeout of a request, unless the previous one was slow.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a request runs before another worker is asked in parallel, or one copy suffices.
@@ -35,6 +37,10 @@ const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// The pause between the pings that look for another instance of a silent worker.
 const PING_PAUSE: Duration = Duration::from_millis(50);
+
+/// The number of those pings that can time out during one request. Each opens a connection, so they
+/// must slow down with the requests if the cause is overload.
+const PINGS_PER_TIMEOUT: u32 = 10;
 
 /// How long a worker that has not responded is asked only if no other does.
 const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
@@ -91,6 +97,7 @@ pub(super) fn start(
         notary,
         rotation: usize::from_le_bytes(Entropy::system().bytes()),
         failed_at: BTreeMap::new(),
+        query_timeout: QUERY_TIMEOUT,
         shares: Arc::clone(&shares),
     };
     let shutdown = tasks.shutdown().clone();
@@ -107,6 +114,7 @@ struct Sender {
     rotation: usize,
     /// The workers that did not acknowledge their last request, with the time of that request.
     failed_at: BTreeMap<X500Name, Instant>,
+    query_timeout: Duration,
     shares: Arc<Shares>,
 }
 
@@ -129,7 +137,9 @@ impl Sender {
                 replies.push(reply);
             }
             let request = self.context.seal(&packer.0);
+            let started = Instant::now();
             let result = self.store(&request).await;
+            self.query_timeout = next_timeout(QUERY_TIMEOUT, started.elapsed());
             // A worker accepts an empty request even if the quota is used up.
             if result.is_err() || !request.0.is_empty() || !self.shares.is_full() {
                 self.report(&result, &failing);
@@ -200,7 +210,7 @@ impl Sender {
             {
                 // A request that is dropped unanswered counts as failed.
                 self.failed_at.insert(worker.clone(), Instant::now());
-                let query = ask_worker(context, worker, request);
+                let query = ask_worker(context, worker, request, self.query_timeout);
                 queries.push(async move { (worker, query.await) });
                 is_slow = false;
                 continue;
@@ -237,18 +247,19 @@ async fn ask_worker(
     context: &DepositContext,
     worker: &X500Name,
     request: &StoreParcels,
+    query_timeout: Duration,
 ) -> Result<Receipt, RepairError> {
     let repetition = async {
         sleep(HEDGE_DELAY).await;
-        while context.peers.ask(worker, Ping, HEDGE_DELAY).await.is_err() {
+        while context.peers.ask(worker, Ping, query_timeout / PINGS_PER_TIMEOUT).await.is_err() {
             sleep(PING_PAUSE).await;
         }
-        context.store_with(worker, request.clone(), QUERY_TIMEOUT).await
+        context.store_with(worker, request.clone(), query_timeout).await
     };
     let first = async {
         let started = Instant::now();
         loop {
-            match context.store_with(worker, request.clone(), QUERY_TIMEOUT).await {
+            match context.store_with(worker, request.clone(), query_timeout).await {
                 // After a takeover, flows resume just before messaging starts.
                 Err(RepairError::Query(QueryError::Connection(error)))
                     if error.is_not_running() && started.elapsed() < HEDGE_DELAY =>

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_cash::Payment;
 use quorate_cash::cash::{self, Cash};
@@ -18,6 +19,8 @@ use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_rpc::{Client, ErrorCode};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use quorate_testkit::ports::free_port;
+use quorate_testkit::proxy::Proxy;
 use rstest::rstest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -345,6 +348,31 @@ async fn parcels_contain_no_plaintext() {
             assert!(is_in(&opened) && !is_in(&sealed.concat()), "{member}: {secret:?}");
         }
     }
+}
+
+/// A new connection needs three round trips for its first response, which here exceeds the initial
+/// timeouts. An overloaded node or firewall has the same effect.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for several timeouts"]
+async fn issuance_completes_with_a_slow_notary() {
+    let port = free_port();
+    let proxy = Proxy::start(port).unwrap();
+    let notary = node_spec("Notary").notary().with(&format!(
+        r#"p2pAddress = "127.0.0.1:{}", messagingServerAddress = "127.0.0.1:{port}""#,
+        proxy.port()
+    ));
+    let world = TestNetwork::new(vec![node_spec("PartyA"), notary]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    issue(&client, "1").await;
+
+    proxy.set_delay(Duration::from_millis(1800));
+    proxy.cut();
+    proxy.resume();
+    let issuing = start_flow(&client, "cash.Issue", five_pounds()).await;
+    issuing.result(3 * TIMEOUT).await.unwrap();
+    proxy.set_delay(Duration::ZERO);
+    stop_all([a, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
