@@ -99,6 +99,8 @@ proxy:
 # The base directory of each node instance.
 persistence:
   size: 10Gi
+  # The logs of each node instance or notary worker: 1.1 GiB, and 1 kB per payment for 400 days.
+  logSize: 20Gi
   # Also for notary workers and orderers. The default is the cluster's default class.
   storageClass: ""
 

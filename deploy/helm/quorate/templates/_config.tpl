@@ -25,7 +25,6 @@ ssl { certificatePath = /tls/tls.crt, keyPath = /tls/tls.key }
 {{- end }}
 
 {{- define "quorate.config.member" -}}
-logging.maxAuditFileSize = 5MiB
 operations { address = "0.0.0.0:10006", token = ${OPERATIONS_TOKEN} }
 {{- with .Values.network }}
 {{- if eq (empty .url) (empty .configMap) }}

@@ -25,14 +25,20 @@ spec:
   # Orderers and workers become ready only together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   volumeClaimTemplates:
-    - metadata: { name: data }
+    {{- $volumes := dict "data" .storage }}
+    {{- with .logs }}
+    {{- $volumes = set $volumes "logs" . }}
+    {{- end }}
+    {{- range $name, $size := $volumes }}
+    - metadata: { name: {{ $name }} }
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $values.persistence.storageClass }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: { storage: {{ .storage }} }
+          requests: { storage: {{ $size }} }
+    {{- end }}
   {{- else }}
   # The anti-affinity rule may leave no machine for an additional pod.
   strategy:

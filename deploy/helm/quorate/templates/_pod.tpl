@@ -11,6 +11,7 @@ identical pods:
   liveness   the path of the startup and liveness probes
   readiness  the handler of the readiness probe
   storage    the size of each pod's persistent volume, if it has one
+  logs       the size of a second one for the logs, so that they cannot fill the first
   env        additional environment variables by name
   monitor    the Prometheus target label `quorate`, if the pods export metrics
 */}}
@@ -145,6 +146,9 @@ env:
   {{- end }}
 volumeMounts:
   - { name: data, mountPath: /node }
+  {{- if .logs }}
+  - { name: logs, mountPath: /node/logs }
+  {{- end }}
   - { name: tmp, mountPath: /tmp }
   {{- if .config }}
   - name: config

@@ -17,6 +17,7 @@ routes the traffic.
   "liveness" (include "quorate.nodeLiveness" .)
   "readiness" (dict "httpGet" (dict "port" "operations" "path" ($hasProxy | ternary "/readyz?standby=ok" "/readyz")))
   "storage" .Values.persistence.size
+  "logs" .Values.persistence.logSize
   "monitor" "node") }}
 
 {{- include "quorate.migration" (dict "root" . "name" "migration"

@@ -10,6 +10,7 @@
   "liveness" (include "quorate.nodeLiveness" .)
   "readiness" (dict "exec" (dict "command" (list "quorate" "notary" "status")))
   "storage" $cluster.workerStorageSize
+  "logs" .Values.persistence.logSize
   "monitor" "node") }}
 
 {{- /*
