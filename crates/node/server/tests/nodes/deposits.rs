@@ -353,7 +353,6 @@ async fn parcels_contain_no_plaintext() {
 /// A new connection needs three round trips for its first response, which here exceeds the initial
 /// timeouts. An overloaded node or firewall has the same effect.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: waits for several timeouts"]
 async fn issuance_completes_with_a_slow_notary() {
     let port = free_port();
     let proxy = Proxy::start(port).unwrap();
