@@ -141,17 +141,12 @@ fn audit_record(row: &Row) -> Result<RpcAuditRecord, Error> {
 
 #[cfg(test)]
 mod tests {
-    use sqlx::ConnectOptions as _;
-
     use super::*;
-    use crate::pool::{ConnectionHandle, OpenConnection};
     use crate::sql::Connection;
 
     #[tokio::test]
     async fn expired_flows_are_found_by_index_without_sorting() {
-        let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
-        let open = OpenConnection::new(options.connect().await.unwrap(), None);
-        let mut connection = Connection::Sqlite(ConnectionHandle::new(open, None));
+        let mut connection = Connection::temporary().await.unwrap();
         connection.script(&crate::migrate::core_sql()).await.unwrap();
         let explain = format!("EXPLAIN QUERY PLAN {OUTDATED_FLOWS}");
         let plan = connection.fetch_dynamic("planning", explain, values![1_i64, 1_i64]);

@@ -5,25 +5,26 @@ mod spares;
 use std::fmt;
 use std::fs;
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
-use sqlx::postgres::{PgConnectOptions, PgSslMode};
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
-use sqlx::{ConnectOptions, Connection as _, Postgres, Sqlite};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::spares::Spares;
-use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
-use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
+use crate::driver::postgres::{Login, TlsSettings};
+use crate::driver::sqlite::{SqliteSession, SqliteSettings};
+use crate::error::{DriverError, Error, ErrorClass, ErrorContext, SchemaError, SqlResult};
+use crate::options::{DatabaseUrl, Engine, Options, ServerType, UrlError};
 use crate::overload::Overload;
-use crate::pool::{ConnectionHandle, OpenConnection, Pool};
-use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
-use crate::sql::{Connection, STATEMENT_CACHE, values};
+use crate::pool::{OpenConnection, Pool, Session};
+use crate::servers::{self, POLL_INTERVAL, Servers, SessionSettings};
+use crate::sql::{Connection, values};
 use crate::write_queue::WriteQueue;
 
 /// Size of the connection pool for lease operations. It is separate from the reader pool, so that
@@ -71,23 +72,17 @@ pub(crate) enum ConnectionPurpose {
     Migrate,
 }
 
-enum Pools {
-    Postgres {
-        servers: Arc<Servers>,
-        readers: Arc<Pool<Postgres>>,
-        control: Arc<Pool<Postgres>>,
-    },
-    Sqlite {
-        options: Box<SqliteConnectOptions>,
-        queue: WriteQueue,
-        readers: Arc<Pool<Sqlite>>,
-        control: Arc<Pool<Sqlite>>,
-    },
+/// Where the connections of a database lead.
+enum Location {
+    Postgres(Arc<Servers>),
+    Sqlite { path: PathBuf, queue: WriteQueue },
 }
 
 /// The connection pools and connection options of one database.
 pub(crate) struct Database {
-    pools: Pools,
+    location: Location,
+    readers: Arc<Pool>,
+    control: Arc<Pool>,
     spares: Spares,
     scans: Semaphore,
     name: String,
@@ -103,7 +98,7 @@ impl fmt::Debug for Database {
 
 /// Returns the type of network file system that holds the file's directory, or `None` if the
 /// directory is not on a known one.
-fn network_file_system(path: &std::path::Path) -> Option<&'static str> {
+fn network_file_system(path: &Path) -> Option<&'static str> {
     // Magic numbers of statfs(2).
     const KINDS: [(u32, &str); 5] = [
         (0x6969, "NFS"),
@@ -113,7 +108,7 @@ fn network_file_system(path: &std::path::Path) -> Option<&'static str> {
         (0x0102_1997, "9p"),
     ];
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let stats = rustix::fs::statfs(dir.unwrap_or(std::path::Path::new("."))).ok()?;
+    let stats = rustix::fs::statfs(dir.unwrap_or(Path::new("."))).ok()?;
     // The magic number has 32 bits, regardless of the width of the field.
     let magic = stats.f_type as u32;
     let known = KINDS.iter().find(|(kind, _)| *kind == magic);
@@ -122,7 +117,7 @@ fn network_file_system(path: &std::path::Path) -> Option<&'static str> {
 
 /// Creates a new database file that only its owner can access, because it holds all of the node's
 /// data. SQLite gives its auxiliary files the same permissions.
-fn create_private_file(path: &std::path::Path) {
+fn create_private_file(path: &Path) {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     // An existing file keeps its permissions. If the file cannot be created, opening the database
@@ -134,7 +129,7 @@ impl Database {
     /// Creates the connection pools and checks that the database accepts connections.
     pub(crate) async fn open(options: Options) -> Result<Arc<Self>, Error> {
         let name = options.url.to_string();
-        let pools = match &options.url {
+        let location = match &options.url {
             DatabaseUrl::Sqlite { path } => {
                 if let Some(kind) = network_file_system(path) {
                     warn!(
@@ -145,21 +140,7 @@ impl Database {
                     );
                 }
                 create_private_file(path);
-                let sqlite = SqliteConnectOptions::new()
-                    .filename(path)
-                    .create_if_missing(true)
-                    .journal_mode(SqliteJournalMode::Wal)
-                    .synchronous(SqliteSynchronous::Full)
-                    .foreign_keys(true)
-                    .busy_timeout(SQLITE_BUSY_TIMEOUT)
-                    .statement_cache_capacity(STATEMENT_CACHE)
-                    .disable_statement_logging();
-                Pools::Sqlite {
-                    readers: Pool::new(options.readers),
-                    control: Pool::new(CONTROL_CONNECTIONS),
-                    options: Box::new(sqlite),
-                    queue: WriteQueue::new(path),
-                }
+                Location::Sqlite { path: path.clone(), queue: WriteQueue::new(path) }
             }
             DatabaseUrl::Postgres { ignored, .. } => {
                 if !ignored.is_empty() {
@@ -168,24 +149,20 @@ impl Database {
                         ignored.join(", ")
                     );
                 }
-                let response_timeout = options.statement_timeout * RESPONSE_TIMEOUT_FACTOR;
-                let servers = postgres_options(&options)?;
-                Pools::Postgres {
-                    servers: Servers::new(servers, options.silence_timeout, response_timeout),
-                    readers: Pool::new(options.readers),
-                    control: Pool::new(CONTROL_CONNECTIONS),
-                }
+                Location::Postgres(postgres_servers(&options)?)
             }
         };
         let database = Arc::new(Self {
-            pools,
+            location,
+            readers: Pool::new(options.readers),
+            control: Pool::new(CONTROL_CONNECTIONS),
             spares: Spares::default(),
             scans: Semaphore::new((options.readers / READERS_PER_SCAN).max(1) as usize),
             name,
             overload: Mutex::default(),
             options,
         });
-        if let Pools::Postgres { servers, .. } = &database.pools {
+        if let Location::Postgres(servers) = &database.location {
             servers.survey().await;
             database.reject_transaction_pooling(servers).await?;
         }
@@ -213,7 +190,7 @@ impl Database {
         &self.name
     }
 
-    fn connect_error(&self, source: sqlx::Error) -> Error {
+    fn connect_error(&self, source: DriverError) -> Error {
         let database = self.name.clone();
         let source = source.into();
         match self.engine() {
@@ -244,19 +221,18 @@ impl Database {
         })
     }
 
-    /// Adds a connection to each PostgreSQL pool that has fewer than a takeover needs.
+    /// Adds a connection to each pool that has fewer than a takeover needs.
     pub(crate) async fn replenish_pools(&self) -> Result<(), Error> {
-        let Pools::Postgres { servers, readers, control } = &self.pools else { return Ok(()) };
         for purpose in [ConnectionPurpose::Control, ConnectionPurpose::Read] {
             let free_slot = match purpose {
-                ConnectionPurpose::Read => readers.free_slot(1).await,
-                _ => control.free_slot(CONTROL_CONNECTIONS).await,
+                ConnectionPurpose::Read => self.readers.free_slot(1).await,
+                _ => self.control.free_slot(CONTROL_CONNECTIONS).await,
             };
             if let Some(slot) = free_slot {
-                let open = self.open_postgres(servers, purpose).await;
+                let open = self.open_connection(purpose).await;
                 let open = open.map_err(|source| self.connect_error(source))?;
                 // Dropping the handle puts the connection into the pool.
-                drop(ConnectionHandle::new(open, Some(slot)));
+                drop(Connection::new(open, Some(slot)));
             }
         }
         Ok(())
@@ -280,7 +256,7 @@ impl Database {
     pub(crate) async fn scan_permit(&self) -> Result<SemaphorePermit<'_>, Error> {
         match tokio::time::timeout(self.options.connect_timeout, self.scans.acquire()).await {
             Ok(Ok(permit)) => Ok(permit),
-            _ => Err(sqlx::Error::PoolTimedOut).context("waiting for other searches to finish"),
+            _ => Err(DriverError::PoolTimedOut).context("waiting for other searches to finish"),
         }
     }
 
@@ -292,9 +268,9 @@ impl Database {
     /// Runs `work`, which takes SQLite's write lock, once no other connection has waited longer for
     /// that lock. PostgreSQL orders its waiters itself.
     pub(crate) async fn queued<T>(&self, work: impl Future<Output = T>) -> T {
-        match &self.pools {
-            Pools::Postgres { .. } => work.await,
-            Pools::Sqlite { queue, .. } => Box::pin(queue.run(work)).await,
+        match &self.location {
+            Location::Postgres(_) => work.await,
+            Location::Sqlite { queue, .. } => Box::pin(queue.run(work)).await,
         }
     }
 
@@ -303,38 +279,37 @@ impl Database {
         purpose: ConnectionPurpose,
         is_pooled: bool,
     ) -> BoxFuture<'_, Result<Connection, Error>> {
-        let timeout = self.options.connect_timeout;
-        let is_read = purpose == ConnectionPurpose::Read;
-        Box::pin(async move {
-            let connection = match &self.pools {
-                Pools::Postgres { servers, readers, control } => {
-                    let pool = is_pooled.then_some(if is_read { readers } else { control });
-                    let open = self.open_postgres(servers, purpose);
-                    acquire(pool, timeout, open).await.map(Connection::Postgres)
-                }
-                Pools::Sqlite { options, readers, control, .. } => {
-                    let pool = is_pooled.then_some(if is_read { readers } else { control });
-                    let open = open_sqlite(options, purpose, timeout);
-                    acquire(pool, timeout, open).await.map(Connection::Sqlite)
-                }
-            };
-            connection.map_err(|source| self.connect_error(source))
-        })
+        let pool = if purpose == ConnectionPurpose::Read { &self.readers } else { &self.control };
+        let acquire = async move {
+            if !is_pooled {
+                return Ok(Connection::new(self.open_connection(purpose).await?, None));
+            }
+            Ok(match pool.reserve(self.options.connect_timeout).await? {
+                (slot, Some(idle)) => Connection::new(idle, Some(slot)),
+                (slot, None) => Connection::new(self.open_connection(purpose).await?, Some(slot)),
+            })
+        };
+        Box::pin(acquire.map_err(|source| self.connect_error(source)))
     }
 
-    async fn open_postgres(
-        &self,
-        servers: &Arc<Servers>,
-        purpose: ConnectionPurpose,
-    ) -> Result<Box<OpenConnection<Postgres>>, sqlx::Error> {
+    async fn open_connection(&self, purpose: ConnectionPurpose) -> SqlResult<OpenConnection> {
         let mut timeout = self.options.connect_timeout;
-        if matches!(purpose, ConnectionPurpose::Write | ConnectionPurpose::Control) {
-            // The address may move to a new primary before the lease expires.
-            timeout = timeout.min(self.options.silence_timeout * 2);
-        }
-        let session = self.open_session(servers, purpose, timeout).await?;
-        let watchdog = (purpose != ConnectionPurpose::Migrate).then_some(session.watchdog);
-        Ok(OpenConnection::new(session.connection, watchdog))
+        Ok(OpenConnection::new(match &self.location {
+            Location::Postgres(servers) => {
+                if matches!(purpose, ConnectionPurpose::Write | ConnectionPurpose::Control) {
+                    // The address may move to a new primary before the lease expires.
+                    timeout = timeout.min(self.options.silence_timeout * 2);
+                }
+                let session = self.open_session(servers, purpose, timeout).await?;
+                let watchdog = (purpose != ConnectionPurpose::Migrate).then_some(session.watchdog);
+                Session::Postgres(Box::new(session.connection), watchdog)
+            }
+            Location::Sqlite { path, .. } => {
+                let session = SqliteSession::open(sqlite_settings(path, purpose));
+                let session = tokio::time::timeout(timeout, session).await;
+                Session::Sqlite(session.map_err(|_| DriverError::PoolTimedOut)??)
+            }
+        }))
     }
 
     async fn open_session(
@@ -342,7 +317,7 @@ impl Database {
         servers: &Arc<Servers>,
         purpose: ConnectionPurpose,
         timeout: Duration,
-    ) -> Result<Session, sqlx::Error> {
+    ) -> SqlResult<servers::Session> {
         let reads = matches!(purpose, ConnectionPurpose::Read | ConnectionPurpose::Control);
         let target = match &self.options.url {
             DatabaseUrl::Postgres { target, .. } if reads && self.options.read_only => *target,
@@ -369,8 +344,8 @@ impl Database {
         let second = self.open_session(servers, purpose, timeout).await;
         let second = second.map_err(|source| self.connect_error(source))?;
         let is_shared = first.watchdog.shares_backend_with(&second.watchdog);
-        let _ = first.connection.close().await;
-        let _ = second.connection.close().await;
+        first.connection.close().await;
+        second.connection.close().await;
         if is_shared {
             let reason = "it names a connection pooler in transaction mode, which does not keep \
                           session settings; set pool_mode = session"
@@ -382,7 +357,7 @@ impl Database {
 
     /// Polls the URL's servers for a promotion until the future is dropped.
     pub(crate) async fn watch_servers(&self) {
-        if let Pools::Postgres { servers, .. } = &self.pools {
+        if let Location::Postgres(servers) = &self.location {
             servers.watch().await;
         }
     }
@@ -417,16 +392,8 @@ impl Database {
 
     pub(crate) async fn close(&self) {
         self.spares.close().await;
-        match &self.pools {
-            Pools::Postgres { readers, control, .. } => {
-                readers.close().await;
-                control.close().await;
-            }
-            Pools::Sqlite { readers, control, .. } => {
-                readers.close().await;
-                control.close().await;
-            }
-        }
+        self.readers.close().await;
+        self.control.close().await;
     }
 
     /// Fails if the session has no schema. Creating it would give a node with a misspelt name an
@@ -476,95 +443,46 @@ pub(crate) struct DiscardGuard(pub(crate) Option<Connection>);
 
 impl Drop for DiscardGuard {
     fn drop(&mut self) {
-        match self.0.take() {
-            Some(Connection::Postgres(handle)) => drop(handle.detach()),
-            Some(Connection::Sqlite(handle)) => drop(handle.detach()),
-            None => {}
+        if let Some(connection) = self.0.take() {
+            connection.abandon();
         }
     }
 }
 
-/// Returns an idle connection of `pool`, or else the one that `open` opens. Without a pool, the
-/// connection is dedicated.
-async fn acquire<D: sqlx::Database>(
-    pool: Option<&Arc<Pool<D>>>,
-    timeout: Duration,
-    open: impl Future<Output = Result<Box<OpenConnection<D>>, sqlx::Error>>,
-) -> Result<ConnectionHandle<D>, sqlx::Error> {
-    let Some(pool) = pool else {
-        return Ok(ConnectionHandle::new(open.await?, None));
-    };
-    Ok(match pool.reserve(timeout).await? {
-        (slot, Some(idle)) => ConnectionHandle::new(idle, Some(slot)),
-        (slot, None) => ConnectionHandle::new(open.await?, Some(slot)),
-    })
-}
-
-async fn open_sqlite(
-    options: &SqliteConnectOptions,
-    purpose: ConnectionPurpose,
-    timeout: Duration,
-) -> Result<Box<OpenConnection<Sqlite>>, sqlx::Error> {
-    let options = match purpose {
-        ConnectionPurpose::Read => options.clone().pragma("query_only", "ON"),
+fn sqlite_settings(path: &Path, purpose: ConnectionPurpose) -> SqliteSettings {
+    let mut setup =
+        "PRAGMA journal_mode = WAL; PRAGMA foreign_keys = ON; PRAGMA synchronous = FULL;"
+            .to_owned();
+    if purpose == ConnectionPurpose::Read {
+        setup += "PRAGMA query_only = ON;";
+    }
+    let busy_timeout = match purpose {
         // A lease candidate does not wait for the lock. It identifies the blocking process instead.
-        ConnectionPurpose::Candidate => options.clone().busy_timeout(Duration::ZERO),
-        _ => options.clone(),
+        ConnectionPurpose::Candidate => Duration::ZERO,
+        _ => SQLITE_BUSY_TIMEOUT,
     };
-    let connection = tokio::time::timeout(timeout, options.connect()).await;
-    let connection = connection.map_err(|_| sqlx::Error::PoolTimedOut)??;
-    Ok(OpenConnection::new(connection, None))
+    SqliteSettings { path: path.to_owned(), busy_timeout, setup }
 }
 
-fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
+fn postgres_servers(options: &Options) -> Result<Arc<Servers>, Error> {
     let DatabaseUrl::Postgres { servers, database, user, password, tls, client, .. } = &options.url
     else {
         let engine = options.url.to_string();
         return Err(UrlError::Engine { engine }.into());
     };
-    let mut postgres = PgConnectOptions::new_without_pgpass()
-        // PgBouncer rejects this startup parameter by default.
-        .extra_float_digits(None::<i8>)
-        .database(database)
-        .statement_cache_capacity(STATEMENT_CACHE)
-        .disable_statement_logging();
-    if let Some(user) = options.user.as_ref().or(user.as_ref()) {
-        postgres = postgres.username(user);
-    }
-    if let Some(password) = options.password.as_ref().or(password.as_ref()) {
-        postgres = postgres.password(password.expose());
-    }
     if let Some(schema) = options.postgres_schema() {
         check_schema_name(schema)?;
     }
-    if let Some(client) = client {
-        check_pem_file("sslcert", &client.certificate, "CERTIFICATE")?;
-        check_pem_file("sslkey", &client.key, "PRIVATE KEY")?;
-        postgres = postgres.ssl_client_cert(&client.certificate).ssl_client_key(&client.key);
-    }
-    let tls = options.tls.as_ref().or(tls.as_ref());
-    let postgres = match tls.unwrap_or(&Tls::Prefer) {
-        Tls::Off => postgres.ssl_mode(PgSslMode::Disable),
-        Tls::Prefer => postgres.ssl_mode(PgSslMode::Prefer),
-        Tls::Require => postgres.ssl_mode(PgSslMode::Require),
-        Tls::Verify { root: None } => postgres.ssl_mode(PgSslMode::VerifyFull),
-        Tls::Verify { root: Some(root) } => {
-            postgres.ssl_mode(PgSslMode::VerifyFull).ssl_root_cert(root)
-        }
+    let mode = options.tls.clone().or(tls.clone()).unwrap_or_default();
+    let tls = TlsSettings::new(mode, client.as_deref().cloned());
+    let login = Login {
+        database: database.clone(),
+        user: options.user.clone().or(user.clone()),
+        password: options.password.clone().or(password.clone()),
+        tls: tls.map_err(|error| UrlError::Malformed { reason: error.to_string() })?,
     };
-    let servers = servers.iter();
-    Ok(Vec::from_iter(servers.map(|server| postgres.clone().host(&server.host).port(server.port))))
-}
-
-/// Detects the common mistakes with a PEM file, because the driver's errors do not name the file.
-fn check_pem_file(parameter: &str, path: &std::path::Path, label: &str) -> Result<(), UrlError> {
-    let is_usable = |text: &str| text.contains(label) && !text.contains("ENCRYPTED");
-    let problem = match fs::read(path) {
-        Ok(bytes) if is_usable(&String::from_utf8_lossy(&bytes)) => return Ok(()),
-        Ok(_) => format!("has no unencrypted {label} in PEM format; convert it with openssl"),
-        Err(error) => format!("cannot be read: {error}"),
-    };
-    Err(UrlError::Malformed { reason: format!("{parameter} {} {problem}", path.display()) })
+    let response_timeout = options.statement_timeout * RESPONSE_TIMEOUT_FACTOR;
+    Ok(Servers::new(servers.clone(), login, options.silence_timeout, response_timeout))
 }
 
 /// Rejects a schema name that PostgreSQL would truncate or cannot store.
@@ -601,6 +519,7 @@ fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
         _ => options.statement_timeout,
     };
     settings.push(("statement_timeout", millis(statement)));
+    settings.push(("TimeZone", "UTC".into()));
     settings.push(("jit", "off".into()));
     // A read after waiting for a lock must see the previous lock holder's changes.
     settings.push(("default_transaction_isolation", "read committed".into()));
@@ -638,7 +557,7 @@ where
     F: Future<Output = Result<T, Error>>,
 {
     match work().await {
-        Err(Error::Database { source, .. }) if classify(&source.0) == ErrorClass::Connection => {
+        Err(Error::Database { source, .. }) if source.0.class() == ErrorClass::Connection => {
             work().await
         }
         other => other,

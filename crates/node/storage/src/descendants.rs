@@ -3,11 +3,8 @@
 
 use quorate_flow::standard::dependencies_of;
 use quorate_ledger::{SignedTransaction, TxId};
-use sqlx::ConnectOptions as _;
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 
 use crate::error::{Error, ErrorContext};
-use crate::pool::{ConnectionHandle, OpenConnection};
 use crate::sql::{Connection, batch, values};
 
 const OPERATION: &str = "tracing transactions in a temporary file (set TMPDIR to move it)";
@@ -32,11 +29,7 @@ impl std::fmt::Debug for DescendantSet {
 impl DescendantSet {
     /// Creates an empty graph.
     pub async fn create() -> Result<Self, Error> {
-        // An empty name selects a temporary database.
-        let options = SqliteConnectOptions::new().filename("").create_if_missing(true);
-        let options = options.journal_mode(SqliteJournalMode::Off).disable_statement_logging();
-        let open = OpenConnection::new(options.connect().await.context(OPERATION)?, None);
-        let mut graph = Connection::Sqlite(ConnectionHandle::new(open, None));
+        let mut graph = Connection::temporary().await.context(OPERATION)?;
         graph.script(SCHEMA).await.context(OPERATION)?;
         Ok(Self(graph))
     }

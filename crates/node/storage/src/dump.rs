@@ -148,7 +148,7 @@ impl Store {
         // Like a migration, a dump must not be subject to the statement timeout.
         let mut connection = self.database().connect(ConnectionPurpose::Migrate).await?;
         let dumped = dump(&mut connection, output, progress).await;
-        connection.discard().await;
+        connection.close().await;
         dumped
     }
 
@@ -207,7 +207,7 @@ impl Store {
             Ok::<(), DumpError>(())
         };
         let restored = restored.await;
-        connection.discard().await;
+        connection.close().await;
         restored
     }
 

@@ -1,68 +1,66 @@
 //! Storage errors, and their classification by whether a retry can succeed.
 
-use std::borrow::Cow;
 use std::fmt;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 
 use quorate_ledger::vault::QueryError;
+use rusqlite::ffi;
 
 use crate::options::UrlError;
 
-/// An error from the database or its driver, formatted for operators. It omits the server source
-/// line that the driver appends to PostgreSQL errors, and adds a remedy to SQLite file errors.
-#[derive(Debug)]
-pub struct DbMessage(pub(crate) sqlx::Error);
+/// An error from the database or its driver, formatted for operators.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct DbMessage(#[from] pub(crate) DriverError);
 
 impl DbMessage {
-    /// Returns the database's error code, if the error came from the database.
-    pub(crate) fn code(&self) -> Option<Cow<'_, str>> {
-        self.0.as_database_error()?.code()
-    }
-}
-
-impl fmt::Display for DbMessage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Returns the SQLSTATE code, if the error came from PostgreSQL.
+    pub(crate) fn code(&self) -> Option<&str> {
         match &self.0 {
-            sqlx::Error::Database(db_error) => {
-                f.write_str(db_error.message())?;
-                match self.code().as_deref().and_then(sqlite_remedy) {
-                    Some(remedy) => write!(f, "; {remedy}"),
-                    None => Ok(()),
-                }
-            }
-            other => fmt::Display::fmt(other, f),
+            DriverError::Postgres { code, .. } => Some(code),
+            _ => None,
         }
     }
 }
 
-impl std::error::Error for DbMessage {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match &self.0 {
-            sqlx::Error::Database(_) => None,
-            other => other.source(),
+pub(crate) type SqlResult<T> = Result<T, DriverError>;
+
+/// An error of either database engine, before the name of the operation is added.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DriverError {
+    /// PostgreSQL rejected a statement or a login with this SQLSTATE code.
+    #[error("{message}")]
+    Postgres { code: String, message: String, constraint: Option<Box<str>> },
+    /// SQLite failed with this primary result code.
+    #[error("{message}{}", sqlite_remedy(*.code))]
+    Sqlite { code: i32, message: String },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The settings for TLS or for the login are unusable, or do not suit the server.
+    #[error("{0}")]
+    Settings(String),
+    /// The server sent something that the driver does not expect.
+    #[error("{0}")]
+    Protocol(String),
+    #[error("timed out waiting for a free connection")]
+    PoolTimedOut,
+    #[error("the connections to the database have been closed")]
+    PoolClosed,
+    /// A parameter or a result does not suit its statement.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+/// Returns the text to append to a SQLite error that indicates a problem with the database file.
+fn sqlite_remedy(code: i32) -> &'static str {
+    match code {
+        ffi::SQLITE_PERM | ffi::SQLITE_READONLY | ffi::SQLITE_CANTOPEN => {
+            "; the database file, its auxiliary files and their directory must belong to the \
+             user that runs the node"
         }
-    }
-}
-
-impl From<sqlx::Error> for DbMessage {
-    fn from(error: sqlx::Error) -> Self {
-        Self(error)
-    }
-}
-
-/// Returns the remedy for a SQLite error code that indicates a problem with the database file.
-fn sqlite_remedy(code: &str) -> Option<&'static str> {
-    match sqlite_code(code)? {
-        // PERM, READONLY, CANTOPEN
-        3 | 8 | 14 => Some(
-            "the database file, its auxiliary files and their directory must belong to the \
-             user that runs the node",
-        ),
-        // IOERR, FULL
-        10 | 13 => Some("check that the disk works and has free space"),
-        // CORRUPT, NOTADB
-        11 | 26 => Some("restore the file from a backup"),
-        _ => None,
+        ffi::SQLITE_IOERR | ffi::SQLITE_FULL => "; check that the disk works and has free space",
+        ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => "; restore the file from a backup",
+        _ => "",
     }
 }
 
@@ -322,12 +320,12 @@ pub enum SchemaError {
     },
 }
 
-/// Converts a sqlx error into a storage [`Error`] that names the failed operation.
+/// Converts a driver's error into a storage [`Error`] that names the failed operation.
 pub(crate) trait ErrorContext<T> {
     fn context(self, operation: &'static str) -> Result<T, Error>;
 }
 
-impl<T> ErrorContext<T> for Result<T, sqlx::Error> {
+impl<T> ErrorContext<T> for SqlResult<T> {
     fn context(self, operation: &'static str) -> Result<T, Error> {
         self.map_err(|error| Error::Database { operation, source: error.into() })
     }
@@ -345,80 +343,81 @@ pub(crate) enum ErrorClass {
     Operation,
 }
 
-pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
-    use sqlx::Error as E;
-    match error {
-        E::Io(_)
-        | E::Tls(_)
-        | E::Protocol(_)
-        | E::PoolTimedOut
-        | E::PoolClosed
-        | E::WorkerCrashed => ErrorClass::Connection,
-        E::Database(db_error) => match db_error.code().as_deref() {
-            None => ErrorClass::Operation,
-            // PostgreSQL: connection exceptions, sessions terminated by the server or an
-            // administrator, and session timeouts.
-            Some(code) if code.len() == 5 => match &code[..2] {
+impl DriverError {
+    pub(crate) fn invalid(reason: impl fmt::Display) -> Self {
+        Self::Invalid(reason.to_string())
+    }
+
+    /// Returns the error for a query that must return a row.
+    pub(crate) fn no_row() -> Self {
+        Self::invalid("the query returned no row")
+    }
+
+    /// Returns the error for a server that did not respond in time.
+    pub(crate) fn response_timeout() -> Self {
+        io::Error::new(ErrorKind::TimedOut, "the server does not respond").into()
+    }
+
+    pub(crate) fn class(&self) -> ErrorClass {
+        match self {
+            Self::Io(_)
+            | Self::Settings(_)
+            | Self::Protocol(_)
+            | Self::PoolTimedOut
+            | Self::PoolClosed => ErrorClass::Connection,
+            Self::Postgres { code, .. } => match code.get(..2).unwrap_or_default() {
+                // Connection exceptions, sessions terminated by the server or an administrator, and
+                // session timeouts.
                 "08" | "57" if code != "57014" => ErrorClass::Connection,
-                _ if matches!(code, "25P02" | "25P03" | "25P04") => ErrorClass::Connection,
+                _ if matches!(code.as_str(), "25P02" | "25P03" | "25P04") => ErrorClass::Connection,
                 // Insufficient resources, transaction rolled back by the server, temporarily
                 // unavailable, or query cancelled.
                 "53" | "40" | "55" | "57" | "58" | "25" => ErrorClass::Temporary,
                 _ => ErrorClass::Operation,
             },
-            Some(code) => match sqlite_code(code) {
-                // BUSY, LOCKED, NOMEM, READONLY, IOERR, FULL, CANTOPEN, PROTOCOL
-                Some(5 | 6 | 7 | 8 | 10 | 13 | 14 | 15) => ErrorClass::Temporary,
+            Self::Sqlite { code, .. } => match *code {
+                ffi::SQLITE_BUSY
+                | ffi::SQLITE_LOCKED
+                | ffi::SQLITE_NOMEM
+                | ffi::SQLITE_READONLY
+                | ffi::SQLITE_IOERR
+                | ffi::SQLITE_FULL
+                | ffi::SQLITE_CANTOPEN
+                | ffi::SQLITE_PROTOCOL => ErrorClass::Temporary,
                 _ => ErrorClass::Operation,
             },
-        },
-        _ => ErrorClass::Operation,
-    }
-}
-
-/// Returns whether a failure to connect may end without a change to any configuration, because the
-/// server is down, starting or overloaded.
-pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
-    match error {
-        // These kinds come from an untrusted certificate or an unreadable CA file.
-        sqlx::Error::Io(error) => !matches!(
-            error.kind(),
-            ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::PermissionDenied
-        ),
-        // PgBouncer reports all errors as protocol violations, so only the text distinguishes them.
-        sqlx::Error::Database(db_error) if db_error.code().as_deref() == Some("08P01") => {
-            let permanent = ["authentication failed", "no such", "login rejected", "SSL req"];
-            !(permanent.iter()).any(|text| db_error.message().contains(text))
+            Self::Invalid(_) => ErrorClass::Operation,
         }
-        sqlx::Error::Database(_) => classify(error) != ErrorClass::Operation,
-        sqlx::Error::PoolTimedOut => true,
-        _ => false,
     }
-}
 
-/// Returns the error for a server that did not respond in time.
-pub(crate) fn response_timeout_error() -> sqlx::Error {
-    std::io::Error::new(ErrorKind::TimedOut, "the server does not respond").into()
-}
-
-/// Returns whether the error shows that the connection is read-only. A new connection may be
-/// writable, because a connection keeps the mode that the file or server had when it was opened.
-pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
-    let db_error = error.as_database_error();
-    let code = db_error.and_then(|db_error| db_error.code());
-    match code.as_deref() {
-        // PostgreSQL's `read_only_sql_transaction`.
-        Some("25006") => true,
-        Some(code) => sqlite_code(code) == Some(8),
-        None => false,
+    /// Returns whether a failure to connect may end without a change to any configuration, because
+    /// the server is down, starting or overloaded.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        match self {
+            // This kind comes from an untrusted certificate.
+            Self::Io(error) => error.kind() != ErrorKind::InvalidData,
+            // PgBouncer reports all errors as protocol violations, so only the text distinguishes
+            // them.
+            Self::Postgres { code, message, .. } if code == "08P01" => {
+                let permanent = ["authentication failed", "no such", "login rejected", "SSL req"];
+                !permanent.iter().any(|text| message.contains(text))
+            }
+            Self::Postgres { .. } | Self::Sqlite { .. } => self.class() != ErrorClass::Operation,
+            Self::PoolTimedOut => true,
+            _ => false,
+        }
     }
-}
 
-/// Returns SQLite's primary result code, which is the low byte of the extended code. Returns `None`
-/// for PostgreSQL's five-character codes.
-fn sqlite_code(code: &str) -> Option<u32> {
-    let code = code.parse::<u32>().ok().filter(|_| code.len() != 5);
-    code.map(|code| code & 0xff)
+    /// Returns whether the error shows that the connection is read-only. A new connection may be
+    /// writable, because a connection keeps the mode that the file or server had when it was opened.
+    pub(crate) fn is_read_only(&self) -> bool {
+        match self {
+            // `read_only_sql_transaction`.
+            Self::Postgres { code, .. } => code == "25006",
+            Self::Sqlite { code, .. } => *code == ffi::SQLITE_READONLY,
+            _ => false,
+        }
+    }
 }
 
 impl Error {
@@ -438,7 +437,7 @@ impl Error {
     pub(crate) fn class(&self) -> ErrorClass {
         match self {
             Self::Connect { .. } | Self::Open { .. } => ErrorClass::Connection,
-            Self::Database { source, .. } => classify(&source.0),
+            Self::Database { source, .. } => source.0.class(),
             _ => ErrorClass::Operation,
         }
     }
@@ -446,7 +445,7 @@ impl Error {
     /// Returns whether no connection could be opened because the PostgreSQL server is down,
     /// starting or not the primary. Unlike a rejected login, this can end without an operator.
     pub fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Connect { source, .. } if is_unavailable(&source.0))
+        matches!(self, Self::Connect { source, .. } if source.0.is_unavailable())
     }
 
     /// Returns whether PostgreSQL rejected the user, the credentials or the database name, or the
@@ -455,9 +454,11 @@ impl Error {
         let Self::Connect { source, .. } = self else {
             return false;
         };
-        match (&source.0, source.code().as_deref()) {
-            (sqlx::Error::Tls(_), _) | (_, Some("28000" | "28P01" | "3D000" | "42501")) => true,
-            (sqlx::Error::Io(_), _) | (_, Some("08P01")) => !self.is_unavailable(),
+        match (&source.0, source.code()) {
+            (DriverError::Settings(_), _) | (_, Some("28000" | "28P01" | "3D000" | "42501")) => {
+                true
+            }
+            (DriverError::Io(_), _) | (_, Some("08P01")) => !self.is_unavailable(),
             _ => false,
         }
     }
@@ -471,7 +472,7 @@ impl Error {
 
     /// Returns whether PostgreSQL cancelled a statement with `lock_not_available`.
     pub(crate) fn is_lock_timeout(&self) -> bool {
-        matches!(self, Self::Database { source, .. } if source.code().as_deref() == Some("55P03"))
+        matches!(self, Self::Database { source, .. } if source.code() == Some("55P03"))
     }
 
     /// Returns whether a statement failed because a table or column does not exist, as in a
@@ -480,11 +481,11 @@ impl Error {
         let Self::Database { source, .. } = self else {
             return false;
         };
-        match source.code().as_deref() {
-            // PostgreSQL's `undefined_table` and `undefined_column`.
-            Some("42P01" | "42703") => true,
+        match &source.0 {
+            // `undefined_table` and `undefined_column`.
+            DriverError::Postgres { code, .. } => code == "42P01" || code == "42703",
             // SQLite has only a generic code for this.
-            Some("1") => source.to_string().starts_with("no such "),
+            DriverError::Sqlite { message, .. } => message.starts_with("no such "),
             _ => false,
         }
     }

@@ -30,6 +30,7 @@
 //! | `mark`, `position` | The high-water mark file; the name of one commit |
 //! | `sql` | One interface to both engines |
 //! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
+//! | `driver` | The PostgreSQL and SQLite drivers; TLS |
 //!
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
 //! [`WriterService`] for how commits work, and the SQL migrations for the tables.
@@ -51,6 +52,7 @@ mod deliveries;
 mod deposits;
 mod descendants;
 mod distributions;
+mod driver;
 mod dump;
 mod error;
 mod failpoints;

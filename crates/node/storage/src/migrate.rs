@@ -24,7 +24,7 @@ use tracing::info;
 use crate::Store;
 use crate::backfill::{self, TableScan};
 use crate::database::{ConnectionPurpose, quote_identifier};
-use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
+use crate::error::{Error, ErrorClass, ErrorContext, SchemaError};
 use crate::options::Engine;
 use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
@@ -630,7 +630,7 @@ async fn execute_with(store: &Store, may_backfill: bool) -> Result<Vec<Migration
 fn map_privilege_error(store: &Store, error: Error) -> Error {
     // PostgreSQL's `insufficient_privilege`.
     if let Error::Database { source, .. } = &error
-        && source.code().as_deref() == Some("42501")
+        && source.code() == Some("42501")
     {
         return Error::Schema(SchemaError::NotAllowed {
             reason: source.to_string(),
@@ -706,8 +706,7 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     };
     match connection.begin().await {
         Err(error)
-            if connection.engine() == Engine::Sqlite
-                && classify(&error) == ErrorClass::Temporary =>
+            if connection.engine() == Engine::Sqlite && error.class() == ErrorClass::Temporary =>
         {
             return Err(locked("a process that writes to the database file".into()));
         }

@@ -1,16 +1,15 @@
 //! A pool of open database connections, and the handle through which a connection is used.
-//!
-//! sqlx's pool is not used, because it opens connections itself and only to a single server.
 
-use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_runtime::tasks::lock;
-use sqlx::Connection as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
-use crate::error::{ErrorClass, classify, is_read_only};
+use crate::driver::postgres::PostgresSession;
+use crate::driver::sqlite::SqliteSession;
+use crate::error::{DriverError, ErrorClass, SqlResult};
 use crate::running_time::timeout_while_running;
 use crate::servers::Watchdog;
 
@@ -22,50 +21,74 @@ const PING_AFTER_IDLE: Duration = Duration::from_millis(100);
 /// The timeout for that ping. It can be short, because a timeout costs only new connections.
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
-type SqlResult<T> = Result<T, sqlx::Error>;
+/// An open connection of either database driver.
+pub(crate) enum Session {
+    /// A migration has no watchdog, because its requests have no timeout.
+    Postgres(Box<PostgresSession>, Option<Watchdog>),
+    Sqlite(SqliteSession),
+}
 
-/// An open connection of the database driver.
-pub(crate) struct OpenConnection<D: sqlx::Database> {
-    connection: D::Connection,
-    /// `None` for SQLite and for migrations, whose requests have no timeout.
-    watchdog: Option<Watchdog>,
+impl Session {
+    /// Returns whether another server has been promoted in place of this session's server.
+    fn is_replaced(&self) -> bool {
+        matches!(self, Self::Postgres(_, Some(watchdog)) if watchdog.is_replaced())
+    }
+
+    async fn ping(&mut self) -> SqlResult<()> {
+        match self {
+            Self::Postgres(session, _) => session.ping().await,
+            Self::Sqlite(session) => session.ping().await,
+        }
+    }
+
+    async fn close(self) {
+        match self {
+            Self::Postgres(session, _) => session.close().await,
+            Self::Sqlite(session) => session.close().await,
+        }
+    }
+}
+
+/// An open connection, which is either idle or in use.
+pub(crate) struct OpenConnection {
+    session: Session,
     /// Whether a request was started and its response has not been read.
     is_busy: bool,
     last_used: Instant,
 }
 
-impl<D: sqlx::Database> OpenConnection<D> {
-    pub(crate) fn new(connection: D::Connection, watchdog: Option<Watchdog>) -> Box<Self> {
-        Box::new(Self { connection, watchdog, is_busy: false, last_used: Instant::now() })
+impl OpenConnection {
+    pub(crate) fn new(session: Session) -> Self {
+        Self { session, is_busy: false, last_used: Instant::now() }
     }
 
     async fn is_usable(&mut self) -> bool {
-        if self.watchdog.as_ref().is_some_and(Watchdog::is_replaced) {
+        if self.session.is_replaced() {
             return false;
         }
         if !self.is_busy && self.last_used.elapsed() < PING_AFTER_IDLE {
             return true;
         }
         self.is_busy = false;
-        let ping = timeout_while_running(PING_TIMEOUT, self.connection.ping());
+        let ping = timeout_while_running(PING_TIMEOUT, self.session.ping());
         matches!(ping.await, Some(Ok(())))
     }
 }
 
 /// Limits the number of connections for one purpose, and keeps idle ones for reuse.
-pub(crate) struct Pool<D: sqlx::Database> {
+pub(crate) struct Pool {
     size: u32,
     permits: Arc<Semaphore>,
-    idle: Mutex<Vec<Box<OpenConnection<D>>>>,
+    idle: Mutex<Vec<OpenConnection>>,
 }
 
 /// The right to use one of a pool's connections.
-pub(crate) struct Slot<D: sqlx::Database> {
-    pool: Arc<Pool<D>>,
+pub(crate) struct Slot {
+    pool: Arc<Pool>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl<D: sqlx::Database> Pool<D> {
+impl Pool {
     pub(crate) fn new(size: u32) -> Arc<Self> {
         let size = size.max(1);
         Arc::new(Self {
@@ -80,11 +103,11 @@ impl<D: sqlx::Database> Pool<D> {
     pub(crate) async fn reserve(
         self: &Arc<Self>,
         timeout: Duration,
-    ) -> SqlResult<(Slot<D>, Option<Box<OpenConnection<D>>>)> {
+    ) -> SqlResult<(Slot, Option<OpenConnection>)> {
         let permit = tokio::time::timeout(timeout, Arc::clone(&self.permits).acquire_owned());
-        let permit = permit.await.map_err(|_| sqlx::Error::PoolTimedOut)?;
+        let permit = permit.await.map_err(|_| DriverError::PoolTimedOut)?;
         let slot =
-            Slot { pool: Arc::clone(self), _permit: permit.map_err(|_| sqlx::Error::PoolClosed)? };
+            Slot { pool: Arc::clone(self), _permit: permit.map_err(|_| DriverError::PoolClosed)? };
         let idle = lock(&self.idle).pop();
         if let Some(mut open) = idle
             && open.is_usable().await
@@ -96,7 +119,7 @@ impl<D: sqlx::Database> Pool<D> {
 
     /// Discards the longest idle connection if it is broken. Then returns a slot for a new
     /// connection if fewer than `wanted` are open.
-    pub(crate) async fn free_slot(self: &Arc<Self>, wanted: u32) -> Option<Slot<D>> {
+    pub(crate) async fn free_slot(self: &Arc<Self>, wanted: u32) -> Option<Slot> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         let oldest = {
             let mut idle = lock(&self.idle);
@@ -118,81 +141,67 @@ impl<D: sqlx::Database> Pool<D> {
         self.permits.close();
         let idle = std::mem::take(&mut *lock(&self.idle));
         for open in idle {
-            let _ = open.connection.close().await;
+            open.session.close().await;
         }
     }
 }
 
 /// A connection in use. On drop, a pooled connection returns to its pool unless it is broken, and a
-/// dedicated one is closed.
-pub(crate) struct ConnectionHandle<D: sqlx::Database> {
+/// dedicated one is closed. Its statements are in `sql`.
+pub(crate) struct Connection {
     /// `None` only while the handle is being consumed.
-    open: Option<Box<OpenConnection<D>>>,
-    slot: Option<Slot<D>>,
+    open: Option<OpenConnection>,
+    slot: Option<Slot>,
     /// Whether the connection is broken or read-only, so that it must not be reused.
     is_broken: bool,
 }
 
 const ATTACHED: &str = "a connection is detached only when its handle is consumed";
 
-impl<D: sqlx::Database> ConnectionHandle<D> {
-    pub(crate) fn new(open: Box<OpenConnection<D>>, slot: Option<Slot<D>>) -> Self {
+impl Connection {
+    pub(crate) fn new(open: OpenConnection, slot: Option<Slot>) -> Self {
         Self { open: Some(open), slot, is_broken: false }
     }
 
-    /// Starts a request. Returns the connection and the watchdog that must guard the response. Pass
-    /// the result to [`finish_request`](Self::finish_request).
-    pub(crate) fn start_request(&mut self) -> (&mut D::Connection, Option<&Watchdog>) {
-        let open = self.open.as_mut().expect(ATTACHED);
-        open.is_busy = true;
-        (&mut open.connection, open.watchdog.as_ref())
+    pub(crate) fn session(&self) -> &Session {
+        &self.open.as_ref().expect(ATTACHED).session
     }
 
-    pub(crate) fn finish_request<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
-        self.open.as_mut().expect(ATTACHED).is_busy = false;
-        self.check_broken(result)
+    /// Starts a request. Pass its result to [`finish_request`](Self::finish_request).
+    pub(crate) fn start_request(&mut self) -> &mut Session {
+        let open = self.open.as_mut().expect(ATTACHED);
+        open.is_busy = true;
+        &mut open.session
     }
 
     /// Prevents the reuse of the connection if `result` shows that it is unusable.
-    pub(crate) fn check_broken<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
+    pub(crate) fn finish_request<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
+        self.open.as_mut().expect(ATTACHED).is_busy = false;
         if let Err(error) = &result {
-            self.is_broken |= classify(error) == ErrorClass::Connection || is_read_only(error);
+            self.is_broken |= error.class() == ErrorClass::Connection || error.is_read_only();
         }
         result
     }
 
-    /// Returns the driver connection, which then belongs to no pool.
-    pub(crate) fn detach(mut self) -> Option<D::Connection> {
-        self.open.take().map(|open| open.connection)
+    /// Closes the connection in the background, without returning it to a pool.
+    pub(crate) fn abandon(mut self) {
+        self.open = None;
     }
 
-    /// Closes the connection gracefully, without returning it to a pool.
-    pub(crate) async fn close(self) {
-        if let Some(connection) = self.detach() {
-            let _ = connection.close().await;
+    /// Closes the connection, without returning it to a pool. An open transaction is rolled back.
+    pub(crate) async fn close(mut self) {
+        if let Some(open) = self.open.take() {
+            Box::pin(open.session.close()).await;
         }
     }
 }
 
-impl<D: sqlx::Database> Drop for ConnectionHandle<D> {
+impl Drop for Connection {
     fn drop(&mut self) {
         if let (Some(mut open), Some(slot), false) = (self.open.take(), &self.slot, self.is_broken)
         {
             open.last_used = Instant::now();
             lock(&slot.pool.idle).push(open);
         }
-    }
-}
-
-impl<D: sqlx::Database> Deref for ConnectionHandle<D> {
-    type Target = D::Connection;
-    fn deref(&self) -> &D::Connection {
-        &self.open.as_ref().expect(ATTACHED).connection
-    }
-}
-
-impl<D: sqlx::Database> DerefMut for ConnectionHandle<D> {
-    fn deref_mut(&mut self) -> &mut D::Connection {
-        &mut self.open.as_mut().expect(ATTACHED).connection
     }
 }

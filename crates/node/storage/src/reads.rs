@@ -21,7 +21,7 @@ use crate::Store;
 use crate::apply::unpack;
 use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
-use crate::error::{Error, ErrorContext};
+use crate::error::{DriverError, Error, ErrorContext};
 use crate::sql::{Connection, Row, Value, batch, int, mask, values};
 use crate::unit::Epoch;
 
@@ -777,7 +777,7 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
 /// Decodes the entries in a row of a flow's journal, and returns them with their numbers.
 fn journal_entries(row: &Row) -> Result<Vec<(u32, Vec<u8>)>, Error> {
     let (Ok(first), Some(entries)) = (u32::try_from(row.int(1)?), unpack(&row.bytes(2)?)) else {
-        let damaged = sqlx::Error::Decode("the journal entries of a step are corrupt".into());
+        let damaged = DriverError::invalid("the journal entries of a step are corrupt");
         return Err(damaged).context("reading a flow");
     };
     Ok((first..=u32::MAX).zip(entries).collect())

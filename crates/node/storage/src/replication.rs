@@ -1,7 +1,7 @@
 //! Reads how a PostgreSQL server replicates, which determines what a failover can lose.
 
 use crate::Store;
-use crate::error::{Error, ErrorClass, ErrorContext};
+use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
 use crate::servers::{TIMELINE, parse_timeline};
 use crate::sql::{Connection, values};
@@ -61,7 +61,7 @@ pub(crate) async fn read_replication(control: &mut Connection) -> Result<Replica
                  WHERE slot_type = 'physical' AND NOT temporary),
                 current_setting('synchronous_standby_names')";
     let row = control.fetch_one(operation, sql, values![]).await?;
-    let row = row.ok_or(sqlx::Error::RowNotFound).context(operation)?;
+    let row = row.ok_or_else(DriverError::no_row).context(operation)?;
     let timeline = control.fetch_dynamic(operation, format!("SELECT {TIMELINE}"), values![]);
     let timeline = match timeline.await {
         Ok(rows) => rows.first().map_or(Ok(None), |row| row.opt_text(0))?,

@@ -29,7 +29,7 @@ impl Store {
         // Like a migration, an export must not be subject to the statement timeout.
         let mut connection = self.database().connect(ConnectionPurpose::Migrate).await?;
         let exported = export(&mut connection, visit).await;
-        connection.discard().await;
+        connection.close().await;
         exported
     }
 }

@@ -12,15 +12,13 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_runtime::tasks::error_chain;
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgRow};
-use sqlx::{AssertSqlSafe, ConnectOptions, Connection as _, Executor, Row as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::info;
 
-use crate::error::{DbMessage, is_unavailable, response_timeout_error};
-use crate::options::ServerType;
+use crate::driver::postgres::{Login, PostgresSession};
+use crate::error::{DriverError, SqlResult};
+use crate::options::{ServerAddress, ServerType};
 use crate::running_time::timeout_while_running;
 
 /// The interval between attempts to reach a server, and between checks for a promotion.
@@ -38,11 +36,10 @@ pub(crate) fn parse_timeline(digits: Option<String>) -> Option<u32> {
     u32::from_str_radix(&digits?, 16).ok()
 }
 
-type SqlResult<T> = Result<T, sqlx::Error>;
-
 /// The servers that a database URL lists.
 pub(crate) struct Servers {
-    servers: Vec<PgConnectOptions>,
+    servers: Vec<ServerAddress>,
+    login: Login,
     /// The highest timeline seen on any primary. It stays 0 if there is only one server.
     newest_timeline: watch::Sender<u32>,
     silence_timeout: Duration,
@@ -60,7 +57,7 @@ pub(crate) struct SessionSettings<'a> {
 
 /// An open session on one of the servers.
 pub(crate) struct Session {
-    pub(crate) connection: PgConnection,
+    pub(crate) connection: PostgresSession,
     pub(crate) watchdog: Watchdog,
 }
 
@@ -72,19 +69,21 @@ pub(crate) struct Watchdog {
     is_standby: bool,
     timeline: Option<u32>,
     /// The server process and the server's start time, which together identify the session.
-    backend: (i32, i64),
+    backend: (i64, i64),
 }
 
 impl Servers {
     /// See [`Options`](crate::Options) for `silence_timeout`. No request may take longer than
     /// `response_timeout`.
     pub(crate) fn new(
-        servers: Vec<PgConnectOptions>,
+        servers: Vec<ServerAddress>,
+        login: Login,
         silence_timeout: Duration,
         response_timeout: Duration,
     ) -> Arc<Self> {
         Arc::new(Self {
             servers,
+            login,
             newest_timeline: watch::Sender::new(0),
             silence_timeout,
             response_timeout,
@@ -125,7 +124,7 @@ impl Servers {
                             deadline = deadline.min(Instant::now() + SELECTION_GRACE);
                             fallback = Some(session);
                         } else {
-                            let _ = session.connection.close().await;
+                            session.connection.close().await;
                         }
                         error
                     }
@@ -159,9 +158,9 @@ impl Servers {
         settings: SessionSettings<'a>,
     ) -> BoxFuture<'a, SqlResult<Session>> {
         Box::pin(async move {
-            let options = self.servers[server].clone();
-            let options = options.application_name(settings.application_name);
-            let mut connection = options.connect().await.map_err(explain_closed)?;
+            let address = &self.servers[server];
+            let opened = PostgresSession::open(address, &self.login, settings.application_name);
+            let mut connection = opened.await?;
             // Some managed services lack the WAL functions. They have a single address.
             let timeline = match self.servers.len() {
                 1 => "CAST(NULL AS TEXT)",
@@ -171,13 +170,17 @@ impl Servers {
             let sql = format!(
                 "{setup} SELECT pg_is_in_recovery(), {timeline}, pg_backend_pid(), {SERVER_START}"
             );
-            let row = last_row(&mut connection, sql).await?;
+            let row = connection.last_row(&sql).await?;
+            let number = |column| {
+                let number = text(&row, column).and_then(|digits| digits.parse().ok());
+                number.ok_or_else(|| DriverError::Protocol("the session has no identity".into()))
+            };
             let watchdog = Watchdog {
                 servers: Arc::clone(self),
                 server,
-                is_standby: row.try_get(0)?,
-                timeline: parse_timeline(row.try_get(1)?),
-                backend: (row.try_get(2)?, row.try_get(3)?),
+                is_standby: text(&row, 0).is_some_and(|value| value == "t"),
+                timeline: parse_timeline(text(&row, 1)),
+                backend: (number(2)?, number(3)?),
             };
             self.observe(server, watchdog.timeline);
             Ok(Session { connection, watchdog })
@@ -186,25 +189,21 @@ impl Servers {
 
     /// Merges the errors of all servers, where `None` stands for a silent one. An error that
     /// waiting cannot fix, such as a wrong password, takes precedence.
-    fn combine(&self, failures: Vec<Option<sqlx::Error>>) -> sqlx::Error {
+    fn combine(&self, failures: Vec<Option<DriverError>>) -> DriverError {
         let mut reasons = Vec::new();
         for (server, failure) in failures.into_iter().enumerate() {
-            let error = failure.unwrap_or_else(response_timeout_error);
-            if self.servers.len() == 1 || !is_unavailable(&error) {
+            let error = failure.unwrap_or_else(DriverError::response_timeout);
+            if self.servers.len() == 1 || !error.is_unavailable() {
                 return error;
             }
-            let reason = match error {
-                sqlx::Error::Io(error) => error.to_string(),
-                other => error_chain(&DbMessage(other)),
-            };
-            reasons.push(format!("{}: {reason}", self.address(server)));
+            reasons.push(format!("{}: {error}", self.address(server)));
         }
         unsuitable(&reasons.join("; "))
     }
 
     fn address(&self, server: usize) -> String {
-        let options = &self.servers[server];
-        format!("{}:{}", quorate_runtime::net::bracketed(options.get_host()), options.get_port())
+        let ServerAddress { host, port } = &self.servers[server];
+        quorate_runtime::net::join(host, port)
     }
 
     fn observe(&self, server: usize, timeline: Option<u32>) {
@@ -246,14 +245,15 @@ impl Servers {
 
     async fn watch_server(self: &Arc<Self>, server: usize) {
         let limit = self.silence_timeout;
+        let sql = format!("SELECT {TIMELINE}");
         loop {
             if let Ok(Ok(mut session)) = timeout(limit, self.open(server, MONITOR)).await {
                 loop {
-                    let row = last_row(&mut session.connection, format!("SELECT {TIMELINE}"));
+                    let row = session.connection.last_row(&sql);
                     let Ok(Ok(row)) = timeout(limit, row).await else {
                         break;
                     };
-                    self.observe(server, parse_timeline(row.try_get(0).unwrap_or(None)));
+                    self.observe(server, parse_timeline(text(&row, 0)));
                     sleep(POLL_INTERVAL).await;
                 }
             }
@@ -301,9 +301,9 @@ impl Watchdog {
             biased;
             () = replaced => Err(replaced_error()),
             response = timeout_while_running(self.servers.response_timeout, response) => {
-                response.unwrap_or_else(|| Err(response_timeout_error()))
+                response.unwrap_or_else(|| Err(DriverError::response_timeout()))
             }
-            () = silent => Err(response_timeout_error()),
+            () = silent => Err(DriverError::response_timeout()),
         }
     }
 
@@ -321,47 +321,29 @@ impl Watchdog {
             );
             let check = async {
                 let mut connection = self.servers.open(self.server, MONITOR).await?.connection;
-                let row = last_row(&mut connection, sql).await?;
-                let _ = connection.close().await;
-                row.try_get::<bool, _>(0)
+                let row = connection.last_row(&sql).await?;
+                connection.close().await;
+                SqlResult::Ok(text(&row, 0).is_some_and(|value| value == "t"))
             };
             match timeout_while_running(limit, check).await {
                 Some(Ok(is_working)) => is_working,
                 // A server that rejects the connection, for example at its limit, is not silent.
-                Some(Err(error)) => error.as_database_error().is_some(),
+                Some(Err(error)) => matches!(error, DriverError::Postgres { .. }),
                 None => false,
             }
         })
     }
 }
 
-/// Runs statements without preparing them, and returns the last row of the result.
-fn last_row(connection: &mut PgConnection, sql: String) -> BoxFuture<'_, SqlResult<PgRow>> {
-    let rows = Executor::fetch_all(connection, sqlx::raw_sql(AssertSqlSafe(sql)));
-    Box::pin(async move { rows.await?.pop().ok_or(sqlx::Error::RowNotFound) })
+/// Returns the value in a column, or `None` if it is null.
+fn text(row: &tokio_postgres::SimpleQueryRow, column: usize) -> Option<String> {
+    row.try_get(column).ok()?.map(str::to_owned)
 }
 
-/// Recognises a connection that was closed before the login, as by a proxy without a server. The
-/// driver reports this as a protocol error or as a reset, depending on the timing.
-fn explain_closed(error: sqlx::Error) -> sqlx::Error {
-    let is_closed = match &error {
-        // 0x00 is the end of the stream, and 0x45 starts an error from an overloaded server.
-        sqlx::Error::Protocol(text) => {
-            text.contains("SSLRequest: 0x00") || text.contains("SSLRequest: 0x45")
-        }
-        sqlx::Error::Io(error) => error.kind() == ErrorKind::ConnectionReset,
-        _ => false,
-    };
-    match is_closed {
-        true => unsuitable("the server closed the connection"),
-        false => error,
-    }
-}
-
-fn unsuitable(reason: &str) -> sqlx::Error {
+fn unsuitable(reason: &str) -> DriverError {
     io::Error::new(ErrorKind::NotConnected, reason).into()
 }
 
-fn replaced_error() -> sqlx::Error {
+fn replaced_error() -> DriverError {
     unsuitable("the server is a former primary: another server has been promoted since")
 }

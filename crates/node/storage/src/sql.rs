@@ -11,30 +11,25 @@
 //! * `{rows}`: in a [`BatchStatement`], the input rows as a table named `d`.
 //!
 //! Statements take the name of their operation, such as "reading the inbox", for error messages.
-//!
-//! sqlx's `Any` driver is not used. It can be configured only by URL, which rules out session
-//! settings and puts the password in a string. It also rejects computed columns and lacks arrays,
-//! which let PostgreSQL take any number of rows in one prepared statement.
 
 mod combined;
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use quorate_flow::PartitionSet;
-use sqlx::postgres::{PgArguments, PgRow};
-use sqlx::sqlite::{SqliteArguments, SqliteRow};
-use sqlx::{
-    Arguments, AssertSqlSafe, Column as _, Executor, Postgres, Row as _, SqlSafeStr, SqlStr,
-    Sqlite, TypeInfo as _, ValueRef as _,
-};
+use quorate_runtime::tasks::error_chain;
 
 pub(crate) use self::combined::Combiner;
-use crate::error::{Error, ErrorContext};
+pub(crate) use crate::driver::Value;
+use crate::driver::postgres::Parameter;
+use crate::driver::sqlite::{SqliteRow, SqliteSession, SqliteSettings};
+use crate::error::{DriverError, Error, ErrorContext, SqlResult};
 use crate::options::Engine;
-use crate::pool::ConnectionHandle;
+pub(crate) use crate::pool::Connection;
+use crate::pool::{OpenConnection, Session};
 use crate::servers::Watchdog;
 
 /// The allowed numbers of input rows in a multi-row SQLite statement. Using a few fixed sizes lets
@@ -44,9 +39,6 @@ const SQLITE_CHUNKS: [usize; 5] = [256, 64, 16, 4, 1];
 /// Maximum number of rows per statement on PostgreSQL. It limits the size of one message to the
 /// server and does not affect the number of prepared statements.
 const POSTGRES_CHUNK: usize = 4_096;
-
-/// Number of prepared statements that each connection caches.
-pub(crate) const STATEMENT_CACHE: usize = 512;
 
 impl Engine {
     /// Expands the engine-specific placeholders in a SQL text.
@@ -83,70 +75,6 @@ pub(crate) enum Kind {
     Int,
     Text,
     Bytes,
-}
-
-/// A bind parameter. A null value keeps its type, because PostgreSQL parameters are typed.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Value {
-    Int(Option<i64>),
-    Text(Option<String>),
-    Bytes(Option<Vec<u8>>),
-}
-
-impl From<i64> for Value {
-    fn from(value: i64) -> Self {
-        Self::Int(Some(value))
-    }
-}
-impl From<u32> for Value {
-    fn from(value: u32) -> Self {
-        Self::Int(Some(value.into()))
-    }
-}
-impl From<bool> for Value {
-    fn from(value: bool) -> Self {
-        Self::Int(Some(value.into()))
-    }
-}
-impl From<Option<i64>> for Value {
-    fn from(value: Option<i64>) -> Self {
-        Self::Int(value)
-    }
-}
-impl From<&str> for Value {
-    fn from(value: &str) -> Self {
-        Self::Text(Some(value.to_owned()))
-    }
-}
-impl From<String> for Value {
-    fn from(value: String) -> Self {
-        Self::Text(Some(value))
-    }
-}
-impl From<Option<String>> for Value {
-    fn from(value: Option<String>) -> Self {
-        Self::Text(value)
-    }
-}
-impl From<Vec<u8>> for Value {
-    fn from(value: Vec<u8>) -> Self {
-        Self::Bytes(Some(value))
-    }
-}
-impl From<&[u8]> for Value {
-    fn from(value: &[u8]) -> Self {
-        Self::Bytes(Some(value.to_vec()))
-    }
-}
-impl<const N: usize> From<&[u8; N]> for Value {
-    fn from(value: &[u8; N]) -> Self {
-        Self::Bytes(Some(value.to_vec()))
-    }
-}
-impl From<Option<Vec<u8>>> for Value {
-    fn from(value: Option<Vec<u8>>) -> Self {
-        Self::Bytes(value)
-    }
 }
 
 /// Builds the list of bind parameters for one statement.
@@ -217,10 +145,11 @@ impl BatchStatement {
         Engine::Sqlite.expand(&self.sql.replace("{rows}", &rows))
     }
 
-    /// Returns the SQL that shows SQLite's query plan for `count` input rows.
+    /// Returns the SQL that shows SQLite's query plan for `count` input rows, and its parameters.
     #[cfg(test)]
-    pub(crate) fn sqlite_explain(&self, count: usize) -> String {
-        format!("EXPLAIN QUERY PLAN {}", self.sqlite_sql(count))
+    pub(crate) fn sqlite_explain(&self, count: usize) -> (String, Vec<Value>) {
+        let nulls = vec![Value::Int(None); self.scalars + count * self.columns.len()];
+        (format!("EXPLAIN QUERY PLAN {}", self.sqlite_sql(count)), nulls)
     }
 
     /// Returns two PostgreSQL statements: one prepares this statement as `name`, and the other
@@ -235,7 +164,7 @@ impl BatchStatement {
     }
 
     /// Returns the SQL with its placeholders expanded for `engine` and `count` rows. It is cached.
-    fn expanded(&self, engine: Engine, count: usize) -> SqlStr {
+    fn expanded(&self, engine: Engine, count: usize) -> Arc<str> {
         type Texts = HashMap<(Engine, Arc<str>, usize), Arc<str>>;
         // The cache size is limited to the number of core and application statements, times the
         // number of chunk sizes.
@@ -247,7 +176,7 @@ impl BatchStatement {
             Engine::Postgres => self.postgres_sql().into(),
             Engine::Sqlite => self.sqlite_sql(count).into(),
         });
-        AssertSqlSafe(text.clone()).into_sql_str()
+        text.clone()
     }
 }
 
@@ -278,30 +207,45 @@ macro_rules! batch {
 }
 pub(crate) use batch;
 
-/// A pooled or dedicated connection to either database engine.
-pub(crate) enum Connection {
-    Postgres(ConnectionHandle<Postgres>),
-    Sqlite(ConnectionHandle<Sqlite>),
-}
-
-impl ConnectionHandle<Postgres> {
-    async fn fetch(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<Vec<PgRow>> {
-        let (connection, watchdog) = self.start_request();
-        let rows = guarded(watchdog, connection.fetch_all(sqlx::query_with(sql, values))).await;
-        self.finish_request(rows)
+impl Session {
+    fn execute(&mut self, sql: Arc<str>, values: Parameters) -> BoxFuture<'_, SqlResult<u64>> {
+        Box::pin(async move {
+            match (self, values) {
+                (Self::Postgres(session, watchdog), Parameters::Postgres(values)) => {
+                    guarded(watchdog, Box::pin(session.execute(&sql, values))).await
+                }
+                (Self::Sqlite(session), Parameters::Sqlite(values)) => {
+                    session.execute(sql, values).await
+                }
+                _ => unreachable!("the parameters are built for the connection's engine"),
+            }
+        })
     }
 
-    async fn execute(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<u64> {
-        let (connection, watchdog) = self.start_request();
-        let result = guarded(watchdog, connection.execute(sqlx::query_with(sql, values))).await;
-        Ok(self.finish_request(result)?.rows_affected())
+    fn fetch(
+        &mut self,
+        sql: Arc<str>,
+        values: Parameters,
+    ) -> BoxFuture<'_, SqlResult<Vec<DriverRow>>> {
+        Box::pin(async move {
+            Ok(match (self, values) {
+                (Self::Postgres(session, watchdog), Parameters::Postgres(values)) => {
+                    let rows = guarded(watchdog, Box::pin(session.fetch(&sql, values))).await?;
+                    rows.into_iter().map(DriverRow::Postgres).collect()
+                }
+                (Self::Sqlite(session), Parameters::Sqlite(values)) => {
+                    session.fetch(sql, values).await?.into_iter().map(DriverRow::Sqlite).collect()
+                }
+                _ => unreachable!("the parameters are built for the connection's engine"),
+            })
+        })
     }
 }
 
 /// Awaits a response under the connection's watchdog, if it has one. The server's statement timeout
 /// does not help if the server itself becomes unreachable.
 fn guarded<'a, T: Send + 'a>(
-    watchdog: Option<&'a Watchdog>,
+    watchdog: &'a Option<Watchdog>,
     response: BoxFuture<'a, SqlResult<T>>,
 ) -> BoxFuture<'a, SqlResult<T>> {
     match watchdog {
@@ -310,21 +254,25 @@ fn guarded<'a, T: Send + 'a>(
     }
 }
 
-/// Returns the SQL for the engine. It allocates only if the text contains placeholders.
-fn prepare(engine: Engine, sql: &'static str) -> SqlStr {
-    if sql.contains('{') {
-        return AssertSqlSafe(engine.expand(sql)).into_sql_str();
-    }
-    sql.into_sql_str()
+/// Returns the SQL for the engine.
+fn prepare(engine: Engine, sql: &'static str) -> Arc<str> {
+    if sql.contains('{') { engine.expand(sql).into() } else { sql.into() }
 }
 
-type SqlResult<T> = Result<T, sqlx::Error>;
-
 impl Connection {
+    /// Opens an empty SQLite database for data that may not fit in memory. It has no journal, and
+    /// its file is unlinked when it is opened.
+    pub(crate) async fn temporary() -> SqlResult<Self> {
+        let setup = "PRAGMA journal_mode = OFF".to_owned();
+        let settings = SqliteSettings { path: "".into(), busy_timeout: Duration::ZERO, setup };
+        let session = Session::Sqlite(SqliteSession::open(settings).await?);
+        Ok(Self::new(OpenConnection::new(session), None))
+    }
+
     pub(crate) fn engine(&self) -> Engine {
-        match self {
-            Self::Postgres(_) => Engine::Postgres,
-            Self::Sqlite(_) => Engine::Sqlite,
+        match self.session() {
+            Session::Postgres(..) => Engine::Postgres,
+            Session::Sqlite(_) => Engine::Sqlite,
         }
     }
 
@@ -339,7 +287,7 @@ impl Connection {
     }
 
     async fn execute_static(&mut self, sql: &'static str, values: Vec<Value>) -> SqlResult<u64> {
-        let values = Parameters::new(self.engine(), values)?;
+        let values = Parameters::new(self.engine(), values);
         self.execute_with(prepare(self.engine(), sql), values).await
     }
 
@@ -350,7 +298,7 @@ impl Connection {
         sql: &'static str,
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
-        let values = Parameters::new(self.engine(), values).context(operation)?;
+        let values = Parameters::new(self.engine(), values);
         self.fetch_with(operation, prepare(self.engine(), sql), values).await
     }
 
@@ -371,8 +319,8 @@ impl Connection {
         sql: String,
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
-        let values = Parameters::new(self.engine(), values).context(operation)?;
-        self.fetch_with(operation, AssertSqlSafe(sql).into_sql_str(), values).await
+        let values = Parameters::new(self.engine(), values);
+        self.fetch_with(operation, sql.into(), values).await
     }
 
     /// Runs a query and passes its rows to `visit` as they arrive, so that they need not fit in
@@ -383,67 +331,42 @@ impl Connection {
         sql: String,
         mut visit: impl FnMut(Row) -> Result<(), E>,
     ) -> Result<(), E> {
-        let sql = AssertSqlSafe(sql).into_sql_str();
-        let mut rows = match self {
-            Self::Postgres(handle) => {
-                let rows = (&mut **handle).fetch(sqlx::query::<Postgres>(sql));
-                rows.map(|row| row.map(DriverRow::Postgres)).left_stream()
+        let mut visit = |row| visit(Row::new(row, operation));
+        let result = match self.start_request() {
+            Session::Postgres(session, _) => {
+                Box::pin(session.for_each_row(&sql, |row| visit(DriverRow::Postgres(row)))).await
             }
-            Self::Sqlite(handle) => {
-                let rows = (&mut **handle).fetch(sqlx::query::<Sqlite>(sql));
-                rows.map(|row| row.map(DriverRow::Sqlite)).right_stream()
+            Session::Sqlite(session) => {
+                session.for_each_row(sql.into(), |row| visit(DriverRow::Sqlite(row))).await
             }
         };
-        while let Some(row) = rows.next().await {
-            let row = row.context(operation)?;
-            visit(Row::new(row, operation))?;
-        }
-        Ok(())
+        self.finish_request(result).context(operation)?
     }
 
-    async fn execute_with(&mut self, sql: SqlStr, values: Parameters) -> SqlResult<u64> {
-        match (self, values) {
-            (Self::Postgres(handle), Parameters::Postgres(values)) => {
-                handle.execute(sql, values).await
-            }
-            (Self::Sqlite(handle), Parameters::Sqlite(values)) => {
-                let result = (&mut **handle).execute(sqlx::query_with(sql, values));
-                let result = result.await;
-                Ok(handle.check_broken(result)?.rows_affected())
-            }
-            _ => unreachable!("the parameters are built for the connection's engine"),
-        }
+    async fn execute_with(&mut self, sql: Arc<str>, values: Parameters) -> SqlResult<u64> {
+        let changed = self.start_request().execute(sql, values).await;
+        self.finish_request(changed)
     }
 
     async fn fetch_with(
         &mut self,
         operation: &'static str,
-        sql: SqlStr,
+        sql: Arc<str>,
         values: Parameters,
     ) -> Result<Vec<Row>, Error> {
-        let row = |row| Row::new(row, operation);
-        Ok(match (self, values) {
-            (Self::Postgres(handle), Parameters::Postgres(values)) => {
-                let rows = handle.fetch(sql, values).await.context(operation)?;
-                rows.into_iter().map(DriverRow::Postgres).map(row).collect()
-            }
-            (Self::Sqlite(handle), Parameters::Sqlite(values)) => {
-                let rows = (&mut **handle).fetch_all(sqlx::query_with(sql, values));
-                let rows = rows.await;
-                let rows = handle.check_broken(rows).context(operation)?;
-                rows.into_iter().map(DriverRow::Sqlite).map(row).collect()
-            }
-            _ => unreachable!("the parameters are built for the connection's engine"),
-        })
+        let rows = self.start_request().fetch(sql, values).await;
+        let rows = self.finish_request(rows).context(operation)?;
+        Ok(rows.into_iter().map(|row| Row::new(row, operation)).collect())
     }
 
-    /// Runs several statements without parameters.
+    /// Runs several statements without parameters. There is no response timeout.
     pub(crate) async fn script(&mut self, sql: &str) -> SqlResult<()> {
-        let sql = sqlx::raw_sql(AssertSqlSafe(self.engine().expand(sql)));
-        match self {
-            Self::Postgres(handle) => (&mut **handle).execute(sql).await.map(drop),
-            Self::Sqlite(handle) => (&mut **handle).execute(sql).await.map(drop),
-        }
+        let sql = self.engine().expand(sql);
+        let result = match self.start_request() {
+            Session::Postgres(session, _) => Box::pin(session.script(&sql)).await,
+            Session::Sqlite(session) => session.script(sql).await,
+        };
+        self.finish_request(result)
     }
 
     /// Runs the multi-row SQL statement `batch` on `rows`, a flat list of values, row after row.
@@ -481,26 +404,21 @@ impl Connection {
 
     /// Starts a read-write transaction.
     pub(crate) async fn begin(&mut self) -> SqlResult<()> {
-        match self {
-            Self::Postgres(handle) => {
-                let begun = handle.execute("BEGIN".into_sql_str(), PgArguments::default());
-                begun.await.map(drop)
-            }
+        let sql = match self.engine() {
+            Engine::Postgres => "BEGIN",
             // A deferred transaction could fail midway when it tries to take the write lock.
-            Self::Sqlite(handle) => (&mut **handle).execute("BEGIN IMMEDIATE").await.map(drop),
-        }
+            Engine::Sqlite => "BEGIN IMMEDIATE",
+        };
+        self.execute_static(sql, Vec::new()).await.map(drop)
     }
 
     /// Starts a read transaction in which all reads see the same snapshot.
     pub(crate) async fn begin_snapshot(&mut self) -> SqlResult<()> {
-        match self {
-            Self::Postgres(handle) => {
-                let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY".into_sql_str();
-                let begun = handle.execute(begin, PgArguments::default());
-                begun.await.map(drop)
-            }
-            Self::Sqlite(handle) => (&mut **handle).execute("BEGIN DEFERRED").await.map(drop),
-        }
+        let sql = match self.engine() {
+            Engine::Postgres => "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY",
+            Engine::Sqlite => "BEGIN DEFERRED",
+        };
+        self.execute_static(sql, Vec::new()).await.map(drop)
     }
 
     /// Makes PostgreSQL plan each remaining query in this transaction from its parameter values and
@@ -532,66 +450,20 @@ impl Connection {
     pub(crate) async fn rollback(&mut self) -> SqlResult<()> {
         self.execute_static("ROLLBACK", Vec::new()).await.map(drop)
     }
-
-    /// Closes a connection that may still be inside a transaction, without returning it to a pool.
-    pub(crate) async fn discard(self) {
-        match self {
-            // Not `close_hard`: over TLS, it first waits for data that an idle server never sends.
-            Self::Postgres(handle) => drop(handle.detach()),
-            Self::Sqlite(_) => self.close().await,
-        }
-    }
-
-    /// Closes the connection gracefully.
-    pub(crate) async fn close(self) {
-        match self {
-            Self::Postgres(handle) => handle.close().await,
-            Self::Sqlite(handle) => handle.close().await,
-        }
-    }
-}
-
-fn add_pg_arguments(arguments: &mut PgArguments, values: Vec<Value>) -> SqlResult<()> {
-    for value in values {
-        match value {
-            Value::Int(value) => arguments.add(value),
-            Value::Text(value) => arguments.add(value),
-            Value::Bytes(value) => arguments.add(value),
-        }
-        .map_err(sqlx::Error::Encode)?;
-    }
-    Ok(())
-}
-
-fn sqlite_arguments(values: Vec<Value>) -> SqlResult<SqliteArguments> {
-    let mut arguments = SqliteArguments::default();
-    for value in values {
-        match value {
-            Value::Int(value) => Arguments::add(&mut arguments, value),
-            Value::Text(value) => Arguments::add(&mut arguments, value),
-            Value::Bytes(value) => Arguments::add(&mut arguments, value),
-        }
-        .map_err(sqlx::Error::Encode)?;
-    }
-    Ok(arguments)
 }
 
 /// The bind parameters of a SQL statement, in the format of the PostgreSQL or SQLite driver.
 enum Parameters {
-    Postgres(PgArguments),
-    Sqlite(SqliteArguments),
+    Postgres(Vec<Parameter>),
+    Sqlite(Vec<Value>),
 }
 
 impl Parameters {
-    fn new(engine: Engine, values: Vec<Value>) -> SqlResult<Self> {
-        Ok(match engine {
-            Engine::Postgres => {
-                let mut arguments = PgArguments::default();
-                add_pg_arguments(&mut arguments, values)?;
-                Self::Postgres(arguments)
-            }
-            Engine::Sqlite => Self::Sqlite(sqlite_arguments(values)?),
-        })
+    fn new(engine: Engine, values: Vec<Value>) -> Self {
+        match engine {
+            Engine::Postgres => Self::Postgres(values.into_iter().map(Parameter::Scalar).collect()),
+            Engine::Sqlite => Self::Sqlite(values),
+        }
     }
 }
 
@@ -617,7 +489,7 @@ impl<'a> Chunks<'a> {
         Self { engine, batch, scalars, rows: rows.into_iter() }
     }
 
-    fn next(&mut self) -> SqlResult<Option<(SqlStr, Parameters)>> {
+    fn next(&mut self) -> SqlResult<Option<(Arc<str>, Parameters)>> {
         let width = self.batch.columns.len();
         let remaining = self.rows.len() / width;
         if remaining == 0 {
@@ -626,7 +498,7 @@ impl<'a> Chunks<'a> {
         let (count, parameters) = match self.engine {
             Engine::Postgres => {
                 let count = remaining.min(POSTGRES_CHUNK);
-                let mut arguments = PgArguments::default();
+                let mut arguments = Vec::new();
                 self.add_arrays(count, &mut arguments)?;
                 (count, Parameters::Postgres(arguments))
             }
@@ -635,52 +507,36 @@ impl<'a> Chunks<'a> {
                 let count = SQLITE_CHUNKS.iter().find(fits).copied().unwrap_or(1);
                 let mut values = self.scalars.to_vec();
                 values.extend(self.rows.by_ref().take(count * width));
-                (count, Parameters::new(self.engine, values)?)
+                (count, Parameters::Sqlite(values))
             }
         };
         Ok(Some((self.batch.expanded(self.engine, count), parameters)))
     }
 
     /// Binds the scalar parameters and the next `count` input rows, as one array per column.
-    fn add_arrays(&mut self, count: usize, arguments: &mut PgArguments) -> SqlResult<()> {
-        enum Array {
-            Int(Vec<Option<i64>>),
-            Text(Vec<Option<String>>),
-            Bytes(Vec<Option<Vec<u8>>>),
-        }
-        let mut arrays: Vec<Array> = self
-            .batch
-            .columns
-            .iter()
-            .map(|(_, kind)| match kind {
-                Kind::Int => Array::Int(Vec::with_capacity(count)),
-                Kind::Text => Array::Text(Vec::with_capacity(count)),
-                Kind::Bytes => Array::Bytes(Vec::with_capacity(count)),
-            })
-            .collect();
+    fn add_arrays(&mut self, count: usize, arguments: &mut Vec<Parameter>) -> SqlResult<()> {
+        let empty_array = |(_, kind): &(String, Kind)| match kind {
+            Kind::Int => Parameter::Ints(Vec::with_capacity(count)),
+            Kind::Text => Parameter::Texts(Vec::with_capacity(count)),
+            Kind::Bytes => Parameter::Bytes(Vec::with_capacity(count)),
+        };
+        let mut arrays = Vec::from_iter(self.batch.columns.iter().map(empty_array));
         for _ in 0..count {
             for array in &mut arrays {
                 match (array, self.rows.next()) {
-                    (Array::Int(array), Some(Value::Int(value))) => array.push(value),
-                    (Array::Text(array), Some(Value::Text(value))) => array.push(value),
-                    (Array::Bytes(array), Some(Value::Bytes(value))) => array.push(value),
+                    (Parameter::Ints(array), Some(Value::Int(value))) => array.push(value),
+                    (Parameter::Texts(array), Some(Value::Text(value))) => array.push(value),
+                    (Parameter::Bytes(array), Some(Value::Bytes(value))) => array.push(value),
                     _ => {
                         let sql = &self.batch.sql;
                         let text = format!("a value does not match its column's type in {sql}");
-                        return Err(sqlx::Error::Encode(text.into()));
+                        return Err(DriverError::invalid(text));
                     }
                 }
             }
         }
-        add_pg_arguments(arguments, self.scalars.to_vec())?;
-        for array in arrays {
-            match array {
-                Array::Int(array) => arguments.add(array),
-                Array::Text(array) => arguments.add(array),
-                Array::Bytes(array) => arguments.add(array),
-            }
-            .map_err(sqlx::Error::Encode)?;
-        }
+        arguments.extend(self.scalars.iter().cloned().map(Parameter::Scalar));
+        arguments.extend(arrays);
         Ok(())
     }
 }
@@ -695,17 +551,19 @@ pub(crate) struct Row {
 }
 
 enum DriverRow {
-    Postgres(PgRow),
+    Postgres(tokio_postgres::Row),
     Sqlite(SqliteRow),
 }
 
 macro_rules! getter {
-    ($name:ident, $of:ty) => {
+    ($name:ident, $of:ty, $sqlite:ident) => {
         pub(crate) fn $name(&self, column: usize) -> Result<$of, Error> {
             let column = self.first_column + column;
             match &self.row {
-                DriverRow::Postgres(row) => row.try_get(column),
-                DriverRow::Sqlite(row) => row.try_get(column),
+                DriverRow::Postgres(row) => {
+                    row.try_get(column).map_err(|error| DriverError::invalid(error_chain(&error)))
+                }
+                DriverRow::Sqlite(row) => row.get(column, rusqlite::types::Type::$sqlite),
             }
             .context(self.operation)
         }
@@ -723,56 +581,32 @@ impl Row {
         let DriverRow::Postgres(row) = &self.row else {
             return None;
         };
-        let markers = row.columns().iter().filter(|it| it.name() == PART_MARKER);
-        let mut markers = markers.map(|marker| marker.ordinal()).enumerate();
-        markers.find(|(_, marker)| row.try_get_raw(*marker).is_ok_and(|it| !it.is_null()))
+        let columns = row.columns().iter().enumerate();
+        let markers = columns.filter(|(_, it)| it.name() == PART_MARKER).map(|(index, _)| index);
+        let is_set = |marker: usize| matches!(row.try_get(marker), Ok(Some(true)));
+        markers.enumerate().find(|(_, marker)| is_set(*marker))
     }
 
-    getter!(int, i64);
-    getter!(opt_int, Option<i64>);
-    getter!(text, String);
-    getter!(opt_text, Option<String>);
-    getter!(bytes, Vec<u8>);
-    getter!(opt_bytes, Option<Vec<u8>>);
+    getter!(int, i64, Integer);
+    getter!(opt_int, Option<i64>, Integer);
+    getter!(text, String, Text);
+    getter!(opt_text, Option<String>, Text);
+    getter!(bytes, Vec<u8>, Blob);
+    getter!(opt_bytes, Option<Vec<u8>>, Blob);
 
     /// Returns the row as a JSON object. On PostgreSQL, the query must already return that object
     /// in its first column.
     pub(crate) fn json(&self) -> Result<String, Error> {
         match &self.row {
             DriverRow::Postgres(_) => self.text(0),
-            DriverRow::Sqlite(row) => sqlite_json(row).context(self.operation),
+            DriverRow::Sqlite(row) => Ok(row.json()),
         }
     }
 
     /// Returns a column that holds a count or sequence number, failing if it is negative.
     pub(crate) fn count(&self, column: usize) -> Result<u64, Error> {
         let value = self.int(column)?;
-        let count = u64::try_from(value).map_err(|_| sqlx::Error::ColumnDecode {
-            index: column.to_string(),
-            source: format!("{value} is negative").into(),
-        });
-        count.context(self.operation)
+        let negative = |_| DriverError::invalid(format!("column {column}: {value} is negative"));
+        u64::try_from(value).map_err(negative).context(self.operation)
     }
-}
-
-fn sqlite_json(row: &SqliteRow) -> SqlResult<String> {
-    let mut fields = Vec::with_capacity(row.columns().len());
-    for (index, column) in row.columns().iter().enumerate() {
-        let raw = row.try_get_raw(index)?;
-        let value = match raw.type_info().name() {
-            // A null value reports the declared type of its column.
-            _ if raw.is_null() => serde_json::Value::Null,
-            "INTEGER" => row.try_get::<i64, _>(index)?.into(),
-            "REAL" => row.try_get::<f64, _>(index)?.into(),
-            "BLOB" => {
-                let bytes: Vec<u8> = row.try_get(index)?;
-                let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
-                format!("\\x{}", digits.collect::<String>()).into()
-            }
-            _ => row.try_get::<String, _>(index)?.into(),
-        };
-        let name = serde_json::Value::from(column.name());
-        fields.push(format!("{name}:{value}"));
-    }
-    Ok(format!("{{{}}}", fields.join(",")))
 }

@@ -273,9 +273,7 @@ async fn is_disk_full(store: &Store) -> Result<bool, Error> {
     let rows = values![MIN_FREE_BYTES / 1024];
     match reader.fetch("checking the free space", sql, rows).await {
         // PostgreSQL's `disk_full`.
-        Err(Error::Database { source, .. }) if source.code().as_deref() == Some("53100") => {
-            Ok(true)
-        }
+        Err(Error::Database { source, .. }) if source.code() == Some("53100") => Ok(true),
         result => result.map(|_| false),
     }
 }

@@ -37,7 +37,7 @@ use crate::Store;
 use crate::apply::{self, Batch, BatchError, BatchResults};
 use crate::changes::{Changes, Topic};
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
-use crate::error::{Error, ErrorClass, ErrorContext, response_timeout_error};
+use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
 use crate::failpoints;
 use crate::lease::Fence;
 use crate::options::Engine;
@@ -727,7 +727,7 @@ impl WriterService {
             }
             Err(error) => {
                 self.abandoned_backend = session.backend.clone();
-                session.connection.discard().await;
+                session.connection.close().await;
                 return Err(error);
             }
         };
@@ -761,7 +761,7 @@ impl WriterService {
             && !chained
             && error.class() != ErrorClass::Connection;
         self.abandoned_backend = session.backend.clone();
-        session.connection.discard().await;
+        session.connection.close().await;
         if rejected {
             return Err(AttemptError::Rejected(error.into()));
         }
@@ -869,7 +869,7 @@ impl WriterService {
     async fn discard_session(&mut self) {
         if let Some(session) = self.session.take() {
             self.abandoned_backend = session.backend;
-            session.connection.discard().await;
+            session.connection.close().await;
         }
     }
 }
@@ -882,7 +882,7 @@ async fn with_timeout<T>(
     work: impl Future<Output = T>,
 ) -> Result<T, Error> {
     let result = timeout_while_running(response_timeout, work).await;
-    result.ok_or_else(response_timeout_error).context(operation)
+    result.ok_or_else(DriverError::response_timeout).context(operation)
 }
 
 /// Returns the partitions that a writer with `owned` has once `units` are committed.

@@ -14,7 +14,7 @@
 //!
 //! * The RPC client runs in other programs, so it has one task of its own, which stops with it.
 //! * The OTLP exporter's HTTP client drives its connection in a task that stops with the exporter.
-//! * The WAL and the HSM have dedicated threads, which stop with them.
+//! * The WAL, the HSM and each SQLite connection have dedicated threads, which stop with them.
 //! * The shell reads the terminal on a thread that ends with the process.
 
 use std::any::Any;

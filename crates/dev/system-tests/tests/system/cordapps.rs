@@ -447,7 +447,7 @@ async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
     let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
     let sql = "UPDATE settings SET value = value WHERE name LIKE 'depositsRepaired %'";
     until("PartyB has a repair mark", async || database.execute(sql).await.unwrap() > 0).await;
-    database.close().await?;
+    drop(database);
     network.node("PartyB").run(&["backup", "--to", &backup])?;
     for node in &network.nodes {
         TestApp::new("apps/cash").version(7).write_to(node.directory.join("cordapps"));
@@ -467,7 +467,7 @@ async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
     node.kill()?;
     // A deposit would be recorded without running the package's contract.
     notary.execute("DELETE FROM deposits").await?;
-    notary.close().await?;
+    drop(notary);
     node.run(&["restore", "--from", &backup, "--overwrite"])?;
     node.run(&["recover"])?;
     node.start().await?;

@@ -34,14 +34,16 @@ fn dependencies(manifest: &str) -> Vec<String> {
 #[test]
 fn only_storage_has_sql() {
     for (name, manifest) in manifests() {
-        let uses = dependencies(&manifest).contains(&"sqlx".to_owned());
-        assert_eq!(uses, name == "storage", "crate {name} and sqlx");
+        for driver in ["rusqlite", "tokio-postgres"] {
+            let uses = dependencies(&manifest).contains(&driver.to_owned());
+            assert_eq!(uses, name == "storage", "crate {name} and {driver}");
+        }
     }
 }
 
 #[test]
 fn pure_crates_have_no_runtime_or_io() {
-    const IMPURE: [&str; 6] = ["tokio", "sqlx", "tonic", "axum", "rand", "fe2o3-amqp"];
+    const IMPURE: [&str; 6] = ["tokio", "rusqlite", "tonic", "axum", "rand", "fe2o3-amqp"];
     for (name, manifest) in manifests() {
         if ["identity", "ledger", "flow", "fabric", "cash"].contains(&name.as_str()) {
             for dependency in dependencies(&manifest) {

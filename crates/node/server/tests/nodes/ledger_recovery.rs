@@ -14,8 +14,6 @@ use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
 use rstest::rstest;
 use serde_json::json;
-use sqlx::sqlite::SqliteConnectOptions;
-use sqlx::{ConnectOptions, Connection, Executor};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
@@ -54,10 +52,10 @@ pub(crate) async fn edit_notary(world: &TestNetwork, sql: &str) {
 
 pub(crate) async fn edit_database(world: &TestNetwork, organisation: &str, sql: &str) {
     let file = world.directory(organisation).join("persistence.db");
-    let options = SqliteConnectOptions::new().filename(file).busy_timeout(TIMEOUT);
-    let mut connection = options.connect().await.unwrap();
-    connection.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(sql.to_owned()))).await.unwrap();
-    connection.close().await.unwrap();
+    let connection = rusqlite::Connection::open(file).unwrap();
+    connection.busy_timeout(TIMEOUT).unwrap();
+    let sql = sql.to_owned();
+    tokio::task::spawn_blocking(move || connection.execute_batch(&sql).unwrap()).await.unwrap();
 }
 
 /// Deletes the deposits of `member`. It must be stopped, or it would repair them.

@@ -7,7 +7,7 @@ use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Partiti
 
 use super::{Batch, BatchError, WriteHandle};
 use crate::columns::id_rows;
-use crate::error::Error;
+use crate::error::{DriverError, Error};
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, int, values};
 use crate::timeline;
@@ -239,10 +239,13 @@ pub(super) fn classify_error(error: Error, units: &[Arc<PreparedUnit>]) -> Batch
     let Error::Database { source, .. } = &error else {
         return error.into();
     };
-    let is_duplicate = source.0.as_database_error().is_some_and(|error| {
-        error.constraint() == Some("flows_client_id")
-            || error.message().ends_with("flows.client_id, flows.origin")
-    });
+    let is_duplicate = match &source.0 {
+        DriverError::Postgres { constraint, .. } => {
+            constraint.as_deref() == Some("flows_client_id")
+        }
+        DriverError::Sqlite { message, .. } => message.ends_with("flows.client_id, flows.origin"),
+        _ => false,
+    };
     let mut steps = units.iter().flat_map(|unit| &unit.steps);
     let id: Option<&ClientId> = steps.find_map(|step| step.start.as_ref()?.client_id.as_ref());
     match id {

@@ -490,7 +490,6 @@ mod tests {
     use crate::database::{ConnectionPurpose, Database};
     use crate::migrate::core_sql;
     use quorate_testkit::postgres::Postgres;
-    use sqlx::ConnectOptions;
 
     fn statements() -> Vec<&'static BatchStatement> {
         [
@@ -519,8 +518,12 @@ mod tests {
     }
 
     /// Runs an `EXPLAIN` statement and returns the text in `column` of each row.
-    async fn plan(connection: &mut Connection, explain: String, column: usize) -> Vec<String> {
-        let rows = connection.fetch_dynamic("planning", explain, values![]);
+    async fn plan(
+        connection: &mut Connection,
+        (explain, parameters): (String, Vec<Value>),
+        column: usize,
+    ) -> Vec<String> {
+        let rows = connection.fetch_dynamic("planning", explain, parameters);
         let rows = rows.await.unwrap();
         rows.iter().map(|row| row.text(column).unwrap()).collect()
     }
@@ -529,9 +532,7 @@ mod tests {
     /// count estimates, which differ between releases.
     #[tokio::test]
     async fn sqlite_plans_avoid_full_scans() {
-        let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
-        let open = crate::pool::OpenConnection::new(options.connect().await.unwrap(), None);
-        let mut connection = Connection::Sqlite(crate::pool::ConnectionHandle::new(open, None));
+        let mut connection = Connection::temporary().await.unwrap();
         connection.script(&core_sql()).await.unwrap();
         for statement in statements() {
             for rows in [1, 4, 16, 256] {
@@ -561,9 +562,9 @@ mod tests {
         let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
         connection.script(&core_sql()).await.unwrap();
         for (number, statement) in statements().into_iter().enumerate() {
-            let [prepare, explain] = statement.postgres_explain(&format!("s{number}"));
+            let [prepare, explain] = statement.postgres_explain(&format!("plan{number}"));
             connection.script(&prepare).await.unwrap();
-            let plan = plan(&mut connection, explain, 0).await;
+            let plan = plan(&mut connection, (explain, values![]), 0).await;
             for (index, line) in plan.iter().enumerate() {
                 let uses_index_condition =
                     plan.get(index + 1).is_some_and(|next| next.contains("Index Cond"));

@@ -11,13 +11,10 @@ use std::collections::BTreeSet;
 
 use quorate_flow::standard::dependencies_of;
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
-use sqlx::ConnectOptions as _;
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 
 use crate::Store;
 use crate::apply::POSITIONS_PER_MICROSECOND;
 use crate::error::{Error, ErrorContext};
-use crate::pool::{ConnectionHandle, OpenConnection};
 use crate::sql::{Connection, Row, Value, batch, int, values};
 
 /// A batch ends once it has this many transactions and attachments, or this many bytes of
@@ -134,15 +131,9 @@ impl Store {
         cutoff: Timestamp,
         progress: impl Fn(&str, u64, u64),
     ) -> Result<ArchivePlan, Error> {
-        // An empty name selects a temporary database.
-        let options = SqliteConnectOptions::new().filename("");
-        let options = options.create_if_missing(true);
-        let options = options.journal_mode(SqliteJournalMode::Off);
-        let options = options.disable_statement_logging();
-        let open = OpenConnection::new(options.connect().await.context(PLANNING)?, None);
         let mut plan = ArchivePlan {
             store: self.clone(),
-            graph: Connection::Sqlite(ConnectionHandle::new(open, None)),
+            graph: Connection::temporary().await.context(PLANNING)?,
             cutoff,
             summary: ArchiveSummary::default(),
             batches: 0,

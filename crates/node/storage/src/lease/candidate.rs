@@ -16,7 +16,7 @@ use super::holder::Holder;
 use super::locking;
 use super::rows::{self, Lease};
 use crate::Store;
-use crate::error::{Error, ErrorClass, ErrorContext};
+use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{Connection, Value, int, values};
 
@@ -186,7 +186,7 @@ impl Candidate {
         };
         match has_ended {
             true => locking::finish_takeover(&self.store, connection).await,
-            false => connection.discard().await,
+            false => connection.close().await,
         }
         outcome
     }
@@ -213,7 +213,7 @@ impl Candidate {
         let next = next.await;
         match next {
             Ok(Some(_)) => locking::finish_takeover(&self.store, connection).await,
-            _ => connection.discard().await,
+            _ => connection.close().await,
         }
         next
     }
@@ -329,7 +329,7 @@ impl Candidate {
         let operation = "writing the lease history";
         let parameters = [self.identity(), values![generation, int(turn)?, &term]].concat();
         let row = connection.fetch_one(operation, sql, parameters).await?;
-        let row = row.ok_or(sqlx::Error::RowNotFound).context(operation)?;
+        let row = row.ok_or_else(DriverError::no_row).context(operation)?;
         Ok(Fence {
             resource: self.resource.clone(),
             generation: row.count(2)?,

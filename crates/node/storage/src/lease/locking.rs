@@ -6,7 +6,7 @@ use super::eviction::evicting;
 use super::rows::Lease;
 use crate::Store;
 use crate::database::ConnectionPurpose;
-use crate::error::{Error, ErrorClass, ErrorContext, classify};
+use crate::error::{Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{Connection, Row, Value, values};
 
@@ -62,7 +62,7 @@ async fn begin_on(
             match connection.begin().await {
                 Err(error)
                     if store.engine() == Engine::Sqlite
-                        && classify(&error) == ErrorClass::Temporary
+                        && error.class() == ErrorClass::Temporary
                         && Instant::now() <= deadline => {}
                 result => return result,
             }

@@ -1,5 +1,5 @@
 //! Sends independent statements to PostgreSQL as one, because a round trip costs as much as most
-//! statements and sqlx cannot pipeline them.
+//! statements.
 //!
 //! Batches need hundreds of different subsets of the writer's statements. PostgreSQL would parse
 //! and plan each subset separately, plan it again after every vacuum, and keep about half a megabyte
@@ -9,14 +9,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use sqlx::postgres::PgArguments;
-use sqlx::{AssertSqlSafe, SqlSafeStr};
-
 use super::{
     BatchStatement, BoundStatement, Chunks, Connection, PART_MARKER, POSTGRES_CHUNK, Parameters,
     Row, Value, comma_separated,
 };
-use crate::error::{Error, ErrorContext};
+use crate::driver::postgres::Parameter;
+use crate::error::{DriverError, Error, ErrorContext, SqlResult};
 use crate::options::Engine;
 
 /// The number of combinations that a [`Combiner`] remembers.
@@ -75,8 +73,8 @@ impl Combination {
     }
 
     /// Binds the `needed` statements, which are at `positions`, and no input rows for the others.
-    fn bind(&self, needed: Vec<BoundStatement>, positions: &[usize]) -> sqlx::Result<PgArguments> {
-        let mut arguments = PgArguments::default();
+    fn bind(&self, needed: Vec<BoundStatement>, positions: &[usize]) -> SqlResult<Vec<Parameter>> {
+        let mut arguments = Vec::new();
         let mut needed = positions.iter().zip(needed).peekable();
         for (position, (statement, nulls)) in self.parts.iter().enumerate() {
             let (scalars, rows) = match needed.next_if(|(next, _)| **next == position) {
@@ -119,7 +117,7 @@ impl Combiner {
         }
         let result = self.run(connection, operation, writes, Returning::Count);
         let (mut rows, positions) = result.await?;
-        let changed = rows.pop().ok_or(sqlx::Error::RowNotFound);
+        let changed = rows.pop().ok_or_else(DriverError::no_row);
         let changed = changed.context(operation)?;
         let counts = positions.into_iter().map(|column| changed.count(column));
         counts.collect()
@@ -167,7 +165,7 @@ impl Combiner {
         // not writable, which must not affect batches that do not need that table.
         let (combination, positions) = self.take(&needed, returning);
         let arguments = combination.bind(needed, &positions).context(operation)?;
-        let sql = AssertSqlSafe(combination.sql.clone()).into_sql_str();
+        let sql = combination.sql.clone();
         let rows = connection.fetch_with(operation, sql, Parameters::Postgres(arguments));
         let rows = rows.await?;
         self.remember(combination);

@@ -135,3 +135,13 @@ async fn slow_scans_leave_a_read_connection_free() {
     blocker.await.unwrap();
     assert_eq!(read.unwrap(), None);
 }
+
+/// A takeover lists all unfinished flows, so a damaged one must not hide the others.
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_text_does_not_fail_the_search() {
+    let db = database(Sqlite).await;
+    let node = node(&db).await;
+    node.commit(UnitOfWork::step(start(flow(1), None))).await;
+    db.run_sql("UPDATE flows SET origin = CAST(x'ff' AS TEXT)").await;
+    assert_eq!(search(&node, Newest, |_| ()).await, [1]);
+}

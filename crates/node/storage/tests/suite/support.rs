@@ -92,11 +92,10 @@ impl Db {
                 tokio::task::spawn_blocking(run).await.unwrap();
             }
             (None, DatabaseUrl::Sqlite { path }) => {
-                use sqlx::{ConnectOptions, Executor};
-                let options = sqlx::sqlite::SqliteConnectOptions::new().filename(path);
-                let mut connection = options.connect().await.unwrap();
-                let sql = sqlx::raw_sql(sqlx::AssertSqlSafe(sql.to_owned()));
-                connection.execute(sql).await.unwrap();
+                let connection = rusqlite::Connection::open(path).unwrap();
+                let sql = sql.to_owned();
+                let run = move || connection.execute_batch(&sql).unwrap();
+                tokio::task::spawn_blocking(run).await.unwrap();
             }
             (None, url) => panic!("no server for {url}"),
         }

@@ -15,7 +15,7 @@ use quorate_storage::{
 };
 use quorate_testkit::poll::until;
 use rstest::rstest;
-use sqlx::{Connection as _, Executor as _, PgConnection};
+use tokio_postgres::{Client, NoTls};
 
 use crate::support::*;
 
@@ -48,14 +48,14 @@ fn claiming(index: u8) -> UnitOfWork {
 
 /// Opens a session that holds the turn and sends nothing more. Its application name decides whether
 /// it looks like a frozen instance.
-async fn hold_turn(db: &Db, application: &str) -> PgConnection {
+async fn hold_turn(db: &Db, application: &str) -> Client {
     let url = db.server.as_ref().unwrap().url(&db.name);
-    let mut session = PgConnection::connect(&url).await.unwrap();
+    let (session, socket) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+    tokio::spawn(socket);
     let sql = format!(
         "SET application_name = '{application}'; BEGIN; UPDATE write_turn SET number = number + 1"
     );
-    let sql = sqlx::raw_sql(sqlx::AssertSqlSafe(sql));
-    session.execute(sql).await.unwrap();
+    session.batch_execute(&sql).await.unwrap();
     session
 }
 
@@ -230,7 +230,7 @@ async fn waiting_writer_renews_lease_and_sees_quarantine() {
         let renewed = lease::renew(&node.store, node.writer.fence()).await;
         renewed.unwrap();
         node.store.quarantine("a test").await.unwrap();
-        holder.close().await.unwrap();
+        drop(holder);
     };
     let (error, ()) = tokio::join!(node.commit_error(UnitOfWork::new()), meanwhile);
     assert!(is_fenced(&error), "{error}");
@@ -245,7 +245,7 @@ async fn unit_joins_transaction_that_waits_for_turn() {
     let holder = hold_turn(&db, "another program").await;
     let late = async {
         until_writer_waits(&db).await;
-        tokio::join!(node.set("late", "1"), holder.close()).1.unwrap();
+        tokio::join!(node.set("late", "1"), holder.batch_execute("ROLLBACK")).1.unwrap();
     };
     tokio::join!(node.set("early", "1"), late);
     assert_eq!(turn(), before + 1);
@@ -262,11 +262,11 @@ async fn takeover_needs_no_new_connection() {
     let checked = "SELECT COUNT(*) FROM pg_stat_activity
                    WHERE datname = current_database() AND query = 'SELECT 1'";
     until("the spares are open", async || server.psql(&db.name, checked).unwrap() == "3").await;
-    let mut frozen = hold_turn(&db, "quorate").await;
+    let frozen = hold_turn(&db, "quorate").await;
     let refuse = format!("ALTER DATABASE {} ALLOW_CONNECTIONS false", db.name);
     server.psql("postgres", &refuse).unwrap();
     take_lease(&store, "a").await;
-    assert!(frozen.ping().await.is_err());
+    assert!(frozen.check_connection().await.is_err());
     // The connection of the first takeover serves the second one.
     let node = start_writer(store, "b").await;
     node.set("name", "value").await;
@@ -278,10 +278,10 @@ async fn takeover_needs_no_new_connection() {
 async fn frozen_candidate_is_evicted() {
     let db = database(Postgres).await;
     let node = join(db.store().await, "a").await;
-    let mut frozen = hold_turn(&db, "candidate for a quorate lease").await;
+    let frozen = hold_turn(&db, "candidate for a quorate lease").await;
     let commit = tokio::time::timeout(Duration::from_secs(30), node.commit(UnitOfWork::new()));
     commit.await.expect("the writer gets the turn");
-    assert!(frozen.ping().await.is_err());
+    assert!(frozen.check_connection().await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -292,10 +292,10 @@ async fn frozen_holder_is_evicted_and_wait_is_measured() {
     let fence = shared_fence(&store, "a").await;
     let (writer, service) = store.writer(fence, Relevance::default());
     tokio::spawn(service.with_metrics(&metrics).run());
-    let mut frozen = hold_turn(&db, "quorate").await;
+    let frozen = hold_turn(&db, "quorate").await;
     let started = Instant::now();
     writer.commit(UnitOfWork::new()).await.unwrap();
-    assert!(frozen.ping().await.is_err());
+    assert!(frozen.check_connection().await.is_err());
     let seconds = |kind| {
         let name = format!("quorate_database_turn_{kind}_seconds_total");
         metrics.seconds_counter(&name, "").get()

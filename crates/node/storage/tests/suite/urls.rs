@@ -1,10 +1,10 @@
-//! Tests the selection of a schema and of a client certificate against PostgreSQL.
+//! Tests the selection of a schema and the TLS settings against PostgreSQL.
 
-use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
+use std::{env, fs};
 
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Engine, Store, migrate};
@@ -38,14 +38,15 @@ async fn misspelt_schema_is_rejected() {
     assert_contains(&error, "\"public\"");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn client_certificate_authenticates() {
+/// Starts a server that accepts only TLS and the authentication `method`. Returns it with the
+/// directory of its certificates.
+fn tls_server(method: &str) -> (Postgres, PathBuf) {
     let options = PostgresOptions { durable: false, settings: Vec::new() };
     let server = Postgres::start(&options).unwrap();
     let data = PathBuf::from(server.psql("postgres", "SHOW data_directory").unwrap());
     let leaf = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
                 -addext subjectAltName=IP:127.0.0.1";
-    for (name, extra) in [("ca", ""), ("server", leaf), (USER, leaf)] {
+    for (name, extra) in [("ca", ""), ("other-ca", ""), ("server", leaf), (USER, leaf)] {
         let arguments = format!(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} \
              -keyout {name}.key -out {name}.crt {extra}"
@@ -61,10 +62,51 @@ async fn client_certificate_authenticates() {
     for setting in ["ssl = on", "ssl_ca_file = 'ca.crt'"] {
         server.psql("postgres", &format!("ALTER SYSTEM SET {setting}")).unwrap();
     }
+    server.psql("postgres", &format!("ALTER ROLE {USER} PASSWORD 'secret'")).unwrap();
     server.stop().unwrap();
-    fs::write(data.join("pg_hba.conf"), "hostssl all all 127.0.0.1/32 cert\n").unwrap();
+    let rule = format!("hostssl all all 127.0.0.1/32 {method}\n");
+    fs::write(data.join("pg_hba.conf"), rule).unwrap();
     server.ensure_running().unwrap();
+    (server, data)
+}
 
+/// The test runs again in a child process, whose system CAs include the server's.
+#[tokio::test(flavor = "multi_thread")]
+async fn sslrootcert_replaces_the_system_cas() {
+    let Ok(url) = env::var("TEST_TLS_DATABASE") else {
+        let (server, data) = tls_server("scram-sha-256");
+        let output = Command::new(env::current_exe().unwrap())
+            .args(["--exact", "urls::sslrootcert_replaces_the_system_cas"])
+            .env("TEST_TLS_DATABASE", server.url("postgres"))
+            .env("SSL_CERT_FILE", data.join("ca.crt"))
+            .current_dir(&data)
+            .output();
+        return assert_contains(&String::from_utf8_lossy(&output.unwrap().stdout), " 1 passed");
+    };
+    for (parameters, expected) in [
+        ("password=secret&sslmode=verify-full", None),
+        ("password=secret&sslmode=require", None),
+        ("password=secret&sslrootcert=ca.crt", None),
+        ("password=secret&sslrootcert=other-ca.crt", Some("UnknownIssuer")),
+        ("password=secret&sslmode=disable", Some("no encryption")),
+        ("password=wrong", Some("password authentication failed")),
+        ("", Some("password authentication failed")),
+    ] {
+        let options = format!("{url}?{parameters}").parse().unwrap();
+        match (Store::connect(options, Vec::new()).await, expected) {
+            (Ok(_), None) => {}
+            (Err(error), Some(expected)) => {
+                assert_contains(&error_chain(&error), expected);
+                assert!(error.is_login_rejected(), "{parameters}: {error:?}");
+            }
+            (result, _) => panic!("{parameters}: {result:?}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_certificate_authenticates() {
+    let (server, data) = tls_server("cert");
     let dir = data.display();
     let url = format!("{}?sslmode=verify-full&sslrootcert={dir}/ca.crt", server.url("postgres"));
     let with = |name: &str| format!("{url}&sslcert={dir}/{name}.crt&sslkey={dir}/{name}.key");

@@ -13,7 +13,7 @@ fn new_project_resolves_to_the_pinned_dependencies() {
     terminal.run("quorate app new loans; cd loans; cargo tree --target wasm32-unknown-unknown -e normal; cargo fmt --check");
     assert_contains(&terminal.read("loans/src/flows.rs"), "\"loans.Make\"");
     let lock = terminal.read("loans/Cargo.lock");
-    assert!(!lock.contains("sqlx"));
+    assert!(!lock.contains("rusqlite"));
     for line in lock.lines().filter(|line| line.starts_with("checksum")) {
         assert!(include_str!("../../../../../../Cargo.lock").contains(line), "{line}");
     }

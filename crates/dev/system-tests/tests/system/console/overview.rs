@@ -107,7 +107,7 @@ async fn quarantine_is_shown_by_the_instance_and_by_a_read_only_one() -> Result<
     let node = network.node("PartyA-1");
     let mut database = NodeDatabase::open(&node.database).await?;
     database.execute("UPDATE database_state SET quarantine = '<b>lost'").await?;
-    database.close().await?;
+    drop(database);
     node.wait_for_role("quarantined").await?;
     for console in [log_in(node.ports.operations).await?, reports] {
         let warning = ["Unavailable", "is quarantined: ", "<code>quorate node recover</code>"];

@@ -134,7 +134,7 @@ async fn crash(node: &mut LocalNode, arguments: &[&str], failpoint: &str) -> Res
 async fn is_quarantined(location: &DatabaseLocation) -> Result<bool> {
     let mut database = NodeDatabase::open(location).await?;
     let is_quarantined = database.is_quarantined().await?;
-    database.close().await?;
+    drop(database);
     Ok(is_quarantined)
 }
 
@@ -237,7 +237,7 @@ impl Scenario {
             armed.wait_for_crash(victim).await?;
             let mut database = NodeDatabase::open(&victim.database).await?;
             let length = database.inbox_length().await?;
-            database.close().await?;
+            drop(database);
             if length > 0 {
                 break;
             }
@@ -376,7 +376,7 @@ async fn node_recovery_continues_after_crashes() -> Result<()> {
     scenario.network.node("PartyB").kill()?;
     let mut notary = NodeDatabase::open(&scenario.network.node("Notary").database).await?;
     ensure!(notary.execute("DELETE FROM deposits").await? > 0);
-    notary.close().await?;
+    drop(notary);
     scenario.interrupt(recover, NOTARY_STATUS).await?;
     scenario.network.node("PartyB").start().await?;
     scenario.interrupt(recover, FETCH).await?;
@@ -467,7 +467,7 @@ async fn failover_is_detected_despite_crashes_around_the_timeline_record() -> Re
     let mut database = NodeDatabase::open(&notary.database).await?;
     let renaming = database.execute("UPDATE lease_history SET machine = 'another'");
     ensure!(renaming.await? > 0);
-    database.close().await?;
+    drop(database);
     let (primary, replica) = notary.servers()?;
     block_in_place(|| replica.catch_up_with(&primary))?;
     block_in_place(|| notary.fail_over_database())?;

@@ -96,7 +96,7 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
         let mut database = NodeDatabase::open(location).await?;
         let changed = database.execute(corruption).await?;
         ensure!(changed > 0, "no rows were changed by {corruption}");
-        database.close().await?;
+        drop(database);
         let result = check(&settled).await;
         let text = result.err().map(|error| format!("{error:#}"));
         ensure!(

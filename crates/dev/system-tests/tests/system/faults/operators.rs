@@ -181,7 +181,7 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
                    WHERE component = 'app:cash' AND version = 1";
     let changed = database.execute(by_hand).await?;
     ensure!(changed == 1, "{changed} migrations");
-    database.close().await?;
+    drop(database);
     ensure_contains(&node.run_database(&["status"])?, &[", backfill pending"])?;
     let served = fs::read_to_string(node.directory.join("node.conf"))?;
     node.configure(&format!("{served}\njarDirs = [], sshd.port = 2222\n"))?;

@@ -48,7 +48,7 @@ async fn wait_until_backfilled(node: &LocalNode) -> Result<()> {
 async fn count(node: &LocalNode, sql: &'static str) -> Result<u64> {
     let mut database = NodeDatabase::open(&node.database).await?;
     let rows = database.execute(sql).await?;
-    database.close().await?;
+    drop(database);
     Ok(rows)
 }
 
@@ -149,7 +149,7 @@ async fn frozen_joining_instance_does_not_block_the_others() -> Result<()> {
     let mut database = NodeDatabase::open(&joining.database).await?;
     let forget = "DELETE FROM leases WHERE released = 1";
     ensure!(database.execute(forget).await? == 1);
-    database.close().await?;
+    drop(database);
     let payer = Payer::new(&network, "PartyB", "PartyA", 4).await?;
     let load = Load::closed(payer.clone(), 2, u64::MAX);
 

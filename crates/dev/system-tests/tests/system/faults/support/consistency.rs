@@ -14,11 +14,10 @@ use quorate_devtools::local_network::{DatabaseLocation, Engine, Mode};
 use quorate_identity::SecureHash;
 use quorate_ledger::{ContractState, SignedTransaction, StateRef, TransactionBuilder, TxId};
 use quorate_testkit::poll::within;
-use sqlx::any::AnyRow;
-use sqlx::{AnyConnection, Connection, Executor, Row};
 
 use super::network::Network;
 use super::payments::{ClientIdStatus, InDoubt, Payer, Settled};
+use super::session::{Row, Session};
 
 /// How long the nodes may take to become idle after the last payment.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -29,9 +28,10 @@ const SET_BUSY_TIMEOUT: &str = "PRAGMA busy_timeout = 30000";
 /// Each payer with the payments that it has made.
 type Payments<'a> = [(&'a Payer, &'a [Settled])];
 
-/// A direct connection to one node's database.
+/// A direct connection to one node's database. Until it is dropped, SQLite may keep data outside
+/// the main database file.
 pub(crate) struct NodeDatabase {
-    connection: AnyConnection,
+    connection: Session,
     engine: Engine,
 }
 
@@ -63,48 +63,39 @@ pub(crate) struct Ledger {
     consumed: BTreeMap<StateRef, TxId>,
 }
 
-fn hash(row: &AnyRow, column: usize) -> Result<SecureHash> {
+fn hash(row: &Row, column: usize) -> Result<SecureHash> {
     let bytes: Vec<u8> = row.try_get(column)?;
     let bytes: [u8; 32] = bytes.try_into().ok().context("a hash has 32 bytes")?;
     Ok(SecureHash::from_bytes(bytes))
 }
 
-fn reference(row: &AnyRow) -> Result<StateRef> {
-    Ok(StateRef { tx: TxId::from(hash(row, 0)?), index: u32::try_from(row.try_get::<i64, _>(1)?)? })
+fn reference(row: &Row) -> Result<StateRef> {
+    Ok(StateRef { tx: TxId::from(hash(row, 0)?), index: u32::try_from(row.try_get::<i64>(1)?)? })
 }
 
 impl NodeDatabase {
     pub(crate) async fn open(database: &DatabaseLocation) -> Result<Self> {
-        sqlx::any::install_default_drivers();
-        let (engine, url) = match database {
-            DatabaseLocation::Sqlite(path) => {
-                (Engine::Sqlite, format!("sqlite://{}", path.display()))
-            }
+        let (engine, mut connection) = match database {
+            DatabaseLocation::Sqlite(path) => (Engine::Sqlite, Session::sqlite(path)?),
             DatabaseLocation::Postgres { server, database } => {
-                (Engine::Postgres, server.url(database))
+                (Engine::Postgres, Session::postgres(&server.url(database)).await?)
             }
         };
-        let mut connection = AnyConnection::connect(&url).await?;
         if engine == Engine::Sqlite {
-            connection.execute(SET_BUSY_TIMEOUT).await?;
+            connection.script(SET_BUSY_TIMEOUT).await?;
         }
         Ok(Self { connection, engine })
     }
 
-    /// Closes the connection. Until then, SQLite may keep data outside the main database file.
-    pub(crate) async fn close(self) -> Result<()> {
-        Ok(self.connection.close().await?)
-    }
-
-    async fn rows(&mut self, sql: &'static str) -> Result<Vec<AnyRow>> {
-        let rows = sqlx::query(sql).fetch_all(&mut self.connection).await;
+    async fn rows(&mut self, sql: &'static str) -> Result<Vec<Row>> {
+        let rows = self.connection.rows(sql).await;
         rows.with_context(|| format!("reading with: {sql}"))
     }
 
     async fn query_integer(&mut self, sql: &'static str) -> Result<i64> {
         let rows = self.rows(sql).await?;
         let row = rows.first().context("the query returned no row")?;
-        Ok(row.try_get(0)?)
+        row.try_get(0)
     }
 
     pub(crate) async fn inbox_length(&mut self) -> Result<i64> {
@@ -112,8 +103,7 @@ impl NodeDatabase {
     }
 
     pub(crate) async fn execute(&mut self, sql: &'static str) -> Result<u64> {
-        let done = sqlx::query(sql).execute(&mut self.connection).await?;
-        Ok(done.rows_affected())
+        self.connection.execute(sql, &[]).await
     }
 
     /// Returns whether the vault has a consumed output of one of `transactions`.
@@ -138,8 +128,7 @@ impl NodeDatabase {
         let sql =
             "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
                    VALUES ($1, $2, 1, 0, 0, 1)";
-        let insert = sqlx::query(sql).bind(rival.id().as_bytes().to_vec());
-        insert.bind(rival.encode().to_vec()).execute(&mut self.connection).await?;
+        self.connection.execute(sql, &[rival.id().as_bytes(), &rival.encode()]).await?;
         Ok(())
     }
 
@@ -183,21 +172,22 @@ impl NodeDatabase {
                        AND backend_xid IS NOT NULL AND state = 'idle in transaction'";
             return Ok(self.query_integer(sql).await? > 0);
         }
-        self.connection.execute("PRAGMA busy_timeout = 0").await?;
-        let busy = self.connection.execute("BEGIN IMMEDIATE").await.is_err();
+        self.connection.script("PRAGMA busy_timeout = 0").await?;
+        let busy = self.connection.script("BEGIN IMMEDIATE").await.is_err();
         if !busy {
-            self.connection.execute("ROLLBACK").await?;
+            self.connection.script("ROLLBACK").await?;
         }
-        self.connection.execute(SET_BUSY_TIMEOUT).await?;
+        self.connection.script(SET_BUSY_TIMEOUT).await?;
         Ok(busy)
     }
 
     /// Returns whether a PostgreSQL session from `client` is idle with uncommitted writes.
     pub(crate) async fn has_open_write_from(&mut self, client: Ipv4Addr) -> Result<bool> {
-        let sql = "SELECT 1 FROM pg_stat_activity WHERE host(client_addr) = $1
-                   AND backend_xid IS NOT NULL AND state = 'idle in transaction'";
-        let query = sqlx::query(sql).bind(client.to_string());
-        Ok(query.fetch_optional(&mut self.connection).await?.is_some())
+        let sql = format!(
+            "SELECT 1 FROM pg_stat_activity WHERE host(client_addr) = '{client}'
+             AND backend_xid IS NOT NULL AND state = 'idle in transaction'"
+        );
+        Ok(!self.connection.rows(&sql).await?.is_empty())
     }
 
     /// Returns the row count and the times of the first and last write for each lease generation.
@@ -287,7 +277,7 @@ impl NodeDatabase {
         let sql = "SELECT tx_id, bytes FROM transactions WHERE status = 1";
         for row in self.rows(sql).await? {
             let id = TxId::from(hash(&row, 0)?);
-            let transaction = SignedTransaction::decode(&row.try_get::<Vec<u8>, _>(1)?)?;
+            let transaction = SignedTransaction::decode(&row.try_get::<Vec<u8>>(1)?)?;
             let actual = transaction.id();
             ensure!(actual == id, "{id} is recorded with the bytes of {actual}");
             transactions.insert(id, transaction);
@@ -296,7 +286,7 @@ impl NodeDatabase {
         let mut consumed = BTreeMap::new();
         let sql = "SELECT tx_id, idx, status, COALESCE(consumed_by, tx_id) FROM vault_states";
         for row in self.rows(sql).await? {
-            if row.try_get::<i64, _>(2)? == 0 {
+            if row.try_get::<i64>(2)? == 0 {
                 unconsumed.insert(reference(&row)?);
             } else {
                 consumed.insert(reference(&row)?, TxId::from(hash(&row, 3)?));

@@ -6,6 +6,7 @@
 pub(crate) mod consistency;
 pub(crate) mod network;
 pub(crate) mod payments;
+pub(crate) mod session;
 
 use std::time::Duration;
 

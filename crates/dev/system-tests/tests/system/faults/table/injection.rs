@@ -13,13 +13,13 @@ use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::Postgres;
 use quorate_testkit::proxy::Proxy;
 use rustix::process::Signal;
-use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tempfile::TempDir;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::faults::namespaces::{self, Host};
 use crate::faults::support::network::Network;
+use crate::faults::support::session::Session;
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
 /// Long enough that the load of other tests ends no term.
@@ -116,7 +116,7 @@ pub(super) struct Scenario {
     fault: Fault,
     /// The network namespace of each instance, if the fault needs them.
     hosts: BTreeMap<String, Host>,
-    sessions: Vec<PgConnection>,
+    sessions: Vec<Session>,
     /// The load balancer of each instance, if the fault needs them, with its port.
     balancers: BTreeMap<String, (u16, Option<Proxy>)>,
     copy: Option<(Process, TempDir)>,
@@ -170,9 +170,9 @@ impl Scenario {
             Fault::DatabaseSilent => self.network.database_proxy(victim).silence(),
             Fault::DatabaseCrash => block_in_place(|| self.server().kill())?,
             Fault::Lock(database, table) => {
-                let mut session = PgConnection::connect(&self.server().url(database)).await?;
+                let mut session = Session::postgres(&self.server().url(database)).await?;
                 let sql = format!("BEGIN; LOCK TABLE {table} IN SHARE MODE");
-                sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut session).await?;
+                session.script(&sql).await?;
                 self.sessions.push(session);
             }
             Fault::Sql(begin, _) => self.execute(begin)?,
@@ -254,10 +254,10 @@ impl Scenario {
     async fn take_all_connections(&mut self) -> Result<()> {
         let url = self.server().url("postgres");
         loop {
-            match PgConnection::connect(&url).await {
+            match Session::postgres(&url).await {
                 Ok(session) => self.sessions.push(session),
-                Err(error) if error.to_string().contains("too many clients") => return Ok(()),
-                Err(error) => return Err(error.into()),
+                Err(error) if format!("{error:#}").contains("too many clients") => return Ok(()),
+                Err(error) => return Err(error),
             }
         }
     }
