@@ -394,7 +394,7 @@ impl DriverError {
     /// the server is down, starting or overloaded.
     pub(crate) fn is_unavailable(&self) -> bool {
         match self {
-            // This kind comes from an untrusted certificate.
+            // rustls reports every TLS failure, such as an untrusted certificate, with this kind.
             Self::Io(error) => error.kind() != ErrorKind::InvalidData,
             // PgBouncer reports all errors as protocol violations, so only the text distinguishes
             // them.

@@ -147,7 +147,7 @@ impl Pool {
 }
 
 /// A connection in use. On drop, a pooled connection returns to its pool unless it is broken, and a
-/// dedicated one is closed. Its statements are in `sql`.
+/// dedicated one is closed. The module `sql` defines its query methods.
 pub(crate) struct Connection {
     /// `None` only while the handle is being consumed.
     open: Option<OpenConnection>,
@@ -183,7 +183,7 @@ impl Connection {
         result
     }
 
-    /// Closes the connection in the background, without returning it to a pool.
+    /// Drops the connection without waiting for it to close or returning it to a pool.
     pub(crate) fn abandon(mut self) {
         self.open = None;
     }

@@ -255,7 +255,7 @@ fn guarded<'a, T: Send + 'a>(
 }
 
 /// Returns the SQL for the engine.
-fn prepare(engine: Engine, sql: &'static str) -> Arc<str> {
+fn expand_placeholders(engine: Engine, sql: &'static str) -> Arc<str> {
     if sql.contains('{') { engine.expand(sql).into() } else { sql.into() }
 }
 
@@ -288,7 +288,7 @@ impl Connection {
 
     async fn execute_static(&mut self, sql: &'static str, values: Vec<Value>) -> SqlResult<u64> {
         let values = Parameters::new(self.engine(), values);
-        self.execute_with(prepare(self.engine(), sql), values).await
+        self.execute_with(expand_placeholders(self.engine(), sql), values).await
     }
 
     /// Runs a statement and returns its rows.
@@ -299,7 +299,7 @@ impl Connection {
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let values = Parameters::new(self.engine(), values);
-        self.fetch_with(operation, prepare(self.engine(), sql), values).await
+        self.fetch_with(operation, expand_placeholders(self.engine(), sql), values).await
     }
 
     /// Runs a statement and returns its first row, if any.

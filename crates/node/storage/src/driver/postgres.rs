@@ -77,7 +77,8 @@ impl Socket {
         }
     }
 
-    /// Returns the error with which the connection has ended. That end wakes and fails all requests.
+    /// Drives the connection until it ends, and returns its error, if any. It is then dropped, which
+    /// wakes and fails the pending requests.
     fn poll_until_closed(
         &mut self,
         context: &mut Context<'_>,
@@ -225,7 +226,8 @@ impl From<tokio_postgres::Error> for DriverError {
     }
 }
 
-/// The driver also reports a failed SCRAM exchange and an unknown user as I/O errors.
+/// The driver also uses I/O errors for a failed SCRAM exchange, and for a failed lookup of the
+/// operating system's user name.
 fn login_error(error: tokio_postgres::Error) -> DriverError {
     match error.into() {
         DriverError::Io(error)

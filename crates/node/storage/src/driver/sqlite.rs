@@ -169,12 +169,12 @@ impl SqliteSession {
         values: Vec<Value>,
     ) -> SqlResult<Vec<SqliteRow>> {
         // A cancelled query stops at its next row. A write is complete before its first one.
-        let (caller, _waiting) = oneshot::channel::<()>();
+        let (cancellation, _cancel_on_drop) = oneshot::channel::<()>();
         self.run(move |blocking| {
             let mut rows = Vec::new();
             blocking.query(&sql, &values, |row| {
                 rows.push(row);
-                !caller.is_closed()
+                !cancellation.is_closed()
             })?;
             Ok(rows)
         })
@@ -261,7 +261,7 @@ impl From<ValueRef<'_>> for Cell {
 }
 
 impl SqliteRow {
-    /// Returns the value in `column`, which should have the type `expected` or be null.
+    /// Returns the value in `column`. Text is decoded as bytes unless `expected` is `Text`.
     pub(crate) fn get<T: FromSql>(&self, column: usize, expected: Type) -> SqlResult<T> {
         let invalid = |reason: &dyn std::fmt::Display| {
             DriverError::invalid(format!("cannot decode column {column}: {reason}"))

@@ -29,7 +29,7 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 pub(crate) struct TlsSettings {
     mode: Tls,
     client: Option<ClientCertificate>,
-    /// The system's CAs if the mode trusts them, and otherwise empty.
+    /// The system's CAs if the mode trusts them, and otherwise empty. They are read only once.
     system_roots: Arc<RootCertStore>,
 }
 
@@ -38,10 +38,15 @@ impl TlsSettings {
     pub(crate) fn new(mode: Tls, client: Option<ClientCertificate>) -> SqlResult<Self> {
         let mut roots = RootCertStore::empty();
         if mode == (Tls::Verify { root: None }) {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            let found = rustls_native_certs::load_native_certs();
+            roots.add_parsable_certificates(found.certs);
             if roots.is_empty() {
-                let reason = "this machine trusts no CAs; name the server's CA in sslrootcert";
-                return Err(DriverError::Settings(reason.to_owned()));
+                let cause = found.errors.first().map(|error| format!(" ({error})"));
+                return Err(DriverError::Settings(format!(
+                    "this machine trusts no CAs{}; name the server's CA in sslrootcert, or \
+                     install ca-certificates",
+                    cause.unwrap_or_default()
+                )));
             }
         }
         let settings = Self { mode, client, system_roots: Arc::new(roots) };
@@ -66,10 +71,13 @@ impl TlsSettings {
             Ok(b'N') => {
                 return Err(DriverError::Settings("the server does not support TLS".into()));
             }
-            // An overloaded server sends an error, and a proxy without a server sends nothing.
-            Ok(b'E') => return Err(closed()),
+            Ok(b'E') => {
+                let reason = "the server rejected the connection; it may be overloaded";
+                return Err(std::io::Error::other(reason).into());
+            }
             Ok(_) => return Err(DriverError::Protocol("the server is not PostgreSQL".into())),
             Err(error) => {
+                // A proxy without a server closes the connection.
                 let kinds = [ErrorKind::UnexpectedEof, ErrorKind::ConnectionReset];
                 return Err(if kinds.contains(&error.kind()) { closed() } else { error.into() });
             }
