@@ -27,7 +27,7 @@ use quorate_node::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
 use quorate_node_network::notary_evidence;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
 use quorate_storage::lease::{self, Candidate, Policy};
-use quorate_storage::{CommitError, NotaryRepair, Relevance, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, NotaryRepair, Operation, Relevance, Store, UnitOfWork, Writer};
 
 use self::collect::{Collector, MAX_CONCURRENT_MEMBERS};
 pub use self::migrate::{MigrationError, migrate};
@@ -216,7 +216,7 @@ pub async fn recover(
                 if spent.store.setting(STARTED_SETTING).await?.is_none() {
                     let mut unit = spent.binding();
                     // `reset_once` has already recorded the restore in the node's own database.
-                    unit.restored = !is_own;
+                    unit.operation = (!is_own).then_some(Operation::RecordRestore);
                     unit.settings.push((STARTED_SETTING.to_owned(), Some(String::new())));
                     fail::fail_point!("notary_recovery::before_start");
                     writer.commit(unit).await?;
@@ -305,7 +305,7 @@ pub async fn resume(
                     finish_with(node, &own, end).await?;
                 } else {
                     finish(node, &own).await?;
-                    end.lift_quarantine = true;
+                    end.operation = Some(Operation::LiftQuarantine);
                     fail::fail_point!("notary_recovery::before_resuming_workers");
                     writer.commit(end).await?;
                     fail::fail_point!("notary_recovery::after_resuming_workers");
@@ -336,9 +336,8 @@ async fn forget_progress(store: &Store) -> Result<UnitOfWork> {
 /// Frees the other inputs of overridden transactions, which the notary will never sign.
 async fn release_overridden(writer: &Writer) -> Result<()> {
     for first_byte in 0..=u8::MAX {
-        let mut unit = UnitOfWork::new();
-        unit.notary_repair = Some(NotaryRepair::ReleaseOverridden(first_byte));
-        writer.commit(unit).await?;
+        let repair = NotaryRepair::ReleaseOverridden(first_byte);
+        writer.commit(UnitOfWork::of(Operation::RepairNotary(repair))).await?;
     }
     Ok(())
 }

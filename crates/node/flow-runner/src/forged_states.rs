@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_ledger::TxId;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Operation, Store, UnitOfWork, Writer};
 use tokio::time::sleep;
 
 use crate::forgeries::Forgeries;
@@ -68,9 +68,8 @@ impl ForgedStates {
 
     async fn mark(&self, ids: Vec<TxId>, is_forged: bool) -> Result<(), CommitError> {
         if !ids.is_empty() {
-            let mut unit = UnitOfWork::new();
-            unit.forged.extend(ids.into_iter().map(|id| (id, is_forged)));
-            self.writer.commit(unit).await?;
+            let marking = Operation::MarkForged { transactions: ids, is_forged };
+            self.writer.commit(UnitOfWork::of(marking)).await?;
         }
         sleep(PAGE_PAUSE).await;
         Ok(())

@@ -16,7 +16,7 @@ use quorate_ledger::scheduled::DUE_AT_COLUMN;
 use quorate_ledger::schema::MappedSchema;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, ScheduledState, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Operation, ScheduledState, Store, UnitOfWork, Writer};
 use tokio::time::{Instant, sleep};
 
 use crate::driver::{DriverHandle, StartError};
@@ -117,9 +117,8 @@ impl Scheduler {
         let (own, observed): (Vec<_>, Vec<_>) =
             due.partition(|state| self.own_keys.iter().any(|key| state.has_participant(key)));
         if !observed.is_empty() {
-            let mut unit = UnitOfWork::new();
-            unit.unscheduled = observed.iter().map(|it| it.state).collect();
-            self.writer.commit(unit).await?;
+            let states = observed.iter().map(|it| it.state).collect();
+            self.writer.commit(UnitOfWork::of(Operation::Unschedule(states))).await?;
         }
         // Most errors affect the whole batch, so the first flow starts alone.
         if let Some((first, others)) = own.split_first() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_storage::{DatabaseIncarnation, Store, UnitOfWork, Writer};
+use quorate_storage::{DatabaseIncarnation, Operation, Store, UnitOfWork, Writer};
 use tokio::sync::watch;
 
 use crate::deposit_space::DepositSpace;
@@ -115,7 +115,7 @@ impl DepositServer {
     /// Deletes expired parcels for ever. Cancellation-safe.
     pub async fn expire(self) {
         loop {
-            let unit = UnitOfWork { parcel_retention: Some(self.retention), ..UnitOfWork::new() };
+            let unit = UnitOfWork::of(Operation::ExpireParcels(self.retention));
             // The writer and the health check report a database outage.
             if !self.writer.commit(unit).await.is_ok_and(|it| it.removed_rows > 0) {
                 tokio::time::sleep(EXPIRY_INTERVAL).await;

@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::lease::Fence;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, values};
+use crate::unit::Operation;
 
 /// The shortest poll interval, while other instances change topics that have subscribers.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
@@ -35,7 +36,8 @@ pub enum Topic {
     Inbox,
     /// Messages were queued for peers.
     Outbox,
-    /// Transactions were recorded, states were consumed, or soft locks were released.
+    /// Transactions were recorded, states were consumed or marked as forged, or soft locks were
+    /// released.
     Vault,
     /// Changes of flows were logged.
     FlowChanges,
@@ -63,7 +65,7 @@ impl Topic {
             Self::Vault => {
                 !unit.recordings.is_empty()
                     || !unit.consumed_elsewhere.is_empty()
-                    || !unit.unlocked.is_empty()
+                    || matches!(unit.operation, Some(Operation::MarkForged { .. }))
                     || unit.steps.iter().any(|step| step.outcome.is_some())
             }
             Self::FlowChanges => !unit.flow_changes.is_empty(),

@@ -139,8 +139,8 @@ pub use spends::{
 pub use spent::{DoubleSpend, SpentState};
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
-    NotaryCommit, NotaryEntry, NotaryRepair, Queued, ReceiveOutcome, Received, RejectionError,
-    Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
+    NotaryCommit, NotaryEntry, NotaryRepair, Operation, Queued, ReceiveOutcome, Received,
+    RejectionError, Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
 };
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;

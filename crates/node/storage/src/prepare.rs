@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use quorate_flow::{
     ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
-    PartitionSet, Recording, StatesToRecord,
+    PartitionSet, Recording, StatesToRecord, StepCommit,
 };
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::X500Name;
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{Criteria, QueryError};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
@@ -20,8 +20,8 @@ use crate::spends::ReplicaCommit;
 use crate::sql::Value;
 use crate::timeline;
 use crate::unit::{
-    Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received,
-    Relevance, RpcInvocation, UnitOfWork,
+    InstanceRequest, LockRequest, NewAttachment, NotaryCommit, Operation, Received, Relevance,
+    RpcInvocation, UnitOfWork,
 };
 
 /// The largest number of states, and their largest total size in bytes, that are mapped on an async
@@ -116,6 +116,8 @@ pub(crate) struct PreparedRecording {
 /// An atomic set of changes (a unit of work), encoded and ready to be written. It can be reused if
 /// the database transaction is retried.
 #[derive(Debug, Default)]
+// A field that nothing reads would commit without being written.
+#[deny(dead_code)]
 pub(crate) struct PreparedUnit {
     pub(crate) steps: Vec<PreparedStep>,
     pub(crate) lock: Option<Arc<PreparedLock>>,
@@ -134,138 +136,175 @@ pub(crate) struct PreparedUnit {
     pub(crate) deliveries: Vec<quorate_flow::Delivery>,
     pub(crate) delivery_attempt: Option<(quorate_flow::Delivery, Option<std::time::Duration>)>,
     pub(crate) parcels: Vec<(X500Name, Vec<u8>)>,
-    pub(crate) parcel_retention: Option<std::time::Duration>,
     pub(crate) distributions: Vec<quorate_flow::Distribution>,
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
-    pub(crate) forged: Vec<(TxId, bool)>,
-    pub(crate) unscheduled: Vec<StateRef>,
     pub(crate) rescheduled: Vec<quorate_flow::ScheduledRetry>,
     pub(crate) replaced: Vec<(u64, Outgoing)>,
     pub(crate) settled: Vec<(X500Name, u64)>,
-    pub(crate) unlocked: Vec<FlowId>,
     pub(crate) forgotten: Vec<FlowId>,
     pub(crate) recovered_client_tags: Vec<(ClientTag, TxId)>,
-    pub(crate) forgotten_client_tags: Vec<ClientTag>,
     pub(crate) attachments: Vec<NewAttachment>,
-    pub(crate) app_packages: Vec<(SecureHash, Vec<u8>)>,
-    pub(crate) contract_modules: Vec<(SecureHash, Vec<u8>)>,
     pub(crate) settings: Vec<(String, Option<String>)>,
     pub(crate) expected_settings: Vec<(String, Option<String>)>,
     pub(crate) flow_changes: Vec<Vec<u8>>,
     pub(crate) instance_requests: Vec<InstanceRequest>,
     pub(crate) notary: Option<NotaryCommit>,
-    pub(crate) notary_repair: Option<NotaryRepair>,
     pub(crate) notary_replica: Option<ReplicaCommit>,
-    pub(crate) seal_notary: bool,
     pub(crate) rpc_audit: Vec<RpcInvocation>,
-    pub(crate) cleanup: Option<Cleanup>,
-    pub(crate) restored: bool,
-    pub(crate) lift_quarantine: bool,
-    pub(crate) paused: bool,
-    pub(crate) claimed: PartitionSet,
-    pub(crate) released: PartitionSet,
+    pub(crate) operation: Option<Operation>,
     /// The approximate number of bytes that this unit of work writes to the database.
     pub(crate) size: usize,
 }
 
 impl PreparedUnit {
+    // The patterns have no `..`, so that a field which is not copied is a compile error.
+    #[deny(unused_variables)]
     pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, schemas: &Schemas) -> Self {
+        let UnitOfWork {
+            steps,
+            lock,
+            received,
+            witness,
+            consumed,
+            consumed_in,
+            outgoing,
+            recordings,
+            abandoned,
+            distributions,
+            mut client_tags,
+            deliveries,
+            parcels,
+            delivery_attempt,
+            consumed_elsewhere,
+            rescheduled,
+            replaced,
+            settled,
+            forgotten,
+            recovered_client_tags,
+            attachments,
+            settings,
+            expected_settings,
+            flow_changes,
+            instance_requests,
+            notary,
+            notary_replica,
+            rpc_audit,
+            operation,
+        } = unit;
+        let encode = |(number, envelope): &(u64, Envelope)| (*number, Outgoing::new(envelope));
+        // An invalid request must not reject the unit. The flow's separate request reports it.
+        let lock = lock.and_then(|request| PreparedLock::new(request, schemas).ok());
         let mut prepared = Self {
+            lock: lock.map(Arc::new),
+            received,
+            witnesses: witness.into_iter().collect(),
+            consumed_in,
             relevance: relevance.clone(),
-            received: unit.received,
-            witnesses: unit.witness.into_iter().collect(),
-            consumed_in: unit.consumed_in,
-            consumed_elsewhere: unit.consumed_elsewhere,
-            abandoned: unit.abandoned,
-            forged: unit.forged,
-            unscheduled: unit.unscheduled,
-            rescheduled: unit.rescheduled,
-            distributions: unit.distributions,
-            deliveries: unit.deliveries,
-            parcels: unit.parcels,
-            parcel_retention: unit.parcel_retention,
-            delivery_attempt: unit.delivery_attempt,
-            settled: unit.settled,
-            unlocked: unit.unlocked,
-            forgotten: unit.forgotten,
-            recovered_client_tags: unit.recovered_client_tags,
-            forgotten_client_tags: unit.forgotten_client_tags,
-            attachments: unit.attachments,
-            app_packages: unit.app_packages,
-            contract_modules: unit.contract_modules,
-            settings: unit.settings,
-            expected_settings: unit.expected_settings,
-            flow_changes: unit.flow_changes,
-            instance_requests: unit.instance_requests,
-            notary: unit.notary,
-            notary_repair: unit.notary_repair,
-            notary_replica: unit.notary_replica,
-            seal_notary: unit.seal_notary,
-            rpc_audit: unit.rpc_audit,
-            cleanup: unit.cleanup,
-            restored: unit.restored,
-            lift_quarantine: unit.lift_quarantine,
-            paused: unit.paused,
-            claimed: unit.claimed,
-            released: unit.released,
-            ..Self::default()
+            abandoned,
+            deliveries,
+            delivery_attempt,
+            parcels,
+            distributions,
+            consumed_elsewhere,
+            rescheduled,
+            replaced: replaced.iter().map(encode).collect(),
+            settled,
+            forgotten,
+            recovered_client_tags,
+            attachments,
+            settings,
+            expected_settings,
+            flow_changes,
+            instance_requests,
+            notary,
+            notary_replica,
+            rpc_audit,
+            operation,
+            // The writer adds these when it queues the unit.
+            buffered: Vec::new(),
+            // In these, the changes of the steps come first.
+            steps: Vec::new(),
+            consumed: Vec::new(),
+            outgoing: Vec::new(),
+            recordings: Vec::new(),
+            size: 0,
         };
-        let mut outgoing = Vec::new();
-        let mut recordings = Vec::new();
-        let mut client_tags = unit.client_tags;
-        for step in unit.steps {
-            for recording in &step.recordings {
-                if recording.finality == Finality::InFlight
-                    || recording.states != StatesToRecord::None
-                {
-                    client_tags
-                        .extend(step.client_tag.map(|tag| (recording.transaction.id(), tag)));
-                }
-            }
-            prepared.abandoned.extend(step.abandoned());
-            prepared.consumed.extend(step.consumed);
-            outgoing.extend(step.outgoing);
-            recordings.extend(step.recordings);
-            prepared.distributions.extend(step.distributions);
-            prepared.deliveries.extend(step.deliveries);
-            for attachment in step.attachments {
-                prepared.attachments.push(NewAttachment {
-                    id: attachment.id(),
-                    bytes: attachment.content().into(),
-                    uploader: format!("flow {}", step.flow),
-                });
-            }
-            prepared.steps.push(PreparedStep {
-                flow: step.flow,
-                start: step.start,
-                status: step.status,
-                checkpoint: step.checkpoint,
-                progress: step.progress,
-                timeline: timeline::encode(&step.timeline),
-                parties: timeline::encode_parties(&step.parties),
-                entries: step.entries,
-                staged: step.staged,
-                locked: step.locked,
-                outcome: step.outcome,
-            });
+        let mut all_recordings = Vec::new();
+        for step in steps {
+            all_recordings.extend(prepared.add_step(step, &mut client_tags));
         }
-        for (number, envelope) in &unit.replaced {
-            prepared.replaced.push((*number, Outgoing::new(envelope)));
-        }
-        prepared.consumed.extend(unit.consumed);
-        outgoing.extend(unit.outgoing);
-        prepared.outgoing = outgoing.iter().map(Outgoing::new).collect();
-        recordings.extend(unit.recordings);
+        all_recordings.extend(recordings);
+        prepared.consumed.extend(consumed);
+        prepared.outgoing.extend(outgoing.iter().map(Outgoing::new));
         let prepare = |recording: Recording| PreparedRecording {
             client_tag: client_tags.get(&recording.transaction.id()).copied(),
             ..PreparedRecording::new(recording, relevance, schemas)
         };
-        prepared.recordings = recordings.into_iter().map(prepare).collect();
-        // An invalid request must not reject the unit. The flow's separate request reports it.
-        let prepare = |request| PreparedLock::new(request, schemas).ok();
-        prepared.lock = unit.lock.and_then(prepare).map(Arc::new);
+        prepared.recordings = all_recordings.into_iter().map(prepare).collect();
         prepared.size = prepared.estimate_size();
         prepared
+    }
+
+    /// Adds the changes of `step`, except for its recordings, which it returns. Their client tags
+    /// are added to `client_tags`.
+    #[deny(unused_variables)]
+    fn add_step(
+        &mut self,
+        step: StepCommit,
+        client_tags: &mut BTreeMap<TxId, ClientTag>,
+    ) -> Vec<Recording> {
+        self.abandoned.extend(step.abandoned());
+        let StepCommit {
+            flow,
+            start,
+            status,
+            checkpoint,
+            progress,
+            timeline,
+            parties,
+            entries,
+            consumed,
+            outgoing,
+            recordings,
+            client_tag,
+            locked,
+            distributions,
+            deliveries,
+            attachments,
+            staged,
+            outcome,
+        } = step;
+        for recording in &recordings {
+            if recording.finality == Finality::InFlight || recording.states != StatesToRecord::None
+            {
+                client_tags.extend(client_tag.map(|tag| (recording.transaction.id(), tag)));
+            }
+        }
+        self.consumed.extend(consumed);
+        self.outgoing.extend(outgoing.iter().map(Outgoing::new));
+        self.distributions.extend(distributions);
+        self.deliveries.extend(deliveries);
+        for attachment in attachments {
+            self.attachments.push(NewAttachment {
+                id: attachment.id(),
+                bytes: attachment.content().into(),
+                uploader: format!("flow {flow}"),
+            });
+        }
+        self.steps.push(PreparedStep {
+            flow,
+            start,
+            status,
+            checkpoint,
+            progress,
+            timeline: timeline::encode(&timeline),
+            parties: timeline::encode_parties(&parties),
+            entries,
+            staged,
+            locked,
+            outcome,
+        });
+        recordings
     }
 
     fn estimate_size(&self) -> usize {
@@ -279,12 +318,10 @@ impl PreparedUnit {
             let outputs = recording.outputs.iter().map(|output| output.bytes.len());
             recording.bytes.len() + outputs.sum::<usize>()
         });
-        let code = self.app_packages.iter().chain(&self.contract_modules);
         let audit = self.rpc_audit.iter();
         steps
             .chain(recordings)
             .chain(self.parcels.iter().map(|(_, parcel)| parcel.len()))
-            .chain(code.map(|(_, package)| package.len()))
             .chain(self.flow_changes.iter().map(Vec::len))
             .chain(self.received.iter().map(|message| message.envelope.len()))
             .chain(self.outgoing.iter().map(|message| message.envelope.len()))

@@ -249,7 +249,7 @@ impl Store {
     }
 
     /// Stops every instance and worker that uses the database, until
-    /// [`UnitOfWork::lift_quarantine`](crate::UnitOfWork::lift_quarantine) is committed. It needs
+    /// [`Operation::LiftQuarantine`](crate::Operation::LiftQuarantine) is committed. It needs
     /// no lease. A database that is already quarantined keeps its reason.
     pub async fn quarantine(&self, reason: &str) -> Result<(), Error> {
         let sql = "UPDATE database_state SET quarantine = $1 WHERE quarantine IS NULL";

@@ -74,20 +74,12 @@ pub struct UnitOfWork {
     pub deliveries: Vec<quorate_flow::Delivery>,
     /// The encrypted parcels that members deposit with this notary worker.
     pub parcels: Vec<(X500Name, Vec<u8>)>,
-    /// Deletes a limited number of parcels that are older than this, and counts them in
-    /// [`Committed::removed_rows`]. Each member's last parcel is kept.
-    pub parcel_retention: Option<Duration>,
     /// An attempted delivery, with the delay before the next attempt. Without a delay, the recipient
     /// has accepted it, and it is deleted.
     pub delivery_attempt: Option<(quorate_flow::Delivery, Option<Duration>)>,
     /// States to mark as consumed, each with its consuming transaction, which this node may never
     /// receive.
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,
-    /// Transactions, each with whether it is a forgery. Queries, soft locks and schedules treat the
-    /// outputs of a forgery as consumed. The vault feed does not change, so the mark can be cleared.
-    pub forged: Vec<(TxId, bool)>,
-    /// Scheduled states that must not start their flows.
-    pub unscheduled: Vec<StateRef>,
     /// The retries of the scheduled flows that fail in this unit.
     pub rescheduled: Vec<quorate_flow::ScheduledRetry>,
     /// Replacements for queued messages. Each envelope replaces the message with the given sequence
@@ -96,21 +88,13 @@ pub struct UnitOfWork {
     /// Acknowledgements from peers. Each deletes the messages up to and including the given
     /// sequence number from that peer's outbox.
     pub settled: Vec<(X500Name, u64)>,
-    /// Unfinished flows whose soft locks are to be released.
-    pub unlocked: Vec<FlowId>,
     /// Finished flows whose results are to be deleted, which frees their client ids for reuse.
     pub forgotten: Vec<FlowId>,
     /// The client tags that peers returned with transactions that this node had lost. The node then
     /// refuses to start a flow with such a client id. The first transaction of a tag is kept.
     pub recovered_client_tags: Vec<(ClientTag, TxId)>,
-    /// Recovered client tags to delete, which frees their client ids for reuse.
-    pub forgotten_client_tags: Vec<ClientTag>,
     /// The attachments to store.
     pub attachments: Vec<NewAttachment>,
-    /// The packages to store, by hash.
-    pub app_packages: Vec<(SecureHash, Vec<u8>)>,
-    /// The fetched contract modules to store or replace, by code hash.
-    pub contract_modules: Vec<(SecureHash, Vec<u8>)>,
     /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
     /// The values that settings must have before this unit writes its own, or `None` for a setting
@@ -122,32 +106,72 @@ pub struct UnitOfWork {
     pub instance_requests: Vec<InstanceRequest>,
     /// Notarisation requests that this node, as a notary, decides and records in this commit.
     pub notary: Option<NotaryCommit>,
-    /// A step in rebuilding the notary's spent states after a rollback.
-    pub notary_repair: Option<NotaryRepair>,
     /// A change to the replica of a notary cluster's worker. After the first one, the database
-    /// rejects [`notary`](Self::notary) and [`notary_repair`](Self::notary_repair).
+    /// rejects [`notary`](Self::notary) and [`Operation::RepairNotary`].
     pub notary_replica: Option<ReplicaCommit>,
-    /// Whether to seal the notary's spent states for a migration to a notary cluster. From then on,
-    /// the database rejects every decision, and [`Store::verify`](crate::Store::verify) fails. This
-    /// cannot be undone. The unit is rejected if the database is quarantined.
-    pub seal_notary: bool,
     /// RPC calls to record in the audit log before they are executed.
     pub rpc_audit: Vec<RpcInvocation>,
-    /// Outdated rows to delete or replace, as found by methods such as
-    /// [`crate::Store::outdated_rpc_audit`] or by [`Backfill`](crate::migrate::Backfill).
-    pub cleanup: Option<Cleanup>,
-    /// Whether to record that the database was restored from a backup. See
-    /// [`UnitOfWork::restored()`].
-    pub restored: bool,
-    /// Whether to lift the quarantine. See [`UnitOfWork::lift_quarantine()`].
-    pub lift_quarantine: bool,
-    /// Whether to pause all unfinished flows. See [`UnitOfWork::paused()`].
-    pub paused: bool,
-    /// Partitions to claim for the writer's lease. Those that another active lease owns are not
+    /// A rare operation, which runs before the unit's other changes. A unit that has one shares its
+    /// database transaction with no other unit.
+    pub operation: Option<Operation>,
+}
+
+/// A change that is too rare to benefit from group commit. See [`UnitOfWork::operation`].
+#[derive(Debug)]
+pub enum Operation {
+    /// Claims partitions for the writer's lease. Those that another active lease owns are not
     /// granted. See [`Committed::claimed`].
-    pub claimed: PartitionSet,
-    /// Partitions to free, before the claim. Those that the lease does not own are ignored.
-    pub released: PartitionSet,
+    ClaimPartitions(PartitionSet),
+    /// Frees partitions. Those that the writer's lease does not own are ignored.
+    ReleasePartitions(PartitionSet),
+    /// Pauses all unfinished flows. Use it only while no flow is running, because a running flow
+    /// does not notice the change.
+    PauseFlows,
+    /// Keeps these scheduled states from starting their flows.
+    Unschedule(Vec<StateRef>),
+    /// Marks or unmarks transactions as forgeries. Queries, soft locks and schedules treat the
+    /// outputs of a forgery as consumed. The vault feed does not change, so the mark can be cleared.
+    MarkForged {
+        /// The transactions whose outputs change.
+        transactions: Vec<TxId>,
+        /// Whether to set the mark, instead of clearing it.
+        is_forged: bool,
+    },
+    /// Stores packages, by hash.
+    StorePackages(Vec<(SecureHash, Vec<u8>)>),
+    /// Stores or replaces a fetched contract module, by code hash.
+    StoreContractModule(SecureHash, Vec<u8>),
+    /// Deletes or replaces outdated rows, as found by methods such as
+    /// [`crate::Store::outdated_rpc_audit`] or by [`Backfill`](crate::migrate::Backfill).
+    Cleanup(Cleanup),
+    /// Deletes a limited number of parcels that are older than this, and counts them in
+    /// [`Committed::removed_rows`]. Each member's last parcel is kept.
+    ExpireParcels(Duration),
+    /// Must be committed before a database that was restored from a backup is used again. It has
+    /// these effects:
+    ///
+    /// * Each outbox starts a new epoch, so that peers do not discard new messages as duplicates.
+    ///   Messages that were already queued keep their epoch and sequence number, so that peers can
+    ///   still deduplicate them.
+    /// * The next message from each peer may skip sequence numbers.
+    /// * Unfinished flows are paused, because they would repeat work that they did after the
+    ///   backup.
+    /// * The next lease generation is one that no instance has held, and all other leases end.
+    /// * The [positions](crate::Position) of this and all earlier lease terms no longer prove a
+    ///   rollback, and the [incarnation](crate::Store::incarnation) changes. A quarantine stays.
+    RecordRestore,
+    /// Lets instances use a quarantined database again. It needs a
+    /// [recovery writer](crate::Store::recovery_writer). After a rollback, commit
+    /// [`Self::RecordRestore`] first, or the same evidence quarantines the database again.
+    LiftQuarantine,
+    /// Deletes a recovered client tag, which frees its client id for reuse.
+    ForgetClientTag(ClientTag),
+    /// A step in rebuilding the notary's spent states after a rollback.
+    RepairNotary(NotaryRepair),
+    /// Seals the notary's spent states for a migration to a notary cluster. From then on, the
+    /// database rejects every decision, and [`Store::verify`](crate::Store::verify) fails. This
+    /// cannot be undone. The unit is rejected if the database is quarantined.
+    SealNotary,
 }
 
 impl UnitOfWork {
@@ -171,33 +195,9 @@ impl UnitOfWork {
         Self { consumed_elsewhere: states, ..Self::default() }
     }
 
-    /// Creates the unit of work that must be committed before a database restored from a backup is
-    /// used again. It has these effects:
-    ///
-    /// * Each outbox starts a new epoch, so that peers do not discard new messages as duplicates.
-    ///   Messages that were already queued keep their epoch and sequence number, so that peers can
-    ///   still deduplicate them.
-    /// * The next message from each peer may skip sequence numbers.
-    /// * Unfinished flows are paused, because they would repeat work that they did after the
-    ///   backup.
-    /// * The next lease generation is one that no instance has held, and all other leases end.
-    /// * The [positions](crate::Position) of this and all earlier lease terms no longer prove a
-    ///   rollback, and the [incarnation](crate::Store::incarnation) changes. A quarantine stays.
-    pub fn restored() -> Self {
-        Self { restored: true, paused: true, ..Self::default() }
-    }
-
-    /// Creates a unit of work that lets instances use a quarantined database again. It needs a
-    /// [recovery writer](crate::Store::recovery_writer). After a rollback, commit
-    /// [`UnitOfWork::restored()`] first, or the same evidence quarantines the database again.
-    pub fn lift_quarantine() -> Self {
-        Self { lift_quarantine: true, ..Self::default() }
-    }
-
-    /// Creates a unit of work that pauses all unfinished flows. Use it only while no flow is
-    /// running, because a running flow does not notice the change.
-    pub fn paused() -> Self {
-        Self { paused: true, ..Self::default() }
+    /// Creates a unit of work that runs `operation` in a database transaction of its own.
+    pub fn of(operation: Operation) -> Self {
+        Self { operation: Some(operation), ..Self::default() }
     }
 
     /// Creates a unit of work that writes a node setting, or deletes it if `value` is `None`.
@@ -212,7 +212,7 @@ impl UnitOfWork {
 
     /// Creates a unit of work that deletes or replaces the outdated rows in `cleanup`.
     pub fn cleanup(cleanup: Cleanup) -> Self {
-        Self { cleanup: Some(cleanup), ..Self::default() }
+        Self::of(Operation::Cleanup(cleanup))
     }
 
     /// Creates a unit of work that stores an attachment.

@@ -14,6 +14,8 @@
 //! A lease renewal has to wait for the open transaction. [`BatchSizer`] therefore limits a batch to
 //! what the database can write quickly, however many units are queued.
 //!
+//! A unit with a rare [`Operation`] gets a transaction of its own, at its place in the queue.
+//!
 //! If the database rejects a batch, the batch is bisected until the offending unit is isolated.
 //! Start reading at [`WriterService::run`].
 
@@ -48,7 +50,8 @@ use crate::running_time::timeout_while_running;
 use crate::sql::{Combiner, Connection, values};
 use crate::turn::TurnMetrics;
 use crate::unit::{
-    CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
+    CommitError, Committed, LockError, LockRequest, Operation, RejectionError, Relevance,
+    UnitOfWork,
 };
 use crate::write_health::WriteHealth;
 
@@ -81,6 +84,11 @@ impl Job {
             Self::Unit(unit, _) => unit.size,
             Self::Lock(..) => 0,
         }
+    }
+
+    /// Returns whether the job needs a database transaction of its own.
+    fn runs_alone(&self) -> bool {
+        matches!(self, Self::Unit(unit, _) if unit.operation.is_some())
     }
 
     fn fail(self, error: CommitError) {
@@ -271,6 +279,8 @@ pub struct WriterService {
     progress: Progress,
     changes: Arc<Changes>,
     jobs: mpsc::Receiver<Job>,
+    /// A job that has left the queue, but could not join the previous group.
+    postponed: Option<Job>,
     heartbeats: watch::Sender<Option<Instant>>,
     health: WriteHealth,
     fenced: Arc<OnceLock<Arc<Error>>>,
@@ -397,6 +407,7 @@ impl Store {
             progress,
             changes,
             jobs,
+            postponed: None,
             heartbeats,
             health,
             fenced,
@@ -460,7 +471,7 @@ impl WriterService {
 
     /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.
     pub async fn run(mut self) -> WriterExit {
-        while let Some(first) = self.jobs.recv().await {
+        while let Some(first) = self.next_job().await {
             let mut jobs = vec![first];
             self.fill(&mut jobs);
             self.health.set_writing_since(Some(Instant::now()));
@@ -480,12 +491,26 @@ impl WriterService {
         WriterExit::Closed
     }
 
-    /// Adds queued jobs to `group`, up to the limits of a batch.
+    async fn next_job(&mut self) -> Option<Job> {
+        match self.postponed.take() {
+            Some(job) => Some(job),
+            None => self.jobs.recv().await,
+        }
+    }
+
+    /// Adds queued jobs to `group`, up to the limits of a batch or the next job that runs alone.
     fn fill(&mut self, group: &mut Vec<Job>) {
+        if self.postponed.is_some() || group.iter().any(Job::runs_alone) {
+            return;
+        }
         let max_bytes = self.store.database().options().group_commit.max_bytes;
         let mut size: usize = group.iter().map(Job::size).sum();
         while group.len() < self.batch_sizer.units && size < max_bytes {
             let Ok(job) = self.jobs.try_recv() else { break };
+            if job.runs_alone() {
+                self.postponed = Some(job);
+                break;
+            }
             size += job.size();
             group.push(job);
         }
@@ -496,6 +521,7 @@ impl WriterService {
         // closed sees it.
         let _ = self.fenced.set(error.clone());
         self.jobs.close();
+        fail_all(self.postponed.take(), &CommitError::Fenced(error.clone()));
         while let Ok(job) = self.jobs.try_recv() {
             job.fail(CommitError::Fenced(error.clone()));
         }
@@ -704,8 +730,8 @@ impl WriterService {
         };
         let written = with_timeout(response_timeout, "writing a batch", work).await;
         let written = written.map_err(AttemptError::NotCommitted).flatten();
-        // Smaller batches would not shorten the wait for other writers.
-        if let Some(taken) = taken {
+        // Smaller batches would not shorten the wait for other writers, or an operation.
+        if let Some(taken) = taken.filter(|_| !group.iter().any(Job::runs_alone)) {
             self.batch_sizer.record(group.len(), taken.elapsed());
         }
         let keeps_session = match &written {
@@ -736,7 +762,8 @@ impl WriterService {
         self.changes.note_own_turn(turn.number, turn.previous);
         let operation = "committing";
         // If more jobs are queued, start the next transaction in the same round trip.
-        let chained = connection.engine() == Engine::Postgres && !self.jobs.is_empty();
+        let has_more_jobs = self.postponed.is_some() || !self.jobs.is_empty();
+        let chained = connection.engine() == Engine::Postgres && has_more_jobs;
         let commit = async {
             match chained {
                 true => connection.commit_and_chain().await,
@@ -892,21 +919,26 @@ fn partitions_after(
     committed: &[Committed],
 ) -> PartitionSet {
     for (unit, committed) in units.iter().zip(committed) {
-        owned = owned.difference(unit.released).union(committed.claimed);
+        if let Some(Operation::ReleasePartitions(released)) = unit.operation {
+            owned = owned.difference(released);
+        }
+        owned = owned.union(committed.claimed);
     }
     owned
 }
 
 fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {
+    assert_eq!(jobs.len(), committed.len() + locked.len(), "each job must have one result");
     let mut committed = committed.into_iter();
     let mut locked = locked.into_iter();
     for job in jobs {
         // A send fails only if the caller has stopped waiting.
         match job {
-            Job::Unit(_, reply) => drop(reply.send(committed.next().ok_or(CommitError::Closed))),
+            Job::Unit(_, reply) => {
+                drop(reply.send(Ok(committed.next().expect("each unit has a result"))));
+            }
             Job::Lock(_, reply) => {
-                let result = locked.next().unwrap_or(Err(CommitError::Closed.into()));
-                drop(reply.send(result));
+                drop(reply.send(locked.next().expect("each request has a result")));
             }
         }
     }

@@ -11,7 +11,7 @@ use quorate_node::{OfflineNode, SpentStates};
 use quorate_node_network::notary_evidence::{Cursor, EvidencePage, EvidenceQuery, read_page};
 use quorate_node_network::peer_queries::QueryError;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{NotaryRepair, SignedSpends, UnitOfWork, Writer};
+use quorate_storage::{NotaryRepair, Operation, SignedSpends, UnitOfWork, Writer};
 
 use super::Result;
 use super::report::MemberReport;
@@ -103,13 +103,14 @@ impl<'a> Collector<'a> {
                     self.compare_cancellations(&page.cancelled, &mut member).await?;
                     member.next = page.next;
                     member.failure = None;
-                    unit.notary_repair = Some(NotaryRepair::Import(SignedSpends {
+                    let repair = NotaryRepair::Import(SignedSpends {
                         member: member.name.clone(),
                         // A validating notary also stores what it has signed but never sent.
                         is_proof: !self.is_worker(&member.name),
                         spends,
                         cancelled: page.cancelled,
-                    }));
+                    });
+                    unit.operation = Some(Operation::RepairNotary(repair));
                 }
                 // The refusal must not hide the recorded spends.
                 Err(error @ PageError::Query(QueryError::Refused(_))) if require_recorded => {

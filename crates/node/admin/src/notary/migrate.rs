@@ -16,7 +16,7 @@ use quorate_node::{LEASE_RESOURCE, NodeOptions, OfflineNode, SpentStates};
 use quorate_node_config::{DEFAULT_WAIT_INTERVAL, NodeConfiguration, OrderingConfiguration};
 use quorate_notary::cluster::Checkpoint;
 use quorate_notary::cluster::snapshot::{OnProgress, Snapshot, SnapshotError, SnapshotWriter};
-use quorate_storage::{Error as StoreError, UnitOfWork, lease};
+use quorate_storage::{Error as StoreError, Operation, UnitOfWork, lease};
 
 use super::{NotaryCommandError, with_command_writer};
 
@@ -263,9 +263,7 @@ pub(super) async fn check_sealable(
 
 pub(super) async fn seal(node: &OfflineNode, spent: &SpentStates<'_>) -> Result<()> {
     let commit = with_command_writer(node, spent.store, async |writer| {
-        let mut unit = UnitOfWork::new();
-        unit.seal_notary = true;
-        writer.commit(unit).await?;
+        writer.commit(UnitOfWork::of(Operation::SealNotary)).await?;
         Ok(())
     });
     Ok(commit.await?)

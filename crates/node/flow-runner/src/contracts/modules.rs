@@ -12,7 +12,7 @@ use quorate_ledger::contract_policy::{ContractPolicy, app_of};
 use quorate_ledger::{Contract, ContractRef};
 use quorate_node_network::peer_queries::{PeerClient, QueryError};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
-use quorate_storage::{Store, UnitOfWork, Writer};
+use quorate_storage::{Operation, Store, UnitOfWork, Writer};
 use quorate_wasm::contract::ContractModule;
 use quorate_wasm::package::{Package, PackageError};
 use quorate_wasm::sandbox::SandboxError;
@@ -196,8 +196,7 @@ impl FetchedModules {
         let size = bytes.len();
         let compiled = compile(trust, bytes).await?;
         let bytes = compiled.package.encode_without_flows();
-        let mut unit = UnitOfWork::new();
-        unit.contract_modules.push((*code, bytes));
+        let unit = UnitOfWork::of(Operation::StoreContractModule(*code, bytes));
         // A cached module must be durable, or the node could record history that it cannot serve.
         self.writer.commit(unit).await.map_err(ModuleError::local)?;
         lock(&self.cache).insert(*code, size, compiled);

@@ -23,7 +23,7 @@ use quorate_node_network::router::RouterContext;
 use quorate_node_network::router::spans::MessageSpans;
 use quorate_runtime::Metrics;
 use quorate_storage::lease::{Candidate, Holder, Policy};
-use quorate_storage::{Options, Relevance, WriterExit, migrate};
+use quorate_storage::{Operation, Options, Relevance, WriterExit, migrate};
 use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::poll::until;
 use serde::{Deserialize, Serialize};
@@ -199,8 +199,7 @@ impl TestNode {
             assert!(matches!(service.run().await, WriterExit::Closed));
         });
         if writer.fence().is_shared() {
-            let mut claim = UnitOfWork::new();
-            claim.claimed = PartitionSet::ALL;
+            let claim = UnitOfWork::of(Operation::ClaimPartitions(PartitionSet::ALL));
             writer.commit(claim).await.unwrap();
         }
         let view = network.borrow().network_view(BTreeMap::new(), FlowTimeout::default());

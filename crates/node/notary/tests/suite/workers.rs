@@ -9,7 +9,9 @@ use quorate_identity::SecureHash;
 use quorate_ledger::{StateRef, TxId};
 use quorate_notary::{Batch, SharedDatabaseProvider, UniquenessProvider};
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, UnitOfWork, Writer};
+use quorate_storage::{
+    Engine, NotaryEntry, NotaryResult, Operation, Relevance, UnitOfWork, Writer,
+};
 use quorate_testkit::tier;
 use rstest::rstest;
 
@@ -177,9 +179,7 @@ async fn seal_stops_the_worker_instead_of_rejecting_the_batch() {
     let own = database(Sqlite).await;
     let spent_states = writer(&log, "worker").await;
     let provider = SharedDatabaseProvider::new(spent_states.clone(), writer(&own, "node").await);
-    let mut sealing = UnitOfWork::new();
-    sealing.seal_notary = true;
-    spent_states.commit(sealing).await.unwrap();
+    spent_states.commit(UnitOfWork::of(Operation::SealNotary)).await.unwrap();
     let entries = vec![entry(tx(0, 0, "a"), vec![state("a")], Vec::new())];
     let error = provider.commit(batch(entries)).await.unwrap_err();
     assert!(!error.transient && !error.is_rejection(), "{error:?}");

@@ -19,7 +19,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
-use quorate_storage::{CommitError, NewAttachment, Topic, UnitOfWork, Writer};
+use quorate_storage::{CommitError, NewAttachment, Operation, Topic, UnitOfWork, Writer};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -401,9 +401,7 @@ impl Operations<Caller> for ActiveOperations {
         let recovered = self.restored_ids.recovered(&id).await?;
         let had_flow = self.forget_client_id(&id).await?;
         if let Some((tag, _)) = recovered {
-            let mut unit = UnitOfWork::new();
-            unit.forgotten_client_tags.push(tag);
-            self.commit(unit).await?;
+            self.commit(UnitOfWork::of(Operation::ForgetClientTag(tag))).await?;
         }
         Ok(had_flow || recovered.is_some())
     }

@@ -14,7 +14,7 @@ use quorate_node_flow_runner::applications::{
 };
 use quorate_node_flow_runner::catalog::{Catalog, Entry};
 use quorate_runtime::tasks::TaskFailure;
-use quorate_storage::{Error as StoreError, SchemaError, UnitOfWork};
+use quorate_storage::{Error as StoreError, Operation, SchemaError, UnitOfWork};
 use quorate_wasm::package::{Package, PackageError};
 use quorate_wasm::{LoadError, WasmApp};
 
@@ -177,7 +177,8 @@ impl Plan {
     /// Returns the unit of work that installs the added packages.
     pub(super) fn to_unit(&self) -> UnitOfWork {
         let mut unit = self.catalog.to_unit();
-        unit.app_packages = self.added.iter().map(|it| (it.hash(), it.encode())).collect();
+        let packages = self.added.iter().map(|it| (it.hash(), it.encode()));
+        unit.operation = Some(Operation::StorePackages(packages.collect()));
         unit
     }
 }

@@ -15,7 +15,7 @@ use quorate_flow::{Partition, PartitionSet};
 use quorate_node_api::RpcDispatcher;
 use quorate_node_network::router::MessageRouter;
 use quorate_runtime::Tasks;
-use quorate_storage::UnitOfWork;
+use quorate_storage::{Operation, UnitOfWork};
 use tokio::sync::watch;
 
 use super::rpc_servers::{ListenAddresses, start_rpc_servers};
@@ -84,8 +84,7 @@ impl<'a> Ownership<'a> {
 
     /// Adopts those of `wanted` that are still free.
     pub(super) async fn claim(&mut self, wanted: PartitionSet) -> Result<(), NodeError> {
-        let mut unit = UnitOfWork::new();
-        unit.claimed = wanted;
+        let unit = UnitOfWork::of(Operation::ClaimPartitions(wanted));
         let claimed = self.startup.writer.commit(unit).await?.claimed;
         // The flows may refer to a peer whose node info their previous owner has just stored.
         self.settings.reload().await?;
@@ -97,6 +96,8 @@ impl<'a> Ownership<'a> {
         if set.is_empty() {
             return Ok(());
         }
+        let ungranted = set.difference(self.startup.writer.partitions());
+        assert!(ungranted.is_empty(), "adopting partitions {ungranted} without owning them");
         let prepared = self.startup.prepared;
         let flows = &self.operations.flows;
         let timer = self.metrics.adoption.start_timer();
@@ -148,8 +149,7 @@ impl<'a> Ownership<'a> {
         if let Some(notary) = self.startup.notary.get() {
             notary.flush().await;
         }
-        let mut unit = UnitOfWork::new();
-        unit.released = set;
+        let unit = UnitOfWork::of(Operation::ReleasePartitions(set));
         self.startup.writer.commit(unit).await?;
         self.owned = remaining;
         self.metrics.released(set.len(), remaining.len());

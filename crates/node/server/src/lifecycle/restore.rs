@@ -23,7 +23,7 @@ use quorate_node_flow_runner::dispatch::is_notarisation;
 use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
-use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Fence, Operation, Relevance, Store, UnitOfWork, Writer};
 
 use super::departures::Departures;
 use super::findings::Findings;
@@ -205,7 +205,7 @@ pub fn relevance(node: &OfflineNode) -> Relevance {
 }
 
 /// Checks the databases against their high-water marks. A rollback quarantines the database and
-/// stores the start of the mark's term there, so that [`UnitOfWork::restored()`] voids that mark.
+/// stores the start of the mark's term there, so that [`Operation::RecordRestore`] voids that mark.
 pub async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
     let shared = node.prepared.notary_database.iter();
     for store in shared.map(|shared| &shared.store).chain([&node.prepared.store]) {
@@ -301,7 +301,7 @@ pub async fn is_reset(store: &Store) -> Result<bool, quorate_storage::Error> {
     Ok(store.setting(RESET_SETTING).await?.is_some() && !store.has_unrecorded_rollback().await?)
 }
 
-/// Commits [`UnitOfWork::restored()`], makes every member fail its sessions with this node, and
+/// Commits [`Operation::RecordRestore`], makes every member fail its sessions with this node, and
 /// ends all unfinished flows, which releases their soft locks. Does nothing if an interrupted
 /// recovery got this far. Returns the number of flows that it ended.
 pub async fn reset_once(node: &OfflineNode, writer: &Writer) -> Result<u64, RecoveryError> {
@@ -318,7 +318,7 @@ where
         return Ok(0);
     }
     // This comes first, because peers would drop messages of the old epochs as duplicates.
-    let mut unit = UnitOfWork::restored();
+    let mut unit = UnitOfWork::of(Operation::RecordRestore);
     unit.settings.push((RESET_SETTING.to_owned(), None));
     let own = &prepared.configuration.my_legal_name;
     let members = members_besides(prepared).into_iter();
@@ -359,7 +359,8 @@ pub(super) async fn lift_quarantine(
     writer: &Writer,
     mut unit: UnitOfWork,
 ) -> Result<(), CommitError> {
-    unit.lift_quarantine = true;
+    let replaced = unit.operation.replace(Operation::LiftQuarantine);
+    assert!(replaced.is_none(), "the unit that ends a recovery has another operation");
     unit.settings.push((RESET_SETTING.to_owned(), None));
     fail::fail_point!("recovery::before_finish");
     writer.commit(unit).await?;

@@ -51,7 +51,7 @@ use quorate_notary::{
     UniquenessProvider,
 };
 use quorate_runtime::{Tasks, Traces, in_use};
-use quorate_storage::{CommitError, Fence, Relevance, UnitOfWork, Writer, WriterExit};
+use quorate_storage::{CommitError, Fence, Operation, Relevance, UnitOfWork, Writer, WriterExit};
 use tokio::sync::watch;
 
 use super::database::ReplicationCheck;
@@ -374,7 +374,7 @@ impl<'a> Startup<'a> {
     pub(super) async fn pause_flows(&self) -> Result<(), NodeError> {
         let prepared = self.prepared;
         if prepared.pause_flows.load(Ordering::Relaxed) {
-            self.writer.commit(UnitOfWork::paused()).await?;
+            self.writer.commit(UnitOfWork::of(Operation::PauseFlows)).await?;
             prepared.pause_flows.store(false, Ordering::Relaxed);
             tracing::info!("existing flows are paused until an operator retries them");
         }

@@ -16,7 +16,9 @@ use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, RecoveryR
 use quorate_node_network::notary_evidence;
 use quorate_node_network::peer_queries::{PeerQuery, QueryError, QueryRouter};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
-use quorate_storage::{NotaryRepair, Received, Relevance, SignedSpends, Store, UnitOfWork};
+use quorate_storage::{
+    NotaryRepair, Operation, Received, Relevance, SignedSpends, Store, UnitOfWork,
+};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
 use rstest::rstest;
@@ -603,13 +605,12 @@ async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
     assert!(!lost.recover_with(Vec::new(), Some(0)).await);
     let rival = lost.coin.tx;
     let other_input = StateRef::new(lost.coin.tx, 1);
-    let mut decision = UnitOfWork::new();
-    decision.notary_repair = Some(NotaryRepair::Import(SignedSpends {
+    let decision = UnitOfWork::of(Operation::RepairNotary(NotaryRepair::Import(SignedSpends {
         member: name("PartyA"),
         is_proof: false,
         cancelled: Vec::new(),
         spends: [(rival, vec![lost.coin, other_input])].into(),
-    }));
+    })));
     commit(&lost.store, decision).await;
     assert!(lost.recover_with(vec![lost.proof()], None).await);
     assert_eq!(lost.store.overridden_decisions().await.unwrap(), 1);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate_node::NodeError;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
-use quorate_storage::{Relevance, Store, UnitOfWork};
+use quorate_storage::{Operation, Relevance, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::Postgres;
@@ -54,7 +54,9 @@ async fn recover(store: &Store) {
     let fence = candidate.acquire().await.unwrap();
     let (writer, service) = store.recovery_writer(fence.clone(), Relevance::default());
     tokio::spawn(service.run());
-    for unit in [UnitOfWork::restored(), UnitOfWork::lift_quarantine()] {
+    for unit in
+        [UnitOfWork::of(Operation::RecordRestore), UnitOfWork::of(Operation::LiftQuarantine)]
+    {
         writer.commit(unit).await.unwrap();
     }
     lease::release(store, &fence).await.unwrap();

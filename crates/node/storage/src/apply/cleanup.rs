@@ -1,13 +1,10 @@
 //! Deletes outdated rows or, for a backfill, replaces them. Rows are addressed by key, so the cost
 //! does not depend on the size of the database.
 
-use std::sync::Arc;
-
 use super::{Batch, BatchError};
 use crate::columns::id_rows;
-use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, values};
-use crate::unit::{Committed, Epoch, Outdated};
+use crate::unit::{Epoch, Outdated};
 
 batch!(DELETE_RPC_AUDIT, 0, [recorded_at: Int, id: Bytes],
     "DELETE FROM rpc_audit WHERE (recorded_at, invocation_id) IN
@@ -25,50 +22,40 @@ batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
          JOIN inbound_epochs n ON n.peer = m.peer AND n.base >= m.base + m.sequence
              AND n.begun_at < $1)");
 
-pub(super) async fn apply(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    committed: &mut [Committed],
-) -> Result<(), BatchError> {
-    // Cleanups are rare, so they run one at a time and each unit gets its own count of deleted
-    // rows.
-    for (unit, committed) in units.iter().zip(committed) {
-        let removed = match unit.cleanup.as_ref().map(|cleanup| &cleanup.0) {
-            None => continue,
-            Some(Outdated::RpcAudit(outdated)) => {
-                let operation = "deleting expired RPC audit records";
-                let rows = outdated.iter();
-                let rows = rows.flat_map(|(at, id)| values![at.as_micros(), id]).collect();
-                batch.write(operation, &DELETE_RPC_AUDIT, &[], rows).await?
-            }
-            Some(Outdated::Epochs { superseded, before }) => {
-                let operation = "deleting superseded epochs of peers' queues";
-                let before = [before.as_micros().into()];
-                let rows = epoch_rows(superseded);
-                batch.write(operation, &DELETE_EPOCHS, &before, rows).await?
-            }
-            Some(Outdated::FlowChanges(up_to)) => {
-                let operation = "deleting outdated flow changes";
-                let sql = "DELETE FROM flow_changes WHERE number <= $1";
-                let deleted = batch.connection.execute(operation, sql, values![*up_to]);
-                deleted.await?
-            }
-            Some(Outdated::Flows(flows)) => {
-                let operation = "deleting expired flow results";
-                let rows = id_rows(flows);
-                batch.write(operation, &DELETE_FLOWS, &[], rows).await?
-            }
-            Some(Outdated::Archived(pruning)) => super::archive::prune(batch, pruning).await?,
-            Some(Outdated::Imported(import)) => super::archive::import(batch, import).await?,
-            Some(Outdated::Staging(None)) => 0,
-            Some(Outdated::Staging(Some((transfer, end)))) => {
-                super::staging::delete(batch, *transfer, end.as_deref()).await?
-            }
-            Some(Outdated::Mapped(page)) => page.write(batch.schemas, batch.connection).await?,
-        };
-        committed.removed_rows = removed;
-    }
-    Ok(())
+/// Returns the number of rows that were deleted.
+pub(super) async fn apply(batch: &mut Batch<'_>, rows: &Outdated) -> Result<u64, BatchError> {
+    Ok(match rows {
+        Outdated::RpcAudit(outdated) => {
+            let operation = "deleting expired RPC audit records";
+            let rows = outdated.iter();
+            let rows = rows.flat_map(|(at, id)| values![at.as_micros(), id]).collect();
+            batch.write(operation, &DELETE_RPC_AUDIT, &[], rows).await?
+        }
+        Outdated::Epochs { superseded, before } => {
+            let operation = "deleting superseded epochs of peers' queues";
+            let before = [before.as_micros().into()];
+            let rows = epoch_rows(superseded);
+            batch.write(operation, &DELETE_EPOCHS, &before, rows).await?
+        }
+        Outdated::FlowChanges(up_to) => {
+            let operation = "deleting outdated flow changes";
+            let sql = "DELETE FROM flow_changes WHERE number <= $1";
+            let deleted = batch.connection.execute(operation, sql, values![*up_to]);
+            deleted.await?
+        }
+        Outdated::Flows(flows) => {
+            let operation = "deleting expired flow results";
+            let rows = id_rows(flows);
+            batch.write(operation, &DELETE_FLOWS, &[], rows).await?
+        }
+        Outdated::Archived(pruning) => super::archive::prune(batch, pruning).await?,
+        Outdated::Imported(import) => super::archive::import(batch, import).await?,
+        Outdated::Staging(None) => 0,
+        Outdated::Staging(Some((transfer, end))) => {
+            super::staging::delete(batch, *transfer, end.as_deref()).await?
+        }
+        Outdated::Mapped(page) => page.write(batch.schemas, batch.connection).await?,
+    })
 }
 
 fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {

@@ -1,12 +1,12 @@
 //! Appends and expires the parcels that members deposit with a notary worker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Batch;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::sql::{int, values};
-use crate::unit::Committed;
 
 const OPERATION: &str = "writing deposits";
 
@@ -24,21 +24,19 @@ const EXPIRE: &str = "DELETE FROM deposits WHERE (member, starts_at) IN (
         (SELECT 1 FROM deposits n WHERE n.member = d.member AND n.starts_at > d.starts_at)
     ORDER BY d.stored_at LIMIT 500)";
 
-pub(super) async fn apply(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    committed: &mut [Committed],
-) -> Result<(), Error> {
-    for (unit, committed) in units.iter().zip(committed) {
+pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
+    for unit in units {
         for (member, parcel) in &unit.parcels {
             let cost = int(parcel.len() as u64 + ROW_OVERHEAD_BYTES)?;
             let parameters = values![member, cost, batch.now(), parcel.as_slice()];
             batch.connection.execute(OPERATION, APPEND, parameters).await?;
         }
-        if let Some(retention) = unit.parcel_retention {
-            let before = values![(batch.now - retention).as_micros()];
-            committed.removed_rows += batch.connection.execute(OPERATION, EXPIRE, before).await?;
-        }
     }
     Ok(())
+}
+
+/// Returns the number of parcels that were deleted.
+pub(super) async fn expire(batch: &mut Batch<'_>, retention: Duration) -> Result<u64, Error> {
+    let before = values![(batch.now - retention).as_micros()];
+    batch.connection.execute(OPERATION, EXPIRE, before).await
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Partition};
+use quorate_flow::{ClientId, ClientTag, FlowId, FlowOutcome, FlowStart, FlowStatus, Partition};
 
 use super::{Batch, BatchError, WriteHandle};
 use crate::columns::id_rows;
@@ -129,9 +129,8 @@ pub(super) fn apply(
     let steps = write_flows(batch, &changes)?;
     write_journals(batch, units, &changes);
     let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
-    let mut flows: BTreeSet<&FlowId> = ended.map(|(flow, _)| flow).collect();
+    let flows: BTreeSet<&FlowId> = ended.map(|(flow, _)| flow).collect();
     batch.defer_write(&DELETE_JOURNAL, &[], id_rows(flows.iter().copied()));
-    flows.extend(units.iter().flat_map(|unit| &unit.unlocked));
     batch.defer_write(&DELETE_LOCKS, &[], id_rows(flows));
     write_client_tags(batch, units);
     Ok(steps)
@@ -141,9 +140,10 @@ fn write_client_tags(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let recovered = units.iter().flat_map(|unit| &unit.recovered_client_tags);
     let rows = recovered.flat_map(|(tag, tx)| values![tag.as_bytes(), tx]);
     batch.defer_write(&RECOVER_CLIENT_TAGS, &[], rows.collect());
-    let forgotten = units.iter().flat_map(|unit| &unit.forgotten_client_tags);
-    let rows = id_rows(forgotten.map(|tag| tag.as_bytes()));
-    batch.defer_write(&FORGET_CLIENT_TAGS, &[], rows);
+}
+
+pub(super) fn forget_client_tag(batch: &mut Batch<'_>, tag: &ClientTag) {
+    batch.defer_write(&FORGET_CLIENT_TAGS, &[], values![tag.as_bytes()]);
 }
 
 /// Queued database writes for the flows that started before the current database transaction.

@@ -30,9 +30,6 @@ pub(super) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
 ) -> Result<(), BatchError> {
-    if units.iter().any(|unit| unit.restored) {
-        forget_after_restore(batch).await?;
-    }
     append_changes(batch, units)?;
     if batch.fence.is_shared() {
         batch.defer_write(&RECORD_TOPICS, &Topic::parameters(units), values![1_i64]);
@@ -104,7 +101,7 @@ async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Resu
 
 /// Deletes all flow changes and requests, and advances the change counter past any number that was
 /// issued before the restore, so that old cursors become invalid.
-async fn forget_after_restore(batch: &mut Batch<'_>) -> Result<(), Error> {
+pub(super) async fn forget_after_restore(batch: &mut Batch<'_>) -> Result<(), Error> {
     for sql in [
         "DELETE FROM flow_changes",
         "DELETE FROM instance_requests",

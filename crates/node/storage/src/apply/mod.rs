@@ -1,10 +1,18 @@
 //! Applies a batch of prepared units of work in one database transaction, using a few statements
 //! for all units together.
 //!
-//! The order of the phases matters. Notary results produce outgoing messages, transactions must be
-//! recorded before soft lock requests select states, and a message must be received before a step
-//! consumes it. The units in one database transaction are independent of each other, so any order
-//! among them is correct.
+//! The units in one database transaction are independent of each other, so any order among them is
+//! correct. The order of the phases matters:
+//!
+//! | Phase | What it does | Why it comes here |
+//! |---|---|---|
+//! | Admit | Rejects the steps of other instances' flows | It needs no query |
+//! | Run alone | Runs a rare operation, and changes a notary's replica | These can change what the next phase reads |
+//! | Decide | Reads, and decides on schedules, spends, duplicates and recordings | A notary's decisions produce messages, and a message is received before a step consumes it |
+//! | Stage | Queues the writes that depend on no other write | They share one round trip |
+//! | Flush | Sends the queued writes, and checks how many rows they changed | |
+//! | Follow up | Changes rows that the queued writes may have created or changed | PostgreSQL applies only one change per row in a combined statement |
+//! | Lock | Grants soft locks | It selects among the states that the batch has recorded |
 //!
 //! A round trip costs as much as most statements. The phases therefore first queue their reads,
 //! which are sent together ([`Batch::defer_read`]), and then queue their writes, which are sent
@@ -23,6 +31,7 @@ mod instances;
 mod locks;
 mod notary;
 mod notary_repair;
+mod operations;
 mod partitions;
 mod queues;
 mod recordings;
@@ -34,16 +43,14 @@ pub(crate) use flows::unpack;
 
 use std::sync::Arc;
 
-use quorate_flow::{FlowId, FlowStatus, Partition, PartitionSet};
+use quorate_flow::{FlowId, Partition, PartitionSet};
 use quorate_ledger::{StateAndRef, Timestamp};
 
 use crate::error::{Error, ErrorClass};
 use crate::lease::Fence;
 use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
 use crate::schemas::Schemas;
-use crate::sql::{
-    BatchStatement, BoundStatement, Combiner, Connection, Row, Value, batch, int, values,
-};
+use crate::sql::{BatchStatement, BoundStatement, Combiner, Connection, Row, Value, batch, values};
 use crate::unit::{CommitError, Committed, LockError, RejectionError};
 
 /// The reason why a batch of units of work was not written.
@@ -240,25 +247,70 @@ pub(crate) async fn apply(
 ) -> Result<BatchResults, BatchError> {
     check_ownership(batch, units)?;
     let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
-    let mut responses: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
-    record_restore(batch, units).await?;
-    lift_quarantine(batch, units).await?;
-    pause_flows(batch, units).await?;
-    notary::seal(batch, units).await?;
+    if let Some(operation) = units.iter().find_map(|unit| unit.operation.as_ref()) {
+        assert!(units.len() == 1 && requests.is_empty(), "an operation shares its transaction");
+        Box::pin(operations::run(batch, operation, &mut committed[0])).await?;
+    }
     notary::apply_replica(batch, units).await?;
-    partitions::apply(batch, units, &mut committed).await?;
-    notary_repair::apply(batch, units).await?;
+    let mut responses: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
+    let decided = decide(batch, units, &mut responses, &mut committed).await?;
+    let staged = stage(batch, units, decided, &mut committed).await?;
+    let flushed = flush(batch, units, staged).await?;
+    follow_up(batch, units, flushed, &mut committed).await?;
+    let locked = lock_states(batch, units, requests, &mut committed).await?;
+    assert!(batch.deferred.is_empty(), "a write was queued after the last flush");
+    Ok((committed, locked))
+}
+
+/// The result of [`decide`].
+struct Decided<'a> {
+    /// The notary's responses, for each unit.
+    responses: &'a [Vec<Outgoing>],
+    outbox_numbers: queues::OutboxNumbers<'a>,
+    inbox_deletion: queues::PendingDeletion,
+    owed: recordings::Owed,
+}
+
+/// The result of [`stage`], with the writes whose row counts [`flush`] checks.
+struct Staged {
+    inbox_deletion: queues::PendingDeletion,
+    steps: flows::PendingSteps,
+    owed: recordings::Owed,
+}
+
+/// The result of [`flush`].
+struct Flushed {
+    owed: recordings::Owed,
+}
+
+async fn decide<'a>(
+    batch: &mut Batch<'_>,
+    units: &'a [Arc<PreparedUnit>],
+    responses: &'a mut [Vec<Outgoing>],
+    committed: &mut [Committed],
+) -> Result<Decided<'a>, BatchError> {
     schedules::apply(batch, units).await?;
     let sequences = queues::read_sequences(batch, units);
     let recording_reads = recordings::queue_reads(batch, units)?;
-    notary::apply(batch, units, &mut committed, &mut responses).await?;
-    let outbox_numbers = queues::reserve_numbers(batch, units, &responses)?;
+    notary::apply(batch, units, committed, responses).await?;
+    let responses = &*responses;
+    let outbox_numbers = queues::reserve_numbers(batch, units, responses)?;
     let mut consumed = queues::consumed_ids(units)?;
-    queues::receive(batch, units, sequences, &mut consumed, &mut committed).await?;
+    queues::receive(batch, units, sequences, &mut consumed, committed).await?;
     let inbox_deletion = queues::consume(batch, units, consumed).await?;
-    let owed = recordings::apply(batch, units, recording_reads, &mut committed).await?;
+    let owed = recordings::apply(batch, units, recording_reads, committed).await?;
+    Ok(Decided { responses, outbox_numbers, inbox_deletion, owed })
+}
+
+async fn stage(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    decided: Decided<'_>,
+    committed: &mut [Committed],
+) -> Result<Staged, BatchError> {
+    let Decided { responses, outbox_numbers, inbox_deletion, owed } = decided;
     let steps = flows::apply(batch, units)?;
-    queues::send(batch, units, &responses, outbox_numbers, &mut committed).await?;
+    queues::send(batch, units, responses, outbox_numbers, committed).await?;
     queues::replace(batch, units).await?;
     queues::settle(batch, units);
     distributions::apply(batch, units);
@@ -268,26 +320,38 @@ pub(crate) async fn apply(
     for (index, unit) in units.iter().enumerate() {
         check_settings(batch, index, unit).await?;
         write_settings(batch, unit).await?;
-        write_packages(batch, unit).await?;
     }
     instances::apply(batch, units).await?;
     write_rpc_audit(batch, units);
+    Ok(Staged { inbox_deletion, steps, owed })
+}
+
+async fn flush(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    staged: Staged,
+) -> Result<Flushed, BatchError> {
     let flushed = batch.flush_deferred().await;
     flushed.map_err(|error| flows::classify_error(error, units))?;
-    inbox_deletion.check(batch)?;
-    steps.check(batch)?;
+    staged.inbox_deletion.check(batch)?;
+    staged.steps.check(batch)?;
+    Ok(Flushed { owed: staged.owed })
+}
+
+async fn follow_up(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    Flushed { owed }: Flushed,
+    committed: &mut [Committed],
+) -> Result<(), BatchError> {
     schedules::pause_replacements(batch, units).await?;
     if !owed.is_empty() {
-        Box::pin(recordings::produce_owed(batch, units, owed, &mut committed)).await?;
+        Box::pin(recordings::produce_owed(batch, units, owed, committed)).await?;
     }
     recordings::abandon(batch, units).await?;
-    recordings::mark_forged(batch, units).await?;
     deliveries::apply(batch, units).await?;
-    flows::delete_results(batch, units, &mut committed).await?;
-    cleanup::apply(batch, units, &mut committed).await?;
-    deposits::apply(batch, units, &mut committed).await?;
-    let locked = lock_states(batch, units, requests, &mut committed).await?;
-    Ok((committed, locked))
+    flows::delete_results(batch, units, committed).await?;
+    Ok(deposits::apply(batch, units).await?)
 }
 
 /// Rejects a unit with a step of a flow that another instance may be running. A partition changes
@@ -330,86 +394,6 @@ async fn lock_states(
     Ok(results)
 }
 
-/// Resets the message queues and advances the lease generation if a unit of work reports that the
-/// database was restored from a backup.
-async fn record_restore(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    if !units.iter().any(|unit| unit.restored) {
-        return Ok(());
-    }
-    for (sql, parameters) in [
-        (
-            "UPDATE outbox
-             SET epoch = (SELECT p.epoch FROM outbox_peers p WHERE p.peer = outbox.peer)
-             WHERE epoch IS NULL",
-            values![],
-        ),
-        // One sequence number is skipped, so that the first message of the new epoch is not
-        // mistaken for the next message of the old one.
-        (
-            "UPDATE outbox_peers SET epoch = {random16}, last_sequence = last_sequence + 1",
-            values![],
-        ),
-        ("UPDATE inbound_epochs SET resumes = 1", values![]),
-        // An instance that acquired the lease after the backup may still be running. Its lease
-        // generation must not be issued again.
-        (
-            "UPDATE lease_history SET generation = generation + {now} / 1000000
-             WHERE resource = $1 AND generation = $2",
-            values![batch.fence.resource(), int(batch.fence.generation())?],
-        ),
-        // A holder that has not noticed the quarantine must not continue in a void term.
-        (
-            "UPDATE leases SET released = 1 WHERE resource <> $1 AND released = 0",
-            values![batch.fence.resource()],
-        ),
-        // The lost terms were timed by another server, whose clock may have been ahead.
-        (
-            "UPDATE database_state SET timeline = NULL, valid_from = 1 + (
-                 SELECT MAX(latest) FROM (
-                     SELECT {now} AS latest
-                     UNION ALL SELECT valid_from FROM database_state
-                     UNION ALL SELECT newest_evidence FROM database_state
-                     UNION ALL SELECT started_at FROM lease_history
-                 ) AS bounds)",
-            values![],
-        ),
-        ("UPDATE database_state SET incarnation = valid_from", values![]),
-    ] {
-        let operation = "recording the restore from a backup";
-        batch.connection.execute(operation, sql, parameters).await?;
-    }
-    Ok(())
-}
-
-async fn lift_quarantine(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    if units.iter().any(|unit| unit.lift_quarantine) {
-        let sql = "UPDATE database_state SET quarantine = NULL";
-        let operation = "lifting the quarantine";
-        batch.connection.execute(operation, sql, values![]).await?;
-        // A recovery has ended all flows, unless it only fetched.
-        let sql = "UPDATE transactions SET abandoned = 1 WHERE status = 0
-                   AND NOT EXISTS (SELECT 1 FROM flows WHERE finished_at IS NULL)";
-        batch.connection.execute(operation, sql, values![]).await?;
-    }
-    Ok(())
-}
-
-async fn pause_flows(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), BatchError> {
-    if units.iter().any(|unit| unit.paused) {
-        let sql = "UPDATE flows SET status = $1 WHERE finished_at IS NULL";
-        let operation = "pausing all flows";
-        let status = values![FlowStatus::Paused.name()];
-        batch.connection.execute(operation, sql, status).await?;
-    }
-    Ok(())
-}
-
 fn write_attachments(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let mut rows = Vec::new();
     for new in units.iter().flat_map(|unit| &unit.attachments) {
@@ -447,21 +431,6 @@ async fn check_settings(
         if row.map(|row| row.text(0)).transpose()? != *expected {
             let rejection = RejectionError::SettingChanged(name.clone());
             return Err(BatchError::Unit(index, rejection));
-        }
-    }
-    Ok(())
-}
-
-async fn write_packages(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<(), BatchError> {
-    let installed = "INSERT INTO app_packages (hash, package) VALUES ($1, $2)
-                     ON CONFLICT (hash) DO UPDATE SET package = excluded.package";
-    let fetched = "INSERT INTO contract_modules (code, package) VALUES ($1, $2)
-                   ON CONFLICT (code) DO UPDATE SET package = excluded.package";
-    for (sql, packages) in [(installed, &unit.app_packages), (fetched, &unit.contract_modules)] {
-        for (hash, package) in packages {
-            let operation = "storing a package";
-            let row = values![hash.as_bytes(), &package[..]];
-            batch.connection.execute(operation, sql, row).await?;
         }
     }
     Ok(())

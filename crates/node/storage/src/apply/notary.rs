@@ -139,14 +139,9 @@ pub(super) async fn apply_replica(
     Ok(())
 }
 
-/// Seals the spent states if a unit asks for it.
-pub(super) async fn seal(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    let Some(index) = units.iter().position(|unit| unit.seal_notary) else {
-        return Ok(());
-    };
+/// Seals the spent states for the batch's only unit.
+pub(super) async fn seal(batch: &mut Batch<'_>) -> Result<(), BatchError> {
+    let index = 0;
     check_database_provider(batch, index).await?;
     let operation = "sealing the spent states";
     let sql = "INSERT INTO settings (name, value)

@@ -10,12 +10,10 @@
 //! cancellation also spends it. A committed transaction stays committed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use quorate_ledger::{NotarisationRequest, StateRef, TxId};
 
 use super::{Batch, BatchError};
-use crate::prepare::PreparedUnit;
 use crate::sql::{batch, values};
 use crate::unit::{NotaryRepair, SignedSpends};
 
@@ -41,26 +39,19 @@ batch!(WRITE_RIVALS, 0, [tx: Bytes, number: Int, rival: Bytes],
      SELECT d.tx, d.number, d.rival FROM {rows} WHERE true
      ON CONFLICT (tx_id, idx, rival) DO NOTHING");
 
-pub(super) async fn apply(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    for (index, unit) in units.iter().enumerate() {
-        let Some(repair) = &unit.notary_repair else {
-            continue;
-        };
-        super::notary::check_database_provider(batch, index).await?;
-        match repair {
-            NotaryRepair::Import(spends) => import(batch, spends).await?,
-            NotaryRepair::ReleaseOverridden(first_byte) => {
-                let sql = "DELETE FROM notary_states WHERE tx_id >= $1 AND tx_id <= $2
+/// Runs the repair step of the batch's only unit.
+pub(super) async fn apply(batch: &mut Batch<'_>, repair: &NotaryRepair) -> Result<(), BatchError> {
+    super::notary::check_database_provider(batch, 0).await?;
+    match repair {
+        NotaryRepair::Import(spends) => import(batch, spends).await?,
+        NotaryRepair::ReleaseOverridden(first_byte) => {
+            let sql = "DELETE FROM notary_states WHERE tx_id >= $1 AND tx_id <= $2
                      AND consumed_by IN (SELECT r.rival FROM notary_rivals r WHERE NOT EXISTS
                          (SELECT 1 FROM notary_transactions t WHERE t.tx_id = r.rival))";
-                let mut last = [u8::MAX; 32];
-                last[0] = *first_byte;
-                let range = values![&[*first_byte], &last];
-                batch.connection.execute(OPERATION, sql, range).await?;
-            }
+            let mut last = [u8::MAX; 32];
+            last[0] = *first_byte;
+            let range = values![&[*first_byte], &last];
+            batch.connection.execute(OPERATION, sql, range).await?;
         }
     }
     Ok(())

@@ -4,37 +4,17 @@
 //! write turn, so no other transaction claims or writes meanwhile. A lease that has ended never
 //! becomes active again with the same term, so the previous owner's next fence check fails.
 
-use std::sync::Arc;
-
 use quorate_flow::{Partition, PartitionSet};
 
-use super::{Batch, BatchError};
+use super::Batch;
 use crate::error::Error;
 use crate::lease::{LossReason, NODE_RESOURCE, record_gain, record_loss};
-use crate::prepare::PreparedUnit;
 use crate::sql::{int, mask, values};
-use crate::unit::Committed;
 
-pub(super) async fn apply(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    committed: &mut [Committed],
-) -> Result<(), BatchError> {
-    if batch.fence.resource() != NODE_RESOURCE {
+pub(super) async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> {
+    if set.is_empty() || batch.fence.resource() != NODE_RESOURCE {
         return Ok(());
     }
-    for (unit, committed) in units.iter().zip(committed) {
-        if !unit.released.is_empty() {
-            release(batch, unit.released).await?;
-        }
-        if !unit.claimed.is_empty() {
-            committed.claimed = claim(batch, unit.claimed).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> {
     let lease = (NODE_RESOURCE, int(batch.fence.generation())?);
     record_loss(batch.connection, lease, set, LossReason::Rebalanced).await?;
     let sql = "UPDATE partitions SET term = NULL
@@ -45,7 +25,10 @@ async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> 
 }
 
 /// Returns the partitions of `set` that the term owns afterwards.
-async fn claim(batch: &mut Batch<'_>, set: PartitionSet) -> Result<PartitionSet, Error> {
+pub(super) async fn claim(batch: &mut Batch<'_>, set: PartitionSet) -> Result<PartitionSet, Error> {
+    if set.is_empty() || batch.fence.resource() != NODE_RESOURCE {
+        return Ok(PartitionSet::EMPTY);
+    }
     let sql = "UPDATE partitions
                SET term = $1, epoch = epoch + CASE WHEN term = $1 THEN 0 ELSE 1 END
                WHERE (($2 >> CAST(id AS INTEGER)) & 1) = 1 AND NOT EXISTS (

@@ -239,13 +239,10 @@ pub(super) async fn abandon(
 /// Sets or clears the mark of forged states. The deferred writes must have run.
 pub(super) async fn mark_forged(
     batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
+    transactions: &[TxId],
+    is_forged: bool,
 ) -> Result<(), Error> {
-    let marks = BTreeMap::from_iter(units.iter().flat_map(|unit| unit.forged.clone()));
-    let mut rows = Vec::new();
-    for (tx, is_forged) in marks {
-        rows.extend(values![&tx, is_forged]);
-    }
+    let rows = Vec::from_iter(transactions.iter().flat_map(|tx| values![tx, is_forged]));
     batch.write("marking forged states", &MARK_FORGED, &[], rows).await.map(drop)
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_flow::{Origin, ScheduledRetry};
+use quorate_ledger::StateRef;
 
 use super::{Batch, BatchError};
 use crate::prepare::PreparedUnit;
@@ -29,6 +30,15 @@ batch!(PAUSE_FIRST_ATTEMPTS, 0, [tx: Bytes, number: Int],
     "UPDATE vault_states SET due_paused = 1
      FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND due_failures IS NULL");
 
+pub(super) async fn unschedule(
+    batch: &mut Batch<'_>,
+    states: &[StateRef],
+) -> Result<(), BatchError> {
+    let rows = Vec::from_iter(states.iter().flat_map(|it| values![&it.tx, it.index]));
+    batch.read("clearing schedules", &CLEAR_SCHEDULES, &[], rows).await?;
+    Ok(())
+}
+
 /// Rejects a unit that starts a flow for a state that is no longer scheduled.
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
@@ -37,7 +47,6 @@ pub(super) async fn apply(
     let mut starts = Vec::new();
     let mut states = BTreeSet::new();
     for (index, unit) in units.iter().enumerate() {
-        states.extend(unit.unscheduled.iter().copied());
         for start in unit.steps.iter().flat_map(|step| &step.start) {
             if let Origin::Scheduled { state, attempt } = start.origin {
                 starts.push((index, state, attempt.failures));

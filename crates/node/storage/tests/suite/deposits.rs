@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{Engine, UnitOfWork};
+use quorate_storage::{Engine, Operation, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
@@ -68,8 +68,8 @@ async fn expiry_keeps_recent_parcels_and_positions(#[values(Sqlite, Postgres)] e
     let active = us().name;
     let idle = them().name;
     let expire = async || {
-        let parcel_retention = Some(Duration::from_secs(3_600));
-        node.commit(UnitOfWork { parcel_retention, ..UnitOfWork::new() }).await.removed_rows
+        let expiry = Operation::ExpireParcels(Duration::from_secs(3_600));
+        node.commit(UnitOfWork::of(expiry)).await.removed_rows
     };
     node.commit(appending(&active, &[0; 501])).await;
     node.commit(appending(&idle, &[0; 2])).await;

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use quorate_flow::PartitionSet;
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{CommitError, Engine, InstanceRequest, RejectionError, UnitOfWork};
+use quorate_storage::{
+    CommitError, Engine, InstanceRequest, Operation, RejectionError, UnitOfWork,
+};
 use rstest::rstest;
 
 use crate::support::*;
@@ -56,7 +58,7 @@ async fn restore_skips_the_numbers_of_lost_changes(#[values(Sqlite, Postgres)] e
     node.commit(changes(vec![vec![1]])).await;
     let before = node.store.flow_changes(0).await.unwrap().latest;
     clock_tick(&node.store).await;
-    node.commit(UnitOfWork::restored()).await;
+    node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
     let page = node.store.flow_changes(0).await.unwrap();
     assert!(page.changes.is_empty() && page.after > before, "{page:?}");
 }

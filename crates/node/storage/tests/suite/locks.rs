@@ -47,7 +47,7 @@ async fn coins_are_locked_until_their_flow_ends(#[values(Sqlite, Postgres)] engi
     assert_eq!(amounts(&node.lock(lock_request(2, 0, sum(6))).await), [5, 3]);
     let error = node.lock_error(lock_request(1, 2, sum(1))).await;
     assert!(matches!(error, LockError::FlowEnded(_)), "{error}");
-    node.commit(UnitOfWork { unlocked: vec![flow(2)], ..UnitOfWork::default() }).await;
+    node.commit(UnitOfWork::step(end(flow(2), "2"))).await;
     let all = node.lock(lock_request(3, 0, LockTarget::Count(3))).await;
     assert_eq!(amounts(&all), [5, 3, 4]);
     let locked = Criteria::SoftLocked(SoftLockFilter::LockedBy((*flow(3).as_bytes()).into()));

@@ -8,7 +8,8 @@ use quorate_identity::SecureHash;
 use quorate_ledger::{ConsumingTx, StateRef, TxId};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
-    DoubleSpend, Engine, NotaryEntry, NotaryRepair, NotaryResult, SignedSpends, UnitOfWork,
+    DoubleSpend, Engine, NotaryEntry, NotaryRepair, NotaryResult, Operation, SignedSpends,
+    UnitOfWork,
 };
 use rstest::rstest;
 
@@ -149,11 +150,7 @@ async fn spent_states_can_be_listed(#[values(Sqlite, Postgres)] engine: Engine) 
 #[tokio::test(flavor = "multi_thread")]
 async fn signed_transactions_override_later_decisions(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
-    let repair = async |repair| {
-        let mut unit = UnitOfWork::new();
-        unit.notary_repair = Some(repair);
-        node.commit(unit).await
-    };
+    let repair = async |repair| node.commit(UnitOfWork::of(Operation::RepairNotary(repair))).await;
     let signed = |name, inputs: &[&str], is_proof| {
         NotaryRepair::Import(SignedSpends {
             member: them().name,

@@ -3,7 +3,7 @@
 use quorate_flow::{FlowStatus, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::ReceiveOutcome::Duplicate;
-use quorate_storage::{Engine, InboxMessage, RejectionError, UnitOfWork};
+use quorate_storage::{Engine, InboxMessage, Operation, RejectionError, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
@@ -170,7 +170,7 @@ async fn queues_continue_after_restore(#[values(Sqlite, Postgres)] engine: Engin
     node.commit(settling(1)).await;
     node.receive(1, &[1]).await;
 
-    node.commit(UnitOfWork::restored()).await;
+    node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
     let flows = node.unfinished().await;
     assert_eq!(flows[0].status, FlowStatus::Paused);
     let new = send(1).await;
@@ -181,7 +181,7 @@ async fn queues_continue_after_restore(#[values(Sqlite, Postgres)] engine: Engin
     assert_eq!(page(0).await, (vec![2, 3], previous, true));
     assert_eq!(page(3).await, (vec![], previous, true));
     // Restore again before those messages are acknowledged.
-    node.commit(UnitOfWork::restored()).await;
+    node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
     let last = send(1).await;
     assert_eq!(page(0).await, (vec![2, 3], previous, true));
     node.commit(settling(3)).await;

@@ -8,8 +8,8 @@ use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
     Engine, Error, HistoryHead, HistoryPage, NotarisedTransaction, NotaryEntry, NotaryRepair,
-    NotaryResult, RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, Spends, Store,
-    UnitOfWork,
+    NotaryResult, Operation, RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, Spends,
+    Store, UnitOfWork,
 };
 use rstest::rstest;
 
@@ -71,15 +71,11 @@ fn deciding(number: u8, inputs: Range<u32>) -> UnitOfWork {
 }
 
 fn repairing() -> UnitOfWork {
-    let mut unit = UnitOfWork::new();
-    unit.notary_repair = Some(NotaryRepair::ReleaseOverridden(0));
-    unit
+    UnitOfWork::of(Operation::RepairNotary(NotaryRepair::ReleaseOverridden(0)))
 }
 
 fn sealing() -> UnitOfWork {
-    let mut unit = UnitOfWork::new();
-    unit.seal_notary = true;
-    unit
+    UnitOfWork::of(Operation::SealNotary)
 }
 
 /// Commits like a recovery command, which ignores the quarantine. Returns the rejection, if any.
@@ -197,7 +193,7 @@ async fn sealed_database_decides_nothing_and_exports_everything(
     store.quarantine("a test").await.unwrap();
     let rejected = force(store, sealing()).await.unwrap();
     assert!(matches!(*rejected, RejectionError::SealQuarantined));
-    assert!(force(store, UnitOfWork::lift_quarantine()).await.is_none());
+    assert!(force(store, UnitOfWork::of(Operation::LiftQuarantine)).await.is_none());
 
     assert!(force(store, sealing()).await.is_none());
     assert!(matches!(store.verify().await, Err(Error::NotarySealed)));

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    CommitError, Error, NotaryCommit, Position, Protection, Relevance, Store, UnitOfWork, migrate,
+    CommitError, Error, NotaryCommit, Operation, Position, Protection, Relevance, Store,
+    UnitOfWork, migrate,
 };
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -75,9 +76,9 @@ async fn recover(store: &Store) {
     let fence = take_lease(store, "a").await;
     let (writer, service) = store.recovery_writer(fence, Relevance::default());
     tokio::spawn(service.run());
-    writer.commit(UnitOfWork::restored()).await.unwrap();
+    writer.commit(UnitOfWork::of(Operation::RecordRestore)).await.unwrap();
     assert!(store.quarantine_status().await.unwrap().is_some());
-    writer.commit(UnitOfWork::lift_quarantine()).await.unwrap();
+    writer.commit(UnitOfWork::of(Operation::LiftQuarantine)).await.unwrap();
     assert_eq!(*writer.position().borrow(), None);
 }
 

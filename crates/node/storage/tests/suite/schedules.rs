@@ -5,7 +5,7 @@ use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::{SignedTransaction, StateRef, Timestamp, notary_change};
 use quorate_storage::Engine::{self, Postgres, Sqlite};
-use quorate_storage::{CommitError, RejectionError, UnitOfWork, lease, migrate};
+use quorate_storage::{CommitError, Operation, RejectionError, UnitOfWork, lease, migrate};
 use rstest::rstest;
 
 use crate::support::*;
@@ -56,9 +56,7 @@ async fn unconsumed_state_starts_one_flow(#[values(Sqlite, Postgres)] engine: En
     let backfilled = node.store.scheduled_states(FLOW, 10).await.unwrap();
     let is_own = backfilled.iter().map(|it| it.has_participant(&us().owning_key));
     assert_eq!(Vec::from_iter(is_own), [false, true]);
-    let mut dismissal = UnitOfWork::new();
-    dismissal.unscheduled.push(output(&old, 0));
-    node.commit(dismissal).await;
+    node.commit(UnitOfWork::of(Operation::Unschedule(vec![output(&old, 0)]))).await;
 
     let new = transaction(&[], [3, 4, 5].map(|due| coin(due, "USD", &us())));
     // A consumption may be recorded before its state.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_flow::{Partition, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
-use quorate_storage::{Engine, Error, Store, UnitOfWork};
+use quorate_storage::{Engine, Error, Operation, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use rstest::rstest;
@@ -31,11 +31,11 @@ pub(crate) async fn join(store: &Store, machine: &str) -> Node {
 }
 
 pub(crate) fn claiming(claimed: PartitionSet) -> UnitOfWork {
-    UnitOfWork { claimed, ..UnitOfWork::new() }
+    UnitOfWork::of(Operation::ClaimPartitions(claimed))
 }
 
 pub(crate) fn releasing(released: PartitionSet) -> UnitOfWork {
-    UnitOfWork { released, ..UnitOfWork::new() }
+    UnitOfWork::of(Operation::ReleasePartitions(released))
 }
 
 pub(crate) fn set(ids: impl IntoIterator<Item = u8>) -> PartitionSet {

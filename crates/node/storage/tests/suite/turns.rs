@@ -10,8 +10,8 @@ use quorate_runtime::Metrics;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    Fence, LockError, NotaryEntry, NotaryResult, RejectionError, Relevance, Store, Topic,
-    UnitOfWork,
+    Fence, LockError, NotaryEntry, NotaryResult, Operation, RejectionError, Relevance, Store,
+    Topic, UnitOfWork,
 };
 use quorate_testkit::poll::until;
 use rstest::rstest;
@@ -43,7 +43,7 @@ fn flow_in(index: u8, number: u64) -> FlowId {
 }
 
 fn claiming(index: u8) -> UnitOfWork {
-    UnitOfWork { claimed: partition(index).into(), ..UnitOfWork::default() }
+    UnitOfWork::of(Operation::ClaimPartitions(partition(index).into()))
 }
 
 /// Opens a session that holds the turn and sends nothing more. Its application name decides whether
@@ -149,9 +149,7 @@ async fn only_owner_writes_to_partition(#[values(Sqlite, Postgres)] engine: Engi
     assert_not_owner(foreign);
     assert_eq!(own.len(), 1);
 
-    let mut release = UnitOfWork::new();
-    release.released = partition(1).into();
-    a.commit(release).await;
+    a.commit(UnitOfWork::of(Operation::ReleasePartitions(partition(1).into()))).await;
     assert_not_owner(a.commit_error(stepping(first)).await);
     b.commit(claiming(1)).await;
     b.commit(stepping(first)).await;
@@ -304,4 +302,22 @@ async fn frozen_holder_is_evicted_and_wait_is_measured() {
     let held = seconds("held");
     assert!(waited > 0.25 && held > 0.0, "{waited} {held}");
     assert!(waited + held <= started.elapsed().as_secs_f64());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn operation_gets_its_own_transaction_in_order(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = join(db.store().await, "a").await;
+    let turn = || node.writer.position().borrow().as_ref().unwrap().batch;
+    let before = turn();
+    let flow = flow_in(1, 1);
+    let starting = || UnitOfWork::step(start(flow, None));
+    tokio::join!(
+        biased;
+        node.commit_error(starting()),
+        node.commit(claiming(1)),
+        node.commit(starting()),
+    );
+    assert_eq!(turn(), before + 2);
 }
