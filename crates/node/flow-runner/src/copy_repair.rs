@@ -18,7 +18,7 @@ use quorate_node_network::notary_queries::{Copies, FindCopies};
 use quorate_node_network::peer_queries::{PeerClient, QueryFailure, QueryRouter};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CopyLevel, DatabaseIncarnation, Store, UnitOfWork, Writer};
+use quorate_storage::{CopyLevel, CoveredStore, DatabaseIncarnation, Store, UnitOfWork, Writer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -137,6 +137,7 @@ pub fn serve(
     store: Store,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
+    let store = store.covered();
     router.register(move |peer, query: FindCopies| {
         let notary = OwnNotary::find(&network.borrow());
         find_copies(store.clone(), notary, peer, query)
@@ -144,7 +145,7 @@ pub fn serve(
 }
 
 async fn find_copies(
-    store: Store,
+    store: CoveredStore,
     notary: Option<OwnNotary>,
     peer: X500Name,
     FindCopies(ids): FindCopies,
@@ -161,8 +162,6 @@ async fn find_copies(
     let mut levels = Vec::new();
     if !ids.is_empty() {
         levels = store.copy_levels(&ids).await?;
-        // The caller relies on these copies, so a rollback that loses one must be detected.
-        store.advance_high_water_mark().await?;
     }
     Ok(Copies { database, repaired_for: (!owes_copies).then(|| state.workers_hash()), levels })
 }

@@ -18,8 +18,8 @@ use quorate_node_network::router::MessageRouter;
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Entropy, Tasks};
 use quorate_storage::{
-    CommitError, Error as StoreError, FlowRecord, MAX_ROWS, Store, StoredFlow, Topic, UnitOfWork,
-    Writer,
+    CommitError, CoveredStore, Error as StoreError, FlowRecord, MAX_ROWS, Store, StoredFlow, Topic,
+    UnitOfWork, Writer,
 };
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
@@ -87,7 +87,7 @@ impl From<Arc<FlowRecord>> for FoundFlow {
 /// The services from which [`NodeFlows`] is built.
 pub struct NodeFlowsContext {
     pub flows: DriverHandle,
-    pub store: Store,
+    pub store: CoveredStore,
     pub writer: Writer,
     pub router: Arc<MessageRouter>,
     pub entropy: Entropy,
@@ -172,7 +172,6 @@ impl NodeFlows {
             shared.catch_up().await?;
             found = shared.log().recently_finished(flow).map(Into::into);
         }
-        store.advance_high_water_mark().await?;
         Ok(found)
     }
 
@@ -276,9 +275,6 @@ impl NodeFlows {
             } else {
                 running.insert(flow);
             }
-        }
-        if self.shared_log.is_some() && !flows.is_empty() {
-            self.context.store.advance_high_water_mark().await?;
         }
         if !running.is_empty() {
             let ids = running.iter().copied().collect();

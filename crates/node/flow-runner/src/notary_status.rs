@@ -254,7 +254,7 @@ async fn ask_any_worker<T, F: Future<Output = Result<T, WorkerFailure>>>(
 #[derive(Clone)]
 pub enum Barrier {
     /// This worker's writer for the database that decides requests.
-    Database(Writer),
+    Database(Box<Writer>),
     /// The worker that keeps the database up to date with an ordering channel.
     Cluster(Worker),
 }

@@ -133,7 +133,11 @@ impl DepositServer {
                 "a request may have at most {MAX_PARCELS} parcels of {MAX_PARCEL_BYTES} bytes"
             )));
         }
-        let account = self.store.deposit_account(&member).await?;
+        let account = match parcels.is_empty() {
+            true => self.store.covered().deposit_account(&member).await?,
+            // The commit below raises the high-water mark.
+            false => self.store.deposit_account(&member).await?,
+        };
         let used = account.end.saturating_sub(account.start);
         let quota = self.space.quota();
         if !parcels.is_empty() {
@@ -162,8 +166,9 @@ impl DepositServer {
         query: ListParcels,
     ) -> Result<ParcelPage, QueryFailure> {
         let max_bytes = MAX_PAGE_BYTES.min(self.network.borrow().parameters().max_message_size);
-        let stored = self.store.parcels(&member, query.from, max_bytes as u32).await?;
+        let store = self.store.covered();
+        let stored = store.parcels(&member, query.from, max_bytes as u32).await?;
         let parcels = stored.into_iter().map(|it| (it.position, it.stored_at, it.bytes)).collect();
-        Ok(ParcelPage { end: self.store.deposit_account(&member).await?.end, parcels })
+        Ok(ParcelPage { end: store.deposit_account(&member).await?.end, parcels })
     }
 }

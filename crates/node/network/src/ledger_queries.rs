@@ -18,7 +18,7 @@ use quorate_flow::{Audience, ClientTag, Direction, StatesToRecord};
 use quorate_identity::{HmacKey, PublicKey, SecureHash, X500Name};
 use quorate_ledger::{AttachmentId, SignedTransaction, TransactionSignature, TxId, canonical};
 use quorate_runtime::Entropy;
-use quorate_storage::Store;
+use quorate_storage::{CoveredStore, Store};
 use tokio::sync::watch;
 
 use super::map::NetworkSnapshot;
@@ -185,7 +185,7 @@ pub fn serve(
     entropy: &Entropy,
 ) {
     let shared = Arc::new(LedgerServer {
-        store: store.clone(),
+        store: store.covered(),
         network: network.clone(),
         key: HmacKey::new(&entropy.bytes::<32>()),
     });
@@ -209,18 +209,18 @@ pub fn serve(
 /// Serves [`FetchSignatures`] on a worker of `notary`. If every node did, a former owner could find
 /// out which members have its transaction in a backchain.
 pub fn serve_signatures(router: &mut QueryRouter, store: Store, notary: PublicKey) {
+    let store = store.covered();
     router.register(move |_, query: FetchSignatures| {
         signatures(store.clone(), notary.clone(), query)
     });
 }
 
 async fn signatures(
-    store: Store,
+    store: CoveredStore,
     notary: PublicKey,
     query: FetchSignatures,
 ) -> Result<Vec<TransactionSignature>, QueryFailure> {
     let stored = store.transactions(&[query.tx]).await?.remove(&query.tx);
-    store.advance_high_water_mark().await?;
     let permitted = stored.filter(|it| {
         // The duration of a comparison of hashes does not reveal the salt.
         let expected = SecureHash::sha256(it.transaction.wire().privacy_salt());
@@ -232,7 +232,7 @@ async fn signatures(
 }
 
 struct LedgerServer {
-    store: Store,
+    store: CoveredStore,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     /// Authenticates tickets.
     key: HmacKey,
@@ -278,7 +278,6 @@ impl LedgerServer {
             server_states: stored.states,
             client_tag: stored.distribution.client_tag,
         });
-        self.store.advance_high_water_mark().await?;
         Ok(exchanges.collect())
     }
 
@@ -335,7 +334,6 @@ impl LedgerServer {
                 }
             }
         }
-        self.store.advance_high_water_mark().await?;
         Ok(delivery)
     }
 
@@ -357,7 +355,6 @@ impl LedgerServer {
             return Ok(None);
         }
         let attachment = self.store.attachment(&query.attachment).await?;
-        self.store.advance_high_water_mark().await?;
         Ok(attachment.map(|stored| stored.bytes))
     }
 

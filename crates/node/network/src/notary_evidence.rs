@@ -18,7 +18,7 @@ use quorate_ledger::{
     ComponentGroup, FilteredTransaction, NotarisationResponse, SignedTransaction, StateRef,
     TransactionSignature, TxId, canonical,
 };
-use quorate_storage::{Store, Writer};
+use quorate_storage::{CoveredStore, Store, Writer};
 use tokio::sync::watch;
 
 use crate::map::NetworkSnapshot;
@@ -99,7 +99,7 @@ pub fn serve(
     writer: Option<&Writer>,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
-    let store = store.clone();
+    let store = store.covered();
     let writer = writer.cloned();
     let network = network.clone();
     router.register(move |peer, query: EvidenceQuery| {
@@ -108,7 +108,7 @@ pub fn serve(
 }
 
 async fn respond(
-    store: Store,
+    store: CoveredStore,
     writer: Option<Writer>,
     network: Arc<NetworkSnapshot>,
     peer: X500Name,
@@ -137,7 +137,6 @@ async fn respond(
     }
     let message_limit = usize::try_from(network.parameters().max_message_size);
     let page = read_page(&store, &query, message_limit.unwrap_or(usize::MAX)).await?;
-    store.advance_high_water_mark().await?;
     Ok(page)
 }
 

@@ -33,7 +33,7 @@ impl Store {
         let statement = single_select(sql)?;
         let limit = i64::from(limit);
         let operation = "running an ad hoc query";
-        let found = self.database().snapshot(async |connection| {
+        let found = self.snapshot(async |connection| {
             connection.enable_custom_plans(operation).await?;
             // As a subquery, the statement cannot be a command or modify data.
             let sql = match connection.engine() {

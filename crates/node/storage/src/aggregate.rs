@@ -185,7 +185,7 @@ impl Store {
         }
         let rest = grouping(query, &Order::of_groups(group_by), &mut list.filter)?;
         let (sql, values) = list.filter.select(schemas, &list.columns.join(", "), &rest);
-        let rows = self.database().snapshot(async move |connection| {
+        let rows = self.snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;
             set_cache(connection, LARGE_CACHE).await?;
             let rows = connection.fetch_dynamic(OPERATION, sql, values).await;

@@ -19,7 +19,7 @@ impl Store {
     /// Returns the tags of those transactions among `ids` that a flow with a client id has made.
     pub async fn client_tags(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, ClientTag>, Error> {
         let rows = retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             reader.fetch_batch("reading client tags", &READ_TAGS, &[], id_rows(ids)).await
         });
         let decode =

@@ -37,7 +37,7 @@ pub enum CopyLevel {
 impl Store {
     /// Returns the level of each of `ids`, in the same order, without loading the transactions.
     pub async fn copy_levels(&self, ids: &[TxId]) -> Result<Vec<CopyLevel>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let mut levels = BTreeMap::new();
         for row in reader.fetch_batch(OPERATION, &READ_LEVELS, &[], id_rows(ids)).await? {
             let level = match (row.int(1)?, row.int(2)?) {

@@ -22,7 +22,7 @@ use crate::driver::sqlite::{SqliteSession, SqliteSettings};
 use crate::error::{DriverError, Error, ErrorClass, ErrorContext, SchemaError, SqlResult};
 use crate::options::{DatabaseUrl, Engine, Options, ServerType, UrlError};
 use crate::overload::Overload;
-use crate::pool::{OpenConnection, Pool, Session};
+use crate::pool::{OpenConnection, Pool, ReadHook, Session};
 use crate::servers::{self, POLL_INTERVAL, Servers, SessionSettings};
 use crate::sql::{Connection, values};
 use crate::write_queue::WriteQueue;
@@ -240,12 +240,19 @@ impl Database {
 
     /// Acquires a database connection from the pool for read-only queries. While the database is
     /// unavailable, it waits up to the connect timeout, so that a failover only delays a read.
-    pub(crate) async fn reader(&self) -> Result<Connection, Error> {
+    pub(crate) async fn reader(
+        &self,
+        hook: Option<Arc<dyn ReadHook>>,
+    ) -> Result<Connection, Error> {
         let deadline = Instant::now() + self.options.connect_timeout;
         loop {
             match self.connection(ConnectionPurpose::Read, true).await {
                 Err(error) if error.is_unavailable() && Instant::now() < deadline => {}
-                result => return result,
+                Err(error) => return Err(error),
+                Ok(mut connection) => {
+                    connection.set_read_hook(hook);
+                    return Ok(connection);
+                }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -368,14 +375,19 @@ impl Database {
         self.options.statement_timeout * RESPONSE_TIMEOUT_FACTOR
     }
 
-    /// Runs `work` in a read-only transaction in which all reads see the same snapshot.
-    pub(crate) async fn snapshot<T, F>(&self, work: F) -> Result<T, Error>
+    /// Runs `work` in a read-only transaction in which all reads see the same snapshot. `hook`
+    /// runs once, after the transaction.
+    pub(crate) async fn snapshot<T, F>(
+        &self,
+        hook: Option<Arc<dyn ReadHook>>,
+        work: F,
+    ) -> Result<T, Error>
     where
         F: AsyncFnOnce(&mut Connection) -> Result<T, Error>,
     {
         // If this future is dropped inside the transaction, the guard closes the connection instead
         // of returning it to the pool.
-        let mut guard = DiscardGuard(Some(self.reader().await?));
+        let mut guard = DiscardGuard(Some(self.reader(None).await?));
         let connection = guard.0.as_mut().expect("the guard holds a connection");
         let begun = connection.begin_snapshot().await;
         begun.context("starting a read transaction")?;
@@ -386,7 +398,10 @@ impl Database {
         }
         let ended = connection.rollback().await;
         ended.context("ending a read transaction")?;
-        guard.0.take();
+        if let (Some(mut connection), true) = (guard.0.take(), result.is_ok()) {
+            connection.set_read_hook(hook);
+            connection.finish_read().await?;
+        }
         result
     }
 
@@ -589,7 +604,7 @@ mod tests {
         let mut modes = Vec::new();
         for ad_hoc in [false, true, false] {
             let operation = "reading the plan cache mode";
-            let mode = database.snapshot(async |connection| {
+            let mode = database.snapshot(None, async |connection| {
                 if ad_hoc {
                     connection.enable_custom_plans(operation).await?;
                 }

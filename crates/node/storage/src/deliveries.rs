@@ -37,7 +37,7 @@ impl Store {
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, Vec<Delivery>>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let mut deliveries = BTreeMap::<TxId, Vec<Delivery>>::new();
         for row in reader.fetch_batch(OPERATION, &READ_DELIVERIES, &[], id_rows(ids)).await? {
             let tx = row.tx_id(0)?;

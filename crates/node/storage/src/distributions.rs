@@ -110,7 +110,7 @@ impl Store {
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, BTreeSet<X500Name>>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let mut recipients = BTreeMap::<TxId, BTreeSet<X500Name>>::new();
         for row in reader.fetch_batch(OPERATION, &READ_RECIPIENTS, &[], id_rows(ids)).await? {
             let name = row.text(1)?.parse::<X500Name>();
@@ -127,7 +127,7 @@ impl Store {
         peer: &Audience,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, Holding>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let scalars = values![peer];
         let rows = reader.fetch_batch(OPERATION, &READ_HOLDINGS, &scalars, id_rows(ids));
         let decode = |row: &Row| {
@@ -213,7 +213,7 @@ impl Store {
 
     /// Returns those of `states` that are recorded as consumed, even if they are not in the vault.
     pub async fn consumed_among(&self, states: &[StateRef]) -> Result<BTreeSet<StateRef>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let rows = states.iter().flat_map(|state| values![&state.tx, state.index]).collect();
         let mut consumed = BTreeSet::new();
         for row in reader.fetch_batch("reading consumed states", &READ_CONSUMED, &[], rows).await? {

@@ -28,7 +28,7 @@ impl Store {
 
     /// Returns those of `ids` with an output in the vault that is neither consumed nor marked.
     pub async fn with_spendable_outputs(&self, ids: &[TxId]) -> Result<Vec<TxId>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let mut found = Vec::new();
         for row in reader.fetch_batch(OPERATION, &READ_SPENDABLE, &[], id_rows(ids)).await? {
             if row.int(1)? > 0 {

@@ -147,7 +147,7 @@ impl Store {
     /// Returns those of `flows` that are in the database, in no particular order.
     pub async fn stored_flows(&self, flows: &[FlowId]) -> Result<Vec<StoredFlow>, Error> {
         let rows = retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             let rows = reader.fetch_batch("reading flows", &READ_STORED_FLOWS, &[], id_rows(flows));
             rows.await
         });

@@ -128,7 +128,7 @@ pub use reads::{
 };
 pub use replica::StoredReplica;
 pub use replication::Replication;
-pub use rollback::Protection;
+pub use rollback::{CoveredStore, Protection};
 pub use running_time::timeout_while_running;
 pub use schedules::ScheduledState;
 pub use selection::{SelectionError, Selector};
@@ -149,7 +149,7 @@ pub use writer::{BufferedBatch, Writer, WriterExit, WriterService};
 
 use database::Database;
 use schemas::Schemas;
-use sql::{Row, Value};
+use sql::{Connection, Row, Value};
 
 /// A handle to an open database. It is cheap to clone.
 #[derive(Clone, Debug)]
@@ -158,6 +158,8 @@ pub struct Store {
     schemas: Arc<Schemas>,
     /// The high-water mark, if [`Store::protect`] has added one.
     guard: Option<Arc<rollback::Guard>>,
+    /// Raises the mark after each read of a [`CoveredStore`].
+    read_hook: Option<Arc<dyn pool::ReadHook>>,
 }
 
 impl Store {
@@ -165,7 +167,7 @@ impl Store {
     /// check that the database schema is current. Use [`migrate::check_current`] for that.
     pub async fn connect(options: Options, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
         let schemas = Arc::new(Schemas::new(options.url.engine(), schemas)?);
-        Ok(Self { database: Database::open(options).await?, schemas, guard: None })
+        Ok(Self { database: Database::open(options).await?, schemas, guard: None, read_hook: None })
     }
 
     /// Returns a handle to the same database with other application schemas.
@@ -205,6 +207,19 @@ impl Store {
         &self.schemas
     }
 
+    /// Acquires a connection for read-only queries outside a transaction.
+    pub(crate) async fn reader(&self) -> Result<Connection, Error> {
+        self.database.reader(self.read_hook.clone()).await
+    }
+
+    /// Runs `work` in a read-only transaction in which all reads see the same snapshot.
+    pub(crate) fn snapshot<T, F>(&self, work: F) -> impl Future<Output = Result<T, Error>>
+    where
+        F: AsyncFnOnce(&mut Connection) -> Result<T, Error>,
+    {
+        self.database.snapshot(self.read_hook.clone(), work)
+    }
+
     /// Runs one query on a reader connection and returns its rows.
     pub(crate) async fn fetch_rows(
         &self,
@@ -212,7 +227,7 @@ impl Store {
         sql: &'static str,
         parameters: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
-        let mut reader = self.database.reader().await?;
+        let mut reader = self.reader().await?;
         reader.fetch(operation, sql, parameters).await
     }
 

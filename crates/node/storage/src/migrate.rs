@@ -590,7 +590,7 @@ impl Backfill {
         let Some(scan) = self.remaining.last_mut() else {
             return Ok(None);
         };
-        let mut reader = self.store.database().reader().await?;
+        let mut reader = self.store.reader().await?;
         let mut page = scan.next_page(self.store.schemas(), &mut reader).await?;
         if page.is_last {
             self.remaining.pop();

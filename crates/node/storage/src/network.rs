@@ -130,10 +130,7 @@ impl NetworkStore {
 
     /// Returns a session for reads, which does not wait for writers and has no snapshot.
     pub async fn read(&self) -> Result<Session, Error> {
-        Ok(Session {
-            guard: DiscardGuard(Some(self.0.database().reader().await?)),
-            in_transaction: false,
-        })
+        Ok(Session { guard: DiscardGuard(Some(self.0.reader().await?)), in_transaction: false })
     }
 
     /// Starts a write transaction, once no other is open. Dropping the session rolls it back.

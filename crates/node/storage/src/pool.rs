@@ -3,13 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_runtime::tasks::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::driver::postgres::PostgresSession;
 use crate::driver::sqlite::SqliteSession;
-use crate::error::{DriverError, ErrorClass, SqlResult};
+use crate::error::{DriverError, Error, ErrorClass, SqlResult};
 use crate::running_time::timeout_while_running;
 use crate::servers::Watchdog;
 
@@ -146,6 +147,12 @@ impl Pool {
     }
 }
 
+/// Work that must follow each read on the same connection, before the caller gets the rows.
+pub(crate) trait ReadHook: std::fmt::Debug + Send + Sync {
+    fn after_read<'a>(&'a self, connection: &'a mut Connection)
+    -> BoxFuture<'a, Result<(), Error>>;
+}
+
 /// A connection in use. On drop, a pooled connection returns to its pool unless it is broken, and a
 /// dedicated one is closed. The module `sql` defines its query methods.
 pub(crate) struct Connection {
@@ -154,13 +161,32 @@ pub(crate) struct Connection {
     slot: Option<Slot>,
     /// Whether the connection is broken or read-only, so that it must not be reused.
     is_broken: bool,
+    read_hook: Option<Arc<dyn ReadHook>>,
 }
 
 const ATTACHED: &str = "a connection is detached only when its handle is consumed";
 
 impl Connection {
     pub(crate) fn new(open: OpenConnection, slot: Option<Slot>) -> Self {
-        Self { open: Some(open), slot, is_broken: false }
+        Self { open: Some(open), slot, is_broken: false, read_hook: None }
+    }
+
+    /// Sets the hook for the later reads. The connection must be outside a transaction.
+    pub(crate) fn set_read_hook(&mut self, hook: Option<Arc<dyn ReadHook>>) {
+        self.read_hook = hook;
+    }
+
+    pub(crate) fn has_read_hook(&self) -> bool {
+        self.read_hook.is_some()
+    }
+
+    /// Runs the read hook, if there is one. Do not use the connection after a cancellation.
+    pub(crate) async fn finish_read(&mut self) -> Result<(), Error> {
+        // The hook's own reads must not run it again.
+        let Some(hook) = self.read_hook.take() else { return Ok(()) };
+        let result = hook.after_read(self).await;
+        self.read_hook = Some(hook);
+        result
     }
 
     pub(crate) fn session(&self) -> &Session {

@@ -205,7 +205,7 @@ impl Store {
     ) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
         let operation = "reading transactions";
         let rows = retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             let rows = reader.fetch_batch(operation, &READ_TRANSACTIONS, &[], id_rows(ids));
             rows.await
         });
@@ -219,7 +219,7 @@ impl Store {
     ) -> Result<BTreeMap<TxId, u64>, Error> {
         let operation = "reading the sizes of transactions";
         let rows = retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             let rows = reader.fetch_batch(operation, &WEIGH_TRANSACTIONS, &[], id_rows(ids));
             rows.await
         });
@@ -316,7 +316,7 @@ impl Store {
             parameters.push(mask(partitions).into());
             in_partitions = "AND (($3 >> CAST(partition_id AS INTEGER)) & 1) = 1";
         }
-        let page = self.database().snapshot(async move |connection| {
+        let page = self.snapshot(async move |connection| {
             let sql = format!(
                 "SELECT {FLOW_COLUMNS}, checkpoint FROM flows
                  WHERE finished_at IS NULL AND flow_id > $1 {in_partitions}
@@ -368,7 +368,7 @@ impl Store {
     /// finished.
     pub async fn checkpoint(&self, flow: FlowId) -> Result<Option<Checkpoint>, Error> {
         let operation = "reading a flow";
-        let found = self.database().snapshot(async move |connection| {
+        let found = self.snapshot(async move |connection| {
             let sql = format!(
                 "SELECT {FLOW_COLUMNS}, checkpoint FROM flows
                  WHERE finished_at IS NULL AND flow_id = $1"
@@ -441,7 +441,7 @@ impl Store {
     ) -> Result<Vec<FlowRecord>, Error> {
         let sql = format!("SELECT {FLOW_COLUMNS} FROM flows WHERE {condition}");
         let rows = retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             let rows = reader.fetch_dynamic("reading flows", sql.clone(), parameters.clone());
             rows.await
         });
@@ -460,7 +460,7 @@ impl Store {
             Some(id) => (id.peer.as_str(), int(id.sequence)?),
             None => ("", 0),
         };
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let sql = "SELECT peer, sequence, CAST(LENGTH(envelope) AS BIGINT) FROM inbox
                    WHERE (peer, sequence) > ($1, $2) ORDER BY peer, sequence LIMIT $3";
         let parameters = values![peer, sequence, page_limit(limit)];
@@ -508,11 +508,9 @@ impl Store {
         limit: u32,
     ) -> Result<OutboxPage, Error> {
         let after = i64::try_from(after).unwrap_or(i64::MAX);
+        let store = self.covered();
         retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
-            let page = read_outbox(&mut reader, peer, after, limit).await?;
-            self.advance_high_water_mark_on(reader).await?;
-            Ok(page)
+            read_outbox(&mut store.reader().await?, peer, after, limit).await
         })
         .await
     }
@@ -598,7 +596,7 @@ impl Store {
             return Ok(BTreeMap::new());
         }
         let operation = "reading the sizes of attachments";
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let keys = ids.iter().flat_map(|id| values![id.as_bytes()]).collect();
         let rows = reader.fetch_batch(operation, &READ_ATTACHMENTS, &[], keys);
         let mut sizes = BTreeMap::new();

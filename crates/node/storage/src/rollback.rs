@@ -10,9 +10,9 @@
 //! was found in the same database.
 //!
 //! No result, message or acknowledgement may leave a node before the mark covers its commit. The
-//! writer ensures this for its results. Code that sends what it has read from the database must
-//! call `Store::advance_high_water_mark` first. Only a recovery commits to a quarantined database,
-//! but logouts from the console are still recorded.
+//! writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and is the only
+//! store that the RPC methods have. Only a recovery commits to a quarantined database, but
+//! logouts from the console are still recorded.
 //!
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures::future::BoxFuture;
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::lock;
 use tokio::sync::watch;
@@ -29,6 +30,7 @@ use crate::Store;
 use crate::error::Error;
 use crate::mark::{Durability, Mark};
 use crate::options::Engine;
+use crate::pool::ReadHook;
 use crate::position::{Position, Rollback};
 use crate::replication::read_replication;
 use crate::spends::SEALED_SETTING;
@@ -109,6 +111,32 @@ impl Guard {
         self.mark.advance(position, valid_from, durability).await?;
         *lock(&self.uncovered) = None;
         Ok(())
+    }
+}
+
+/// A store for data that leaves the process. Each read returns only once the high-water mark covers
+/// every commit that it can have seen, so a client or peer never sees a commit whose loss the node
+/// could not detect.
+///
+/// That costs a query per read under a shared lease. Under an exclusive one, it costs a query only
+/// while a commit is in progress. A read also fails if that query finds a rollback.
+#[derive(Debug, Clone)]
+pub struct CoveredStore(Store);
+
+impl std::ops::Deref for CoveredStore {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        &self.0
+    }
+}
+
+impl ReadHook for Store {
+    fn after_read<'a>(
+        &'a self,
+        connection: &'a mut Connection,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.cover_reads(connection))
     }
 }
 
@@ -206,24 +234,16 @@ impl Store {
         inspection.map(drop)
     }
 
-    /// Returns once the high-water mark covers every commit that finished reads can have seen. A
-    /// commit is visible to readers shortly before the writer raises the mark, so call this before
-    /// data that was read from the database leaves the process. Under an exclusive lease, it runs
-    /// no query while the writer is idle.
-    pub async fn advance_high_water_mark(&self) -> Result<(), Error> {
-        if self.guard().and_then(Guard::needed_for_reads).is_none() {
-            return Ok(());
-        }
-        // Use a reader, so that heavy query load cannot delay a lease renewal.
-        self.advance_high_water_mark_on(self.database().reader().await?).await
+    /// Returns a handle to the same database for data that leaves the process. Call it after
+    /// [`protect`](Self::protect).
+    pub fn covered(&self) -> CoveredStore {
+        let plain = Self { read_hook: None, ..self.clone() };
+        CoveredStore(Self { read_hook: Some(Arc::new(plain)), ..self.clone() })
     }
 
-    /// Like [`advance_high_water_mark`](Self::advance_high_water_mark), for the reads that were made on `connection`.
-    /// Another connection could lead to a new primary that lacks what they have seen.
-    pub(crate) async fn advance_high_water_mark_on(
-        &self,
-        mut connection: Connection,
-    ) -> Result<(), Error> {
+    /// Raises the mark over the reads that were made on `connection`. Another connection could lead
+    /// to a new primary that lacks what they have seen.
+    async fn cover_reads(&self, connection: &mut Connection) -> Result<(), Error> {
         let Some(guard) = &self.guard else {
             return Ok(());
         };
@@ -231,8 +251,7 @@ impl Store {
             return Ok(());
         };
         let mark = guard.mark.position();
-        let inspection = self.inspect(&mut connection, mark.as_ref()).await?;
-        drop(connection);
+        let inspection = self.inspect(connection, mark.as_ref()).await?;
         let intact = inspection.filter(|inspection| inspection.rollback.is_none());
         match intact.and_then(|found| Some((found.latest?, found.valid_from))) {
             Some((latest, valid_from)) => guard.mark.advance(&latest, valid_from, durability).await,

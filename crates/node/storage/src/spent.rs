@@ -80,7 +80,7 @@ impl Store {
         let rows = states.iter();
         let rows = rows.flat_map(|state| values![&state.tx, state.index]);
         let rows = rows.collect();
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let found = reader.fetch_batch(OPERATION, &READ_CONSUMERS, &[], rows);
         let decode = |row: &Row| Ok((row.state_ref(0)?, row.tx_id(2)?));
         found.await?.iter().map(decode).collect()
@@ -89,7 +89,7 @@ impl Store {
     /// Returns those of `transactions` that the notary has committed.
     pub async fn notarised(&self, transactions: &[TxId]) -> Result<BTreeSet<TxId>, Error> {
         let rows = id_rows(transactions);
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let found = reader.fetch_batch(OPERATION, &READ_NOTARISED, &[], rows);
         found.await?.iter().map(|row| row.tx_id(0)).collect()
     }

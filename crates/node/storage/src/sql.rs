@@ -299,7 +299,9 @@ impl Connection {
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let values = Parameters::new(self.engine(), values);
-        self.fetch_with(operation, expand_placeholders(self.engine(), sql), values).await
+        let rows =
+            self.fetch_with(operation, expand_placeholders(self.engine(), sql), values).await?;
+        self.finish_read().await.map(|()| rows)
     }
 
     /// Runs a statement and returns its first row, if any.
@@ -320,7 +322,8 @@ impl Connection {
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let values = Parameters::new(self.engine(), values);
-        self.fetch_with(operation, sql.into(), values).await
+        let rows = self.fetch_with(operation, sql.into(), values).await?;
+        self.finish_read().await.map(|()| rows)
     }
 
     /// Runs a query and passes its rows to `visit` as they arrive, so that they need not fit in
@@ -331,6 +334,7 @@ impl Connection {
         sql: String,
         mut visit: impl FnMut(Row) -> Result<(), E>,
     ) -> Result<(), E> {
+        assert!(!self.has_read_hook(), "streamed rows would leave before the read hook runs");
         let mut visit = |row| visit(Row::new(row, operation));
         let result = match self.start_request() {
             Session::Postgres(session, _) => {
@@ -399,7 +403,7 @@ impl Connection {
         while let Some((sql, values)) = chunks.next().context(operation)? {
             results.extend(self.fetch_with(operation, sql, values).await?);
         }
-        Ok(results)
+        self.finish_read().await.map(|()| results)
     }
 
     /// Starts a read-write transaction.

@@ -53,7 +53,7 @@ impl Store {
         let peer = unless_known_to.map(|name| name.as_str().to_owned());
         let scalars = values![max_bytes, peer, depth];
         let rows = retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             let rows = reader.fetch_batch(operation, &READ_ANCESTORS, &scalars, id_rows(ids));
             rows.await
         });
@@ -77,7 +77,7 @@ impl Store {
         for key in keys {
             rows.extend(values![&transfer.0, key]);
         }
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let rows = reader.fetch_batch(operation, &READ_STAGED, &[], rows);
         let decode = |row: &Row| Ok((row.bytes(0)?, row.bytes(1)?));
         rows.await?.iter().map(decode).collect()

@@ -100,7 +100,7 @@ impl Store {
         let number = page.number;
         let size = page.size as usize;
         let wants_total = page.after.is_none() && !page.skip_total;
-        let found = self.database().snapshot(async move |connection| {
+        let found = self.snapshot(async move |connection| {
             configure_planner(connection, query).await?;
             let rows = connection.fetch_dynamic(operation, select, values).await?;
             let total = if !wants_total {
@@ -137,9 +137,8 @@ impl Store {
         let operation = "reading vault updates";
         let after = i64::try_from(cursor.0).unwrap_or(i64::MAX);
         let limit = limit.min(MAX_UPDATES);
-        self.database()
-            .snapshot(async move |connection| {
-                let sql = "SELECT seq, CAST(SUM(size) AS BIGINT) FROM (
+        self.snapshot(async move |connection| {
+            let sql = "SELECT seq, CAST(SUM(size) AS BIGINT) FROM (
                         SELECT * FROM (SELECT produced_seq AS seq, SUM(LENGTH(state)) AS size
                             FROM vault_states WHERE produced_seq > $1
                             GROUP BY produced_seq ORDER BY produced_seq LIMIT $2) p
@@ -148,47 +147,47 @@ impl Store {
                             FROM vault_states WHERE consumed_seq > $1
                             GROUP BY consumed_seq ORDER BY consumed_seq LIMIT $2) c) both_kinds
                     GROUP BY seq ORDER BY seq LIMIT $2";
-                // The extra row shows whether the last update has another part.
-                let sizes = connection.fetch(operation, sql, values![after, limit + 1]).await?;
-                let length = fitting_rows(&sizes, 1)?.min(limit as usize);
-                let Some(last) = sizes[..length].last() else {
-                    return Ok(Vec::new());
-                };
-                let last = last.int(0)?;
-                let positions: BTreeSet<u64> =
-                    sizes.iter().map(|row| row.count(0)).collect::<Result<_, _>>()?;
-                let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state
+            // The extra row shows whether the last update has another part.
+            let sizes = connection.fetch(operation, sql, values![after, limit + 1]).await?;
+            let length = fitting_rows(&sizes, 1)?.min(limit as usize);
+            let Some(last) = sizes[..length].last() else {
+                return Ok(Vec::new());
+            };
+            let last = last.int(0)?;
+            let positions: BTreeSet<u64> =
+                sizes.iter().map(|row| row.count(0)).collect::<Result<_, _>>()?;
+            let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state
                     FROM vault_states WHERE produced_seq > $1 AND produced_seq <= $2
                     ORDER BY produced_seq, idx";
-                let consumed = "SELECT consumed_seq, consumed_by, consumed_at,
+            let consumed = "SELECT consumed_seq, consumed_by, consumed_at,
                     tx_id, idx, state FROM vault_states
                     WHERE consumed_seq > $1 AND consumed_seq <= $2
                     ORDER BY consumed_seq, tx_id, idx";
-                let mut updates: BTreeMap<u64, VaultUpdate> = BTreeMap::new();
-                for (sql, is_new) in [(produced, true), (consumed, false)] {
-                    let rows = connection.fetch(operation, sql, values![after, last]);
-                    for row in rows.await? {
-                        let seq = row.count(0)?;
-                        let update = VaultUpdate {
-                            cursor: Cursor(seq),
-                            tx: row.tx_id(1)?,
-                            produced: Vec::new(),
-                            consumed: Vec::new(),
-                            recorded_at: row.timestamp(2)?,
-                            // Only the parts of one update have consecutive positions.
-                            more: positions.contains(&(seq + 1)),
-                        };
-                        let update = updates.entry(seq).or_insert(update);
-                        let state = row.state(3)?;
-                        match is_new {
-                            true => update.produced.push(state),
-                            false => update.consumed.push(state),
-                        }
+            let mut updates: BTreeMap<u64, VaultUpdate> = BTreeMap::new();
+            for (sql, is_new) in [(produced, true), (consumed, false)] {
+                let rows = connection.fetch(operation, sql, values![after, last]);
+                for row in rows.await? {
+                    let seq = row.count(0)?;
+                    let update = VaultUpdate {
+                        cursor: Cursor(seq),
+                        tx: row.tx_id(1)?,
+                        produced: Vec::new(),
+                        consumed: Vec::new(),
+                        recorded_at: row.timestamp(2)?,
+                        // Only the parts of one update have consecutive positions.
+                        more: positions.contains(&(seq + 1)),
+                    };
+                    let update = updates.entry(seq).or_insert(update);
+                    let state = row.state(3)?;
+                    match is_new {
+                        true => update.produced.push(state),
+                        false => update.consumed.push(state),
                     }
                 }
-                Ok(updates.into_values().collect())
-            })
-            .await
+            }
+            Ok(updates.into_values().collect())
+        })
+        .await
     }
 
     /// Returns the cursor at the current end of the stream of vault updates.

@@ -269,7 +269,7 @@ async fn is_disk_full(store: &Store) -> Result<bool, Error> {
                    repeat('x', 1024) || set_config('work_mem', '64kB', true)
                        || set_config('temp_tablespaces', '', true),
                    ARRAY[CAST($1 AS INTEGER)]))";
-    let mut reader = store.database().reader().await?;
+    let mut reader = store.reader().await?;
     let rows = values![MIN_FREE_BYTES / 1024];
     match reader.fetch("checking the free space", sql, rows).await {
         // PostgreSQL's `disk_full`.

@@ -148,7 +148,7 @@ impl Writer {
     /// [recovery writer](Store::recovery_writer), it is always `None`.
     ///
     /// Under a shared lease on a [protected](Store::protect) store, it is the position of the
-    /// high-water mark, so it also follows [`Store::verify`] and [`Store::advance_high_water_mark`].
+    /// high-water mark, so it also follows [`Store::verify`] and [covered reads](Store::covered).
     pub fn position(&self) -> watch::Receiver<Option<Position>> {
         self.position.clone()
     }

@@ -190,9 +190,8 @@ impl StartRegistry {
             let store = self.store.clone();
             self.lookups.push(Box::pin(async move {
                 let stored = match store.flow_by_client_id(&client_id).await {
-                    Ok(Some(record)) => {
-                        store.advance_high_water_mark().await.map(|()| Some(record))
-                    }
+                    // Only a flow that was found is returned to the client without a commit.
+                    Ok(Some(_)) => store.covered().flow_by_client_id(&client_id).await,
                     other => other,
                 };
                 (client_id, stored)

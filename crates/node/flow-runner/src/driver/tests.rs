@@ -306,7 +306,7 @@ impl TestNode {
     fn start_node_flows(&self) -> Arc<NodeFlows> {
         let context = NodeFlowsContext {
             flows: self.flows.clone(),
-            store: self.store.clone(),
+            store: self.store.covered(),
             writer: self.writer.clone(),
             router: self.router.clone(),
             entropy: Entropy::system(),

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_storage::{Error as StoreError, Store, Topic, Writer};
+use quorate_storage::{CoveredStore, Error as StoreError, Topic, Writer};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ pub struct PromptUpdates {
 }
 
 pub(super) struct SharedLog {
-    store: Store,
+    store: CoveredStore,
     log: FlowChangeLog,
     /// The number of database reads that have started.
     started: AtomicU64,
@@ -36,7 +36,7 @@ pub(super) struct SharedLog {
 }
 
 impl SharedLog {
-    pub(super) fn new(store: Store) -> Self {
+    pub(super) fn new(store: CoveredStore) -> Self {
         Self {
             store,
             log: FlowChangeLog::starting_after(0),

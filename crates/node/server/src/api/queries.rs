@@ -25,7 +25,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::blocking;
-use quorate_storage::{AttachmentFilter, FlowRecord, Store};
+use quorate_storage::{AttachmentFilter, CoveredStore, FlowRecord};
 use tokio::sync::watch;
 
 use self::state_reader::StateReader;
@@ -52,7 +52,7 @@ pub(crate) struct InstanceInfo {
 /// Implements the RPC methods that active and read-only instances share. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Queries {
-    pub(crate) store: Store,
+    pub(crate) store: CoveredStore,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) agreement: AgreementFollower,
     pub(crate) applications: Arc<Applications>,
@@ -93,14 +93,7 @@ impl Queries {
     /// Returns the status of a flow as stored in the database.
     pub(crate) async fn stored_flow(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
         let record = self.store.flow(flow).await.map_err(store_error)?;
-        self.advance_high_water_mark().await?;
         Ok(record.map(status_from_record))
-    }
-
-    /// Must be awaited between reading the ledger or a flow's result and returning it, so that a
-    /// client never sees a commit whose loss the node could not detect.
-    async fn advance_high_water_mark(&self) -> RpcResult<()> {
-        self.store.advance_high_water_mark().await.map_err(store_error)
     }
 
     fn to_api_update(
@@ -129,7 +122,6 @@ impl Queries {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let updates = self.store.vault_updates_since(Cursor(after.position), limit);
         let updates = updates.await.map_err(store_error)?.into_iter();
-        self.advance_high_water_mark().await?;
         // Read the incarnation last, because a read-only node keeps running through a restore.
         let incarnation = self.incarnation().await?;
         check_cursor(after, incarnation)?;
@@ -160,7 +152,6 @@ impl Queries {
                 .finished_flows_with_client_ids(origin.as_ref(), last.as_ref(), FINISHED_PAGE_SIZE)
                 .await
                 .map_err(store_error)?;
-            self.advance_high_water_mark().await?;
             let complete = (page.len() as u32) < FINISHED_PAGE_SIZE;
             records.extend(page);
             if complete || records.len() >= MAX_FINISHED_FLOWS {
@@ -372,15 +363,12 @@ impl Operations<Caller> for Queries {
         caller: &Caller,
         query: api::FlowQuery,
     ) -> RpcResult<api::FlowPage> {
-        let page = flows::search(&self.store, caller, query).await?;
-        self.advance_high_water_mark().await?;
-        Ok(page)
+        flows::search(&self.store, caller, query).await
     }
 
     async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
         let flow = self.store.listed_flow(flow_id(&id)?).await;
         let flow = flow.map_err(store_error)?;
-        self.advance_high_water_mark().await?;
         let flow = flow.ok_or_else(|| flow_not_found(&api::FlowKey::Flow(id)))?;
         Ok(flows::details(flow, caller))
     }
@@ -390,7 +378,6 @@ impl Operations<Caller> for Queries {
         loop {
             let page = self.store.vault_query_up_to(&query, max_states).await;
             let Page { states, total, number, size, next } = page.map_err(query_error)?;
-            self.advance_high_water_mark().await?;
             let found = states.len();
             let read = |node: &Self| {
                 let reader = StateReader::new(&node.applications);
@@ -410,15 +397,11 @@ impl Operations<Caller> for Queries {
     }
 
     async fn vault_aggregate(&self, _: &Caller, query: AggregateQuery) -> RpcResult<Vec<Group>> {
-        let groups = self.store.vault_aggregate(&query).await;
-        let groups = groups.map_err(query_error)?;
-        self.advance_high_water_mark().await?;
-        Ok(groups)
+        self.store.vault_aggregate(&query).await.map_err(query_error)
     }
 
     async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {
         let mut stored = self.store.transactions(&[id]).await.map_err(store_error)?;
-        self.advance_high_water_mark().await?;
         let stored = stored.remove(&id).ok_or_else(|| {
             RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;

@@ -204,7 +204,7 @@ impl<'a> ActiveNode<'a> {
         });
         let node_flows = NodeFlowsContext {
             flows: flows.clone(),
-            store: prepared.store.clone(),
+            store: prepared.store.covered(),
             writer: writer.clone(),
             router: router.clone(),
             entropy: prepared.entropy.clone(),

@@ -166,7 +166,7 @@ impl PreparedNode {
 
     pub(crate) fn queries(&self) -> Queries {
         Queries {
-            store: self.store.clone(),
+            store: self.store.covered(),
             network: self.network.clone(),
             agreement: self.agreement.clone(),
             applications: Arc::clone(&self.applications),

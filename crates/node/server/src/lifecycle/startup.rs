@@ -301,7 +301,7 @@ impl<'a> Startup<'a> {
             }
             None => {
                 let (provider, writer) = self.database_provider(&identity.party.name).await?;
-                (provider, Barrier::Database(writer))
+                (provider, Barrier::Database(Box::new(writer)))
             }
         };
         if let Some(spent) = prepared.spent_states() {

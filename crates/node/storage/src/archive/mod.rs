@@ -125,7 +125,7 @@ impl Store {
         peer: &Audience,
         ids: &[TxId],
     ) -> Result<Vec<TxId>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let scalars = values![peer];
         let rows = reader.fetch_batch(OPERATION, &READ_UNAVAILABLE, &scalars, id_rows(ids));
         rows.await?.iter().map(|row| row.tx_id(0)).collect()
@@ -171,7 +171,7 @@ impl Store {
         statement: &BatchStatement,
         ids: &[TxId],
     ) -> Result<Vec<Row>, Error> {
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let rows = reader.fetch_batch(OPERATION, statement, &[], id_rows(ids));
         rows.await
     }

@@ -183,7 +183,7 @@ impl ArchivePlan {
             }
         }
         if !unneeded.is_empty() {
-            let mut reader = self.store.database().reader().await?;
+            let mut reader = self.store.reader().await?;
             let cutoff = values![self.cutoff.as_micros()];
             let rows = reader.fetch_batch(READING, &READ_PRUNABLE_ATTACHMENTS, &cutoff, unneeded);
             for row in rows.await? {

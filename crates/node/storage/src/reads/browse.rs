@@ -64,7 +64,7 @@ impl Store {
                        FROM vault_states WHERE status < 1 AND {key} IS NOT NULL {condition}
                        GROUP BY {key} ORDER BY states DESC, pool LIMIT $1) t"
             );
-            let mut reader = self.database().reader().await?;
+            let mut reader = self.reader().await?;
             let rows = reader.fetch_dynamic("reading balances", sql, values![limit.min(MAX_ROWS)]);
             for row in rows.await? {
                 let sample = row.opt_bytes(3)?.map(|it| TransactionState::decode(&it));
@@ -111,7 +111,7 @@ impl Store {
         budget_bytes: &mut u64,
     ) -> Result<BTreeMap<TxId, TransactionEntry>, Error> {
         let operation = "reading the sizes of transactions";
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let rows = reader.fetch_batch(operation, &WEIGH_TRANSACTIONS, &[], id_rows(ids));
         let mut entries = BTreeMap::new();
         let mut sizes = BTreeMap::new();

@@ -104,7 +104,7 @@ impl Store {
             FlowOrder::LongestSuspended => format!("{UPDATED_AT}, flow_id"),
         };
         let _permit = self.database().scan_permit().await?;
-        let page = self.database().snapshot(async move |connection| {
+        let page = self.snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;
             let engine = connection.engine();
             let (matches, parameters) = condition(engine, &filter, order, after)?;
@@ -140,7 +140,7 @@ impl Store {
     /// Returns one stored flow with its timeline.
     pub async fn listed_flow(&self, flow: FlowId) -> Result<Option<ListedFlow>, Error> {
         let sql = format!("{} WHERE flow_id = $1", select(MAX_DETAIL_CHARS));
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let rows = reader.fetch_dynamic("reading a flow", sql, values![&flow]);
         rows.await?.first().map(listed_flow).transpose()
     }

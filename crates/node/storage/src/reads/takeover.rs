@@ -34,7 +34,7 @@ impl Store {
             "SELECT flow_id, class, origin FROM flows
              WHERE finished_at IS NULL AND flow_id > $1 {in_partitions} ORDER BY flow_id LIMIT $2"
         );
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let rows = reader.fetch_dynamic("listing flows", sql, parameters);
         // Flows have few distinct origins, so each is parsed once. A damaged column gets a default
         // here, and is reported when the whole row is read.
@@ -54,7 +54,7 @@ impl Store {
     /// Each comes with the size of its journal in bytes if it is a responder, and otherwise with 0.
     pub async fn flow_headers(&self, ids: &[FlowId]) -> Result<Vec<(Checkpoint, u64)>, Error> {
         let operation = "reading the headers of flows";
-        let mut reader = self.database().reader().await?;
+        let mut reader = self.reader().await?;
         let mut flows = Vec::with_capacity(ids.len());
         let rows = reader.fetch_batch(operation, &READ_HEADERS, &[], id_rows(ids));
         for row in rows.await? {

@@ -53,7 +53,7 @@ impl Search {
         with_total: bool,
     ) -> Result<Supply, Error> {
         let owned = store.clone();
-        let supply = store.database().snapshot(async move |connection| {
+        let supply = store.snapshot(async move |connection| {
             let schemas = owned.schemas();
             if self.ranges.is_none() {
                 connection.enable_custom_plans(OPERATION).await?;
@@ -154,7 +154,7 @@ impl Search {
         let columns = "v.tx_id, v.idx, v.quantity";
         let scan = filter.scan(store.schemas(), columns, &states, "l.flow_id IS NULL");
         let sql = scan + " ORDER BY v.quantity";
-        let mut reader = store.database().reader().await?;
+        let mut reader = store.reader().await?;
         let rows = reader.fetch_dynamic(OPERATION, sql, filter.into_values());
         let rows = rows.await?;
         let state = |row: &Row| Ok(FreeState::new(row.state_ref(0)?, row.int(2)?));

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_flow::PartitionSet;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
@@ -320,7 +321,7 @@ async fn fork_cannot_erase_evidence_of_other_instance(#[values(Sqlite, Postgres)
     survivor.set("name", "kept").await;
     back_up(&db).await;
     dead.set("name", "lost").await;
-    survivor.store.advance_high_water_mark().await.unwrap();
+    survivor.store.covered().setting("name").await.unwrap();
     restore(&db).await;
     for _ in 0..3 {
         unaware.set("name", "forked").await;
@@ -419,4 +420,26 @@ async fn notary_failover_needs_synchronous_replica(
         recover(&store).await;
     }
     store.verify().await.unwrap();
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_covered_read_raises_the_mark(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
+    let reader = join(protected(&db, marks.path(), "a").await, "a").await;
+    let other = join(db.store().await, "b").await;
+    let turn = |node: &Node| node.writer.position().borrow().as_ref().map(|it| it.batch);
+    let covered = reader.store.covered();
+    for kind in ["statement", "batch", "snapshot"] {
+        other.set("name", kind).await;
+        for (store, is_covered) in [(&reader.store, false), (&*covered, true)] {
+            match kind {
+                "statement" => drop(store.setting("name").await.unwrap()),
+                "batch" => drop(store.flow_headers(&[flow(1)]).await.unwrap()),
+                _ => drop(store.unfinished_flows(PartitionSet::ALL, None, 1).await.unwrap()),
+            }
+            assert_eq!(turn(&reader) == turn(&other), is_covered, "{kind}");
+        }
+    }
 }

@@ -32,7 +32,6 @@ const MAX_OUTLINE_PARENTS: usize = 5;
 pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
     let pools = node.store.pool_totals(MAX_POOLS + 1).await;
     let pools = pools.map_err(store_error)?;
-    node.advance_high_water_mark().await?;
     let incomplete = pools.len() > MAX_POOLS as usize || pools.iter().any(|it| it.sample.is_none());
     let network = node.network.borrow().clone();
     let is_own = |holding: &Holding| {
@@ -93,7 +92,6 @@ pub(super) async fn details(
         }));
         states.extend(page.map_while(|index| wire.output(index)));
     }
-    node.advance_high_water_mark().await?;
     let read = |node: &Queries| {
         let reader = StateReader::new(&node.applications);
         states.into_iter().map(|it| reader.to_api_state(it)).collect()
@@ -113,7 +111,6 @@ pub(super) async fn backchain(node: &Queries, id: TxId) -> RpcResult<Vec<Transac
         generation.retain(|id| seen.len() < MAX_BACKCHAIN_TRANSACTIONS && seen.insert(*id));
         found.extend(summaries);
     }
-    node.advance_high_water_mark().await?;
     Ok(found)
 }
 
@@ -126,7 +123,6 @@ pub(super) async fn recent(node: &Queries) -> RpcResult<Vec<TransactionSummary>>
     let ids = distinct(in_flight.iter().map(|it| it.tx).chain(recorded));
     let mut summaries = Loader::new(node).summarise(&ids).await?;
     summaries.retain(|summary| summary.status != TransactionStatus::Missing);
-    node.advance_high_water_mark().await?;
     Ok(summaries)
 }
 
