@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::driver::DriverHandle;
 use quorate_node_flow_runner::node_flows::{NodeFlows, NodeFlowsContext, is_draining};
 use quorate_node_network::agreement::ParametersAcceptor;
@@ -30,7 +29,7 @@ use super::ping::Pinger;
 use super::prepared::PreparedNode;
 use super::self_check::SelfChecks;
 use super::settings::SharedSettings;
-use super::startup::{STOP_TIMEOUT, Startup};
+use super::startup::{STOP_TIMEOUT, StartedFlows, StartedMessaging, Startup};
 use crate::api::operations::ActiveOperations;
 use crate::api::restored_ids::RestoredIds;
 use crate::api::rpc_audit::RpcAudit;
@@ -96,7 +95,7 @@ impl ServiceTasks {
 
 /// The running services of an active node.
 pub(super) struct ActiveNode<'a> {
-    messaging: Messaging,
+    messaging: StartedMessaging,
     router: Arc<MessageRouter>,
     pub(super) ownership: Ownership<'a>,
     pub(super) status: ServiceStatus,
@@ -172,21 +171,22 @@ impl<'a> ActiveNode<'a> {
         let (draining, draining_rx) = watch::channel(is_draining(&prepared.store).await?);
         let machine = startup.machine(&flow_snapshot.borrow(), *draining.borrow());
 
-        let (flows, router, host) = startup.start_flows(machine, flow_snapshot.subscribe()).await?;
-        let (messaging, max_message_bytes) = startup.start_messaging(&router).await?;
-        let p2p = messaging.address();
+        let StartedFlows { flows, router, host, notary } =
+            startup.start_flows(machine, flow_snapshot.subscribe()).await?;
+        let messaging = startup.start_messaging(&router, notary.as_ref()).await?;
+        let p2p = messaging.handle.address();
         startup.pause_flows().await?;
-        startup.follow_network(&flows, &messaging, max_message_bytes, flow_snapshot);
-        router.open(messaging.clone());
+        startup.follow_network(&flows, &messaging, flow_snapshot);
+        router.open(messaging.handle.clone());
         startup.start_flow_monitor(&flows);
         startup.start_failure_detector(&flows);
 
         // This follows the notary's checks, so that a misconfigured notary is never published.
         if let Some(service) = &prepared.map_service {
-            let checked = startup.witnesses_checked();
+            let checked = messaging.witnesses_checked();
             service.start_active(prepared.network.clone(), checked, writer, &services.core);
         }
-        let checked = startup.witnesses_checked();
+        let checked = messaging.witnesses_checked();
         let is_in_use = Arc::clone(&prepared.has_seen_database_in_use);
         let shutdown = services.core.shutdown().clone();
         services.core.spawn("witness check", async move {
@@ -233,6 +233,7 @@ impl<'a> ActiveNode<'a> {
         });
         let resumed_stop =
             prepared.stop_when_drained.borrow().then(|| ActiveOperations::clone(&operations));
+        let cluster_worker = notary.as_ref().and_then(|it| it.cluster_worker.as_ref());
         let status = ServiceStatus {
             services: services.clone(),
             node_flows: Arc::clone(&operations.node_flows),
@@ -244,14 +245,20 @@ impl<'a> ActiveNode<'a> {
             flows,
             writes: writer.health().clone(),
             keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
-            self_checks: SelfChecks::start(prepared, &messaging, &startup.peers, &services.core),
-            notary_worker: startup.notary_worker.get().map(|it| it.status()),
+            self_checks: SelfChecks::start(
+                prepared,
+                &messaging.handle,
+                &startup.peers,
+                &services.core,
+            ),
+            notary_worker: cluster_worker.map(|it| it.status()),
             draining: draining_rx,
             apps_changed: app_watcher.spawn(operations.app_retired.clone(), &services.core),
         };
         let granted = writer.partitions();
         let api = &services.api;
-        let mut ownership = Ownership::new(startup, operations, settings, router.clone(), api, p2p);
+        let mut ownership =
+            Ownership::new(startup, notary, operations, settings, router.clone(), api, p2p);
         ownership.adopt(granted).await?;
         // The flows count as unfinished only after their adoption.
         if let Some(operations) = resumed_stop {
@@ -283,7 +290,7 @@ impl<'a> ActiveNode<'a> {
             report = services.api.stop(STOP_TIMEOUT) => Some(report),
             () = only_connections_remain => None,
         };
-        let peers = self.messaging.shutdown(grace.unwrap_or(STOP_TIMEOUT)).await;
+        let peers = self.messaging.handle.shutdown(grace.unwrap_or(STOP_TIMEOUT)).await;
         // Delete the messages that peers have accepted from the outbox. If that times out, the next
         // active instance resends them, and the peers discard them as duplicates.
         let settling = self.router.flush_settlements();

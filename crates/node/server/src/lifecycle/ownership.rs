@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::rpc_servers::{ListenAddresses, start_rpc_servers};
 use super::settings::SharedSettings;
-use super::startup::{STOP_TIMEOUT, Startup};
+use super::startup::{NotaryHandles, STOP_TIMEOUT, Startup};
 use super::takeover::take_over_flows;
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
@@ -31,6 +31,8 @@ use crate::metrics::{PartitionMetrics, reset_singleton_gauges};
 /// No method is cancellation-safe. After a cancellation or an error, stop the instance's services.
 pub(super) struct Ownership<'a> {
     startup: Startup<'a>,
+    /// Set if the node is a notary.
+    notary: Option<NotaryHandles>,
     operations: Arc<ActiveOperations>,
     settings: Arc<SharedSettings>,
     router: Arc<MessageRouter>,
@@ -49,6 +51,7 @@ impl<'a> Ownership<'a> {
     /// Starts without partitions.
     pub(super) fn new(
         startup: Startup<'a>,
+        notary: Option<NotaryHandles>,
         operations: Arc<ActiveOperations>,
         settings: Arc<SharedSettings>,
         router: Arc<MessageRouter>,
@@ -58,6 +61,7 @@ impl<'a> Ownership<'a> {
         Self {
             metrics: PartitionMetrics::new(&startup.prepared.metrics),
             startup,
+            notary,
             operations,
             settings,
             router,
@@ -146,8 +150,8 @@ impl<'a> Ownership<'a> {
         // Messages stop first, so that none reaches a flow that has been forgotten.
         self.router.release(set).await;
         self.operations.flows.release(set).await;
-        if let Some(notary) = self.startup.notary.get() {
-            notary.flush().await;
+        if let Some(notary) = &self.notary {
+            notary.service.flush().await;
         }
         let unit = UnitOfWork::of(Operation::ReleasePartitions(set));
         self.startup.writer.commit(unit).await?;

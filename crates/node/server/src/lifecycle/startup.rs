@@ -1,9 +1,15 @@
 //! The steps that start the services of an active node. Their order is left to
 //! [`ActiveNode::start`](super::active::ActiveNode::start).
+//!
+//! A step returns the handles that later steps need. `notary` builds the notary service, and
+//! `singleton_jobs` starts the jobs that only one instance of a node runs.
+
+mod notary;
+mod singleton_jobs;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_flow::standard::{MISSING_SIGNATURES, NODE_INFOS};
@@ -11,29 +17,17 @@ use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SecureHash, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::contracts::transfer;
-use quorate_node_flow_runner::copy_repair::{self, CopyRepair};
-use quorate_node_flow_runner::deliveries::DeliveryService;
-use quorate_node_flow_runner::deposits::{CheckedWorkers, DepositContext, Depositor, repair};
+use quorate_node_flow_runner::copy_repair;
+use quorate_node_flow_runner::deposits::{CheckedWorkers, DepositContext, Depositor};
 use quorate_node_flow_runner::dispatch::InboxDispatcher;
 use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDriver};
-use quorate_node_flow_runner::forged_states::ForgedStates;
 use quorate_node_flow_runner::host::FlowHost;
-use quorate_node_flow_runner::in_flight::InFlightResolver;
-use quorate_node_flow_runner::metrics::{
-    FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, deposit_quota_gauge,
-    failing_deliveries_gauge, failing_deposits_gauge, overdue_transactions_gauge,
-    scheduling_delay_gauge,
-};
+use quorate_node_flow_runner::metrics::{FlowMetrics, FlowMonitorMetrics, failing_deposits_gauge};
 use quorate_node_flow_runner::monitor::FlowMonitor;
-use quorate_node_flow_runner::node_flows::NodeFlows;
 use quorate_node_flow_runner::node_info_exchange::NodeInfoExchange;
 use quorate_node_flow_runner::notary_availability::{self, FailureDetector};
-use quorate_node_flow_runner::notary_status::{Barrier, MissingSignatures, NotaryStatusServer};
+use quorate_node_flow_runner::notary_status::{MissingSignatures, NotaryStatusServer};
 use quorate_node_flow_runner::open_notaries;
-use quorate_node_flow_runner::scheduler::{self, Scheduler};
-use quorate_node_flow_runner::system::SystemFlows;
-use quorate_node_maintenance::metrics::MaintenanceMetrics;
-use quorate_node_maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
 use quorate_node_network::deposit_queries::DepositServer;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::map::NetworkSnapshot;
@@ -42,25 +36,16 @@ use quorate_node_network::notary_evidence;
 use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use quorate_node_network::router::spans::MessageSpans;
 use quorate_node_network::router::{MessageRouter, RouterContext};
-use quorate_node_network::witness::{
-    self, PositionWatch, Survey, WitnessContext, WitnessedHistory, Witnesses,
-};
+use quorate_node_network::witness::{self, Survey, WitnessContext, WitnessedHistory, Witnesses};
 use quorate_notary::cluster::{Worker, WorkerStatus};
-use quorate_notary::{
-    LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
-    UniquenessProvider,
-};
 use quorate_runtime::{Tasks, Traces, in_use};
 use quorate_storage::{CommitError, Fence, Operation, Relevance, UnitOfWork, Writer, WriterExit};
 use tokio::sync::watch;
 
-use super::database::ReplicationCheck;
+pub(super) use self::notary::NotaryHandles;
 use super::key_survey::KeySurvey;
-use super::notary::enforce_sole_provider;
-use super::overview::ReportServer;
 use super::prepared::{PreparedNode, unrecorded_identities};
 use super::vault_role;
-use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
 
 /// How long each group of services may take to finish its requests during a graceful stop.
@@ -75,18 +60,39 @@ pub(super) struct Startup<'a> {
     pub(super) traces: Traces,
     /// Sends queries to peers, once the P2P port is open.
     pub(super) peers: PeerClient,
-    /// This node's notary service, once it has been built.
-    pub(super) notary: OnceLock<NotaryHandle>,
-    /// This node's worker in a notary cluster, once its notary has been built.
-    pub(super) notary_worker: OnceLock<Worker>,
-    /// The position of the notary workers' shared database, once its writer exists.
-    notary_position: OnceLock<PositionWatch>,
     checked_workers: Arc<CheckedWorkers>,
-    /// Responds to status queries, once this node's notary has been built.
-    notary_status: OnceLock<NotaryStatusServer>,
-    /// Reports to the notary's other workers, once this node's notary has been built.
-    notary_reports: OnceLock<ReportServer>,
-    witnesses_cleared: OnceLock<watch::Receiver<bool>>,
+}
+
+/// The handles that [`Startup::start_flows`] returns.
+pub(super) struct StartedFlows {
+    pub(super) flows: DriverHandle,
+    pub(super) router: Arc<MessageRouter>,
+    pub(super) host: Arc<FlowHost>,
+    /// Set if the node is a notary.
+    pub(super) notary: Option<NotaryHandles>,
+}
+
+/// The P2P messaging service, after [`Startup::start_messaging`] has opened its port.
+pub(super) struct StartedMessaging {
+    pub(super) handle: Messaging,
+    /// The limit on the size of a message. It applies until messaging stops, even if the network
+    /// parameters raise the limit.
+    max_message_bytes: usize,
+    witnesses_cleared: watch::Receiver<bool>,
+}
+
+impl StartedMessaging {
+    /// Returns a future that completes when the members' witnesses are checked. Behind a firewall,
+    /// that can be long after [`Startup::start_messaging`] has returned.
+    pub(super) fn witnesses_checked(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut cleared = self.witnesses_cleared.clone();
+        async move {
+            if cleared.wait_for(|is_cleared| *is_cleared).await.is_ok() {
+                return;
+            }
+            std::future::pending().await
+        }
+    }
 }
 
 /// Returns a function that combines a snapshot and this node's settings into the view for flows.
@@ -154,13 +160,7 @@ impl<'a> Startup<'a> {
             writer,
             traces,
             peers: PeerClient::new(prepared.network.clone()),
-            notary: OnceLock::new(),
-            notary_worker: OnceLock::new(),
-            notary_position: OnceLock::new(),
             checked_workers: Arc::default(),
-            notary_status: OnceLock::new(),
-            notary_reports: OnceLock::new(),
-            witnesses_cleared: OnceLock::new(),
         }
     }
 
@@ -211,20 +211,19 @@ impl<'a> Startup<'a> {
         &self,
         mut machine: Machine,
         flow_snapshot: watch::Receiver<Arc<NetworkSnapshot>>,
-    ) -> Result<(DriverHandle, Arc<MessageRouter>, Arc<FlowHost>), NodeError> {
+    ) -> Result<StartedFlows, NodeError> {
         let prepared = self.prepared;
         let writer = &self.writer;
         let core = self.core;
         machine.set_client_tag_key(prepared.deposit_key.client_tag_key());
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
-        if let Some(notary) = &notary {
-            let _ = self.notary.set(notary.clone());
-        }
+        let notary_handle = notary.as_ref().map(|it| it.service.clone());
+        let dispatcher = InboxDispatcher { flows: flows.clone(), notary: notary_handle.clone() };
         let router_context = RouterContext {
             store: prepared.store.clone(),
             writer: writer.clone(),
-            consumer: Box::new(InboxDispatcher { flows: flows.clone(), notary: notary.clone() }),
+            consumer: Box::new(dispatcher),
             // Flows must know a new member before they receive its messages.
             network: flow_snapshot.clone(),
             own_names: self.own_names(),
@@ -244,7 +243,7 @@ impl<'a> Startup<'a> {
             prepared.keys.legal_identity().key().public().clone(),
             prepared.contracts(writer, &self.peers),
             prepared.network.clone(),
-            notary,
+            notary_handle,
         );
         let host = prepared
             .http_effects
@@ -280,94 +279,7 @@ impl<'a> Startup<'a> {
             let router = router.clone();
             service.start(core, Arc::new(move |queued| router.enqueued(queued)));
         }
-        Ok((flows, router, host))
-    }
-
-    /// Builds this node's notary service without starting it. Returns `None` if the node is not a
-    /// notary.
-    async fn build_notary(&self) -> Result<Option<(Service, NotaryHandle)>, NodeError> {
-        let prepared = self.prepared;
-        let Some((identity, options)) = prepared.notary_identity(self.owner()) else {
-            return Ok(None);
-        };
-        let (provider, barrier): (Arc<dyn UniquenessProvider>, _) = match &prepared.notary_cluster {
-            Some(cluster) => {
-                if let Some(spent) = prepared.spent_states() {
-                    spent.record_if_open(&self.writer).await?;
-                }
-                let worker = cluster.start_worker(prepared, &self.writer, self.core);
-                let _ = self.notary_worker.set(worker.clone());
-                (Arc::new(worker.clone()), Barrier::Cluster(worker))
-            }
-            None => {
-                let (provider, writer) = self.database_provider(&identity.party.name).await?;
-                (provider, Barrier::Database(Box::new(writer)))
-            }
-        };
-        if let Some(spent) = prepared.spent_states() {
-            let _ = self.notary_status.set(NotaryStatusServer {
-                store: spent.store.clone(),
-                barrier,
-                key: identity.key.clone(),
-            });
-        }
-        let directory = {
-            let network = prepared.network.clone();
-            Arc::new(move |name: &X500Name| network.borrow().party(name).cloned())
-        };
-        let metrics = NotaryMetrics::new(&prepared.metrics);
-        let clock = prepared.clock.clone();
-        let notary = identity.party.name.clone();
-        let (service, handle) =
-            Service::new(identity, options, provider, directory, clock, metrics.clone());
-        let service = service.with_validating_listing({
-            let network = prepared.network.clone();
-            let name = notary.clone();
-            move || {
-                let network = network.borrow();
-                let listed = network.parameters().notary(&name);
-                listed.is_some_and(|listed| listed.validating)
-            }
-        });
-        let _ = self.notary_reports.set(ReportServer {
-            notary,
-            network: prepared.network.clone(),
-            metrics,
-            conflicts: service.conflicts(),
-            worker: self.notary_worker.get().map(Worker::status),
-        });
-        Ok(Some((service, handle)))
-    }
-
-    /// Checks and prepares the database of spent states, and returns its provider and its writer.
-    async fn database_provider(
-        &self,
-        notary: &X500Name,
-    ) -> Result<(Arc<dyn UniquenessProvider>, Writer), NodeError> {
-        let prepared = self.prepared;
-        let writer = &self.writer;
-        let core = self.core;
-        if let Some(check) = ReplicationCheck::new(prepared) {
-            check.enforce(core);
-        }
-        let mut spent_writer = writer.clone();
-        let provider: Arc<dyn UniquenessProvider> = match &prepared.notary_database {
-            Some(shared) => {
-                let shared_writer = shared.start_writer(core, self.writers).await?;
-                let _ = self.notary_position.set(shared_writer.position());
-                spent_writer = shared_writer.clone();
-                Arc::new(SharedDatabaseProvider::new(shared_writer, writer.clone()))
-            }
-            None => {
-                let own_name = prepared.instance_info.legal_name.clone();
-                enforce_sole_provider(notary.clone(), own_name, prepared.network.clone(), core)?;
-                Arc::new(LocalDatabaseProvider::new(writer.clone()))
-            }
-        };
-        if let Some(spent) = prepared.spent_states() {
-            spent.activate(&spent_writer, writer).await?;
-        }
-        Ok((provider, spent_writer))
+        Ok(StartedFlows { flows, router, host, notary })
     }
 
     /// Pauses all existing flows, if the operator has asked for that and it is yet to be done.
@@ -408,7 +320,11 @@ impl<'a> Startup<'a> {
     }
 
     /// Returns the handlers for the queries of peers.
-    fn query_router(&self, witnesses: &Arc<Witnesses>) -> QueryRouter {
+    fn query_router(
+        &self,
+        witnesses: &Arc<Witnesses>,
+        notary_status: Option<&NotaryStatusServer>,
+    ) -> QueryRouter {
         let mut queries = QueryRouter::new();
         let store = &self.prepared.store;
         let network = &self.prepared.network;
@@ -422,7 +338,7 @@ impl<'a> Startup<'a> {
             open_notaries::serve(&mut queries, !notary.service.closed);
             copy_repair::serve(&mut queries, store.clone(), network.clone());
         }
-        if let Some(server) = self.notary_status.get() {
+        if let Some(server) = notary_status {
             server.clone().register(&mut queries, Arc::downgrade(witnesses));
             ledger_queries::serve_signatures(
                 &mut queries,
@@ -434,41 +350,44 @@ impl<'a> Startup<'a> {
     }
 
     /// Opens the P2P port, and checks the witnesses that peers hold if the node needs that. Queries
-    /// are served from now on, but messages wait for [`MessageRouter::open`]. Returns the messaging
-    /// handle and its limit on the size of a message.
+    /// are served from now on, but messages wait for [`MessageRouter::open`].
     pub(super) async fn start_messaging(
         &self,
         router: &Arc<MessageRouter>,
-    ) -> Result<(Messaging, usize), NodeError> {
+        notary: Option<&NotaryHandles>,
+    ) -> Result<StartedMessaging, NodeError> {
         let prepared = self.prepared;
         let options = prepared.messaging_options()?;
         let notary_store = prepared.notary_database.as_ref().map(|shared| &shared.store);
-        let cluster = self.notary_worker.get().zip(prepared.configuration.notary_ordering());
+        let shared_position = notary.and_then(|it| it.shared_position.clone());
+        let cluster_worker = notary.and_then(|it| it.cluster_worker.as_ref());
+        let cluster = cluster_worker.zip(prepared.configuration.notary_ordering());
         let is_closed = prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
-        let notary = prepared.spent_states().map(|spent| spent.notary.party().owning_key);
+        let notary_key = prepared.spent_states().map(|spent| spent.notary.party().owning_key);
         let witnesses = Witnesses::new(WitnessContext {
-            open_notary: notary.filter(|_| !is_closed),
+            open_notary: notary_key.filter(|_| !is_closed),
             router: router.clone(),
             identity: prepared.keys.legal_identity().key().clone(),
             own: (prepared.store.clone(), self.writer.position()),
-            shared: notary_store.cloned().zip(self.notary_position.get().cloned()),
+            shared: notary_store.cloned().zip(shared_position),
             history: cluster.map(|(worker, ordering)| {
                 WitnessedHistory::new(worker.clone(), ordering.accept_loss_up_to_page)
             }),
             network: prepared.network.clone(),
             shutdown: self.core.shutdown().clone(),
         });
-        let mut queries = self.query_router(&witnesses);
+        let notary_status = notary.and_then(|it| it.status_server.as_ref());
+        let mut queries = self.query_router(&witnesses, notary_status);
         queries.delay_until(&witnesses.cleared());
         // Probes are not delayed, because they would occupy the slots that witness queries need.
         let cleared = witnesses.cleared();
-        let worker = self.notary_worker.get().map(Worker::status);
+        let worker = cluster_worker.map(Worker::status);
         notary_availability::serve(&mut queries, move || {
             let is_signing = |it: &watch::Receiver<WorkerStatus>| it.borrow().not_serving.is_none();
             !is_closed && *cleared.borrow() && worker.as_ref().is_none_or(is_signing)
         });
-        if let Some(server) = self.notary_reports.get() {
-            server.clone().register(&mut queries);
+        if let Some(notary) = notary {
+            notary.report_server.clone().register(&mut queries);
         }
         witness::serve(&mut queries, &prepared.store, &prepared.network);
         let queries = QueryServer::new(prepared.network.clone(), queries);
@@ -513,34 +432,21 @@ impl<'a> Startup<'a> {
             Survey::OneRound
         };
         witnesses.start(self.peers.clone(), survey, &messaging, self.core).await?;
-        let _ = self.witnesses_cleared.set(witnesses.cleared());
-        Ok((messaging, options.max_message_bytes))
-    }
-
-    /// Returns a future that completes when the members' witnesses are checked. Behind a firewall,
-    /// that can be long after [`Self::start_messaging`] has returned.
-    pub(super) fn witnesses_checked(&self) -> impl Future<Output = ()> + Send + use<> {
-        let cleared = self.witnesses_cleared.get().cloned();
-        async move {
-            if let Some(mut cleared) = cleared
-                && cleared.wait_for(|is_cleared| *is_cleared).await.is_ok()
-            {
-                return;
-            }
-            std::future::pending().await
-        }
+        Ok(StartedMessaging {
+            handle: messaging,
+            max_message_bytes: options.max_message_bytes,
+            witnesses_cleared: witnesses.cleared(),
+        })
     }
 
     /// Spawns a task that passes network map changes on to the flows and the P2P messaging service.
     ///
-    /// `max_message_bytes` is the limit that messaging was started with. It applies until messaging
-    /// stops, even if the network parameters raise the limit. Each snapshot is published on
-    /// `snapshot_tx` after it has been handed to the flows, so that other tasks can wait for that.
+    /// Each snapshot is published on `snapshot_tx` after it has been handed to the flows, so that
+    /// other tasks can wait for that.
     pub(super) fn follow_network(
         &self,
         flows: &DriverHandle,
-        messaging: &Messaging,
-        max_message_bytes: usize,
+        messaging: &StartedMessaging,
         snapshot_tx: watch::Sender<Arc<NetworkSnapshot>>,
     ) {
         let prepared = self.prepared;
@@ -549,7 +455,8 @@ impl<'a> Startup<'a> {
         let mut network = prepared.network.clone();
         let build_view = network_view_builder(prepared);
         let flows = flows.clone();
-        let messaging = messaging.clone();
+        let max_message_bytes = messaging.max_message_bytes;
+        let messaging = messaging.handle.clone();
         let set_addresses = move |snapshot: &NetworkSnapshot| {
             // Without an address, a peer's messages stay queued and it is not dialled.
             for name in snapshot.revoked() {
@@ -579,54 +486,6 @@ impl<'a> Startup<'a> {
         });
     }
 
-    /// Starts the jobs that only one instance of a node runs, in a task group of their own.
-    pub(super) fn start_singleton_jobs(&self, operations: &ActiveOperations) -> Tasks {
-        let jobs = self.core.child("singletons");
-        self.start_maintenance(&jobs);
-        self.start_system_flows(&operations.node_flows, &jobs);
-        self.start_resolver(operations, &jobs);
-        self.start_deliveries(operations, &jobs);
-        self.start_copy_repair(&jobs);
-        self.start_forged_states(&jobs);
-        self.start_deposit_maintenance(&jobs);
-        self.start_scheduler(&operations.flows, &jobs);
-        jobs
-    }
-
-    fn start_maintenance(&self, jobs: &Tasks) {
-        let prepared = self.prepared;
-        let tables = TableCleaner {
-            store: prepared.store.clone(),
-            writer: self.writer.clone(),
-            shutdown: jobs.shutdown().clone(),
-        };
-        let expiry = tables.clone().expire_flows(
-            prepared.configuration.finished_flow_retention,
-            prepared.clock.clone(),
-            MaintenanceMetrics::new(&prepared.metrics),
-        );
-        jobs.spawn("flow expiry", expiry);
-        let vacuum = tables.clone().vacuum_tables(prepared.clock.clone());
-        jobs.spawn("vacuum", vacuum);
-        let sweep = tables.clone().sweep_staging(prepared.clock.clone());
-        jobs.spawn("staging sweep", sweep);
-        let Some(mode) = prepared.configuration.maintenance.clone() else {
-            return;
-        };
-        let maintenance = MaintenanceScheduler {
-            mode: mode.clone(),
-            clock: prepared.clock.clone(),
-            shutdown: jobs.shutdown().clone(),
-            metrics: MaintenanceMetrics::new(&prepared.metrics),
-        };
-        let network = prepared.network.clone();
-        let tasks = move || {
-            let horizon = network.borrow().parameters().event_horizon();
-            MaintenanceTask::from_config(&mode, horizon)
-        };
-        jobs.spawn("maintenance", maintenance.run(tables, tasks));
-    }
-
     pub(super) fn start_flow_monitor(&self, flows: &DriverHandle) {
         let monitor = FlowMonitor {
             flows: flows.clone(),
@@ -649,121 +508,6 @@ impl<'a> Startup<'a> {
         let shutdown = self.core.shutdown().clone();
         self.core.spawn("notary failure detector", async move {
             shutdown.run(detector.run()).await;
-        });
-    }
-
-    fn start_system_flows(&self, flows: &Arc<NodeFlows>, jobs: &Tasks) {
-        let prepared = self.prepared;
-        let system_flows = SystemFlows {
-            flows: flows.clone(),
-            clock: prepared.clock.clone(),
-            shutdown: jobs.shutdown().clone(),
-        };
-        if let Some(check) = prepared.configuration.notary_health_check {
-            let metrics = NotaryCheckMetrics::new(&prepared.metrics);
-            let network = prepared.network.clone();
-            let checks = system_flows.check_notaries(check, network, metrics);
-            jobs.spawn("notary health checks", checks);
-        }
-    }
-
-    fn start_scheduler(&self, flows: &DriverHandle, jobs: &Tasks) {
-        let prepared = self.prepared;
-        let delay = scheduling_delay_gauge(&prepared.metrics);
-        if !scheduler::is_needed(&prepared.applications.schemas) {
-            return;
-        }
-        let own_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
-        let scheduler = Scheduler {
-            store: prepared.store.clone(),
-            writer: self.writer.clone(),
-            flows: flows.clone(),
-            own_keys: own_keys.collect(),
-            clock: prepared.clock.clone(),
-            delay,
-        };
-        let shutdown = jobs.shutdown().clone();
-        jobs.spawn_essential("scheduler", async move {
-            shutdown.run(scheduler.run()).await;
-        });
-    }
-
-    fn start_deposit_maintenance(&self, jobs: &Tasks) {
-        let shutdown = jobs.shutdown().clone();
-        let quota_percent = deposit_quota_gauge(&self.prepared.metrics);
-        if let Some(server) = self.deposit_server() {
-            jobs.spawn_essential("deposit expiry", async move {
-                shutdown.run(server.expire()).await;
-            });
-        } else if let Some(context) = self.deposit_context() {
-            jobs.spawn_essential("deposit repair", async move {
-                shutdown.run(repair::run(context, quota_percent)).await;
-            });
-        }
-    }
-
-    fn start_deliveries(&self, operations: &ActiveOperations, jobs: &Tasks) {
-        let service = DeliveryService {
-            own_name: self.prepared.instance_info.legal_name.clone(),
-            store: self.prepared.store.clone(),
-            writer: self.writer.clone(),
-            flows: Arc::clone(&operations.node_flows),
-            peers: self.peers.clone(),
-            network: self.prepared.network.clone(),
-            clock: self.prepared.clock.clone(),
-            failing_parties: failing_deliveries_gauge(&self.prepared.metrics),
-        };
-        let shutdown = jobs.shutdown().clone();
-        jobs.spawn_essential("deliveries", async move {
-            shutdown.run(service.run()).await;
-        });
-    }
-
-    fn start_copy_repair(&self, jobs: &Tasks) {
-        if self.prepared.configuration.notary.is_none() {
-            return;
-        }
-        let repair = CopyRepair {
-            forgeries: self.prepared.forgeries(),
-            store: self.prepared.store.clone(),
-            writer: self.writer.clone(),
-            peers: self.peers.clone(),
-            network: self.prepared.network.clone(),
-            clock: self.prepared.clock.clone(),
-        };
-        let shutdown = jobs.shutdown().clone();
-        jobs.spawn_essential("copy repair", async move {
-            shutdown.run(repair.run()).await;
-        });
-    }
-
-    fn start_forged_states(&self, jobs: &Tasks) {
-        let job = ForgedStates {
-            store: self.prepared.store.clone(),
-            writer: self.writer.clone(),
-            forgeries: self.prepared.forgeries(),
-        };
-        let shutdown = jobs.shutdown().clone();
-        jobs.spawn_essential("forged states", async move {
-            shutdown.run(job.run()).await;
-        });
-    }
-
-    fn start_resolver(&self, operations: &ActiveOperations, jobs: &Tasks) {
-        let resolver = InFlightResolver {
-            store: self.prepared.store.clone(),
-            writer: self.writer.clone(),
-            flows: Arc::clone(&operations.node_flows),
-            host: Arc::clone(&operations.host),
-            peers: self.peers.clone(),
-            network: self.prepared.network.clone(),
-            clock: self.prepared.clock.clone(),
-            overdue: overdue_transactions_gauge(&self.prepared.metrics),
-            shutdown: jobs.shutdown().clone(),
-        };
-        let shutdown = jobs.shutdown().clone();
-        jobs.spawn_essential("in-flight transactions", async move {
-            shutdown.run(resolver.run()).await;
         });
     }
 }
