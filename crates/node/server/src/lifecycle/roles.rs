@@ -7,6 +7,10 @@
 //!
 //! An instance that has not yet noticed the loss of its lease cannot do harm, because the store
 //! checks the lease generation (the fencing token) on every write.
+//!
+//! `machine` decides each change of role and the order of its steps. This module performs them.
+
+mod machine;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -15,21 +19,22 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_identity::CertificateAuthority;
-use quorate_node_config::{Mode, MutualExclusion};
-use quorate_runtime::tasks::error_chain;
+use quorate_node_config::MutualExclusion;
+use quorate_runtime::tasks::{StopReport, error_chain};
 use quorate_runtime::{Tasks, Traces};
 use quorate_storage::Fence;
 use quorate_storage::lease::{self, LossReason};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::machine::{Event, LeaseBackoff, Machine, Options, Step, StopReason};
 use super::active::{ActiveNode, ServiceTasks};
 use super::control::READ_ONLY;
 use super::instance::Node;
 use super::instance_api::InstanceOperations;
-use super::instances::{HANDOVER_BACKOFF, Instances};
+use super::instances::Instances;
 use super::membership::Membership;
 use super::ownership::Ownership;
-use super::placement::Step;
+use super::placement;
 use super::prepared::PreparedNode;
 use super::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use super::renewal::renew_until_lost;
@@ -48,36 +53,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for recording that a standby has left. Otherwise, its lease just expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node instance that failed while active waits before it tries to take the lease again.
-const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
-
-/// A planned switch waits for slow clients and peers for `waitInterval` divided by this, which is
-/// 100 ms by default.
-const WAIT_INTERVAL_PER_GRACE: u32 = 25;
-
-/// How long a switch to other applications waits for slow clients and peers.
-const RELOAD_GRACE: Duration = Duration::from_millis(100);
-
 /// The reason why an instance leaves its roles.
 enum Exit {
     Shutdown,
     /// It must switch to other applications. Holds the lease term that it has kept.
     Reload(Fence),
-}
-
-/// The reason why an active instance stops serving.
-enum StopReason {
-    Shutdown,
-    /// An operator requested that another instance of the node become the active one.
-    HandOver,
-    /// This instance is drained, or another one is preferred.
-    Placement,
-    /// Another instance reaches more of the network.
-    Isolated,
-    /// A package was installed or retired. The instance keeps its lease.
-    Reload,
-    /// The instance has lost the lease or can no longer write.
-    Failed(Arc<NodeError>),
 }
 
 impl Node {
@@ -249,6 +229,23 @@ async fn serve_read_only(
     Ok(())
 }
 
+/// The instance's most recent lease term, which may have ended.
+struct Term(Option<Fence>);
+
+impl Term {
+    /// Records a new lease term, which ends the standby period.
+    fn begin(&mut self, fence: Fence, standby: &mut StandbyState) -> Event {
+        *standby = StandbyState::default();
+        let is_shared = fence.is_shared();
+        self.0 = Some(fence);
+        Event::LeaseAcquired { is_shared }
+    }
+
+    fn fence(&self) -> &Fence {
+        self.0.as_ref().expect("a step that needs a lease term follows an acquisition")
+    }
+}
+
 /// The context that the standby and active roles share.
 struct Roles<'a> {
     prepared: &'a PreparedNode,
@@ -267,68 +264,75 @@ impl Roles<'_> {
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Exit, NodeError> {
         let configuration = &self.prepared.configuration;
-        let shutdown = self.tasks.shutdown();
-        if configuration.mode() == Mode::HotHot && configuration.pause_all_flows {
-            return Err(NodeError::PauseInHotHot);
-        }
-        let exits_when_lost = configuration.mutual_exclusion.exits_when_lost();
-        let mut next = match held {
-            Some(held) => self.next_term(membership, &held).await,
-            None => None,
+        let settings = &configuration.mutual_exclusion;
+        let options = Options {
+            mode: configuration.mode(),
+            wait_interval: settings.wait_interval,
+            exits_when_lost: settings.exits_when_lost(),
+            pause_all_flows: configuration.pause_all_flows,
         };
+        let (mut machine, mut step) = Machine::begin(options, held.is_some());
+        let mut term = Term(held);
         loop {
-            if next.is_none() {
-                self.prepared.app_loader.stop_scanning();
-                self.prepared.stop_when_drained.send_replace(false);
-                let measuring = Box::pin(self.measure_reach(membership.yields()));
-                let standby = Standby::new(self.prepared, self.reporter, membership, standby);
-                next = tokio::select! {
-                    acquired = standby.wait_for_lease(shutdown, on_event) => acquired?,
-                    never = measuring => match never {},
-                };
-            }
-            let Some(fence) = next.take() else {
-                return Ok(Exit::Shutdown);
-            };
-            *standby = StandbyState::default();
-            let backoff = |delay, failure| {
-                let released = ReleasedLease {
-                    generation: fence.generation(),
-                    until: Instant::now() + delay,
-                    failure,
-                };
-                StandbyState::after(released, &configuration.mutual_exclusion)
-            };
-            if let Some(reset) = self.reset_worker(&fence).await {
-                if let Err(failure) = reset {
+            let event = match step {
+                Step::ReplaceTerm => match self.next_term(membership, term.fence()).await {
+                    Some(fence) => term.begin(fence, standby),
+                    None => Event::TermNotReplaced,
+                },
+                Step::WaitForLease { backoff, stepped_down } => {
+                    if let Some(LeaseBackoff { delay, failure }) = backoff {
+                        let generation = term.fence().generation();
+                        let until = Instant::now() + delay;
+                        let released = ReleasedLease { generation, until, failure };
+                        *standby = StandbyState::after(released, settings);
+                    }
+                    if let Some(reason) = stepped_down {
+                        on_event(LifecycleEvent::SteppedDown { reason });
+                    }
+                    match self.wait_for_lease(membership, standby, on_event).await {
+                        Ok(Some(fence)) => term.begin(fence, standby),
+                        Ok(None) => Event::StopRequested(StopReason::Shutdown),
+                        Err(error) => Event::StandbyFailed(error),
+                    }
+                }
+                Step::ResetWorker => self.reset_worker(term.fence()).await,
+                Step::ReportResetFailure(failure) => {
                     let reason = failure.message_with_code();
                     tracing::warn!(reason, "cannot reset the worker's database; retrying");
-                    *standby = backoff(FAILURE_BACKOFF, Some(Arc::new(failure)));
+                    Event::Done
                 }
-                continue;
-            }
-            let reason = match self.be_active(&fence, membership, on_event).await? {
-                StopReason::Shutdown => return Ok(Exit::Shutdown),
-                StopReason::Reload => return Ok(Exit::Reload(fence)),
-                StopReason::Placement if fence.is_shared() => "it is drained".into(),
-                StopReason::Placement => "it is drained, or another instance is preferred".into(),
-                StopReason::Isolated => "another instance can reach more peers".into(),
-                StopReason::HandOver => {
-                    *standby = backoff(HANDOVER_BACKOFF, None);
-                    "an operator requested a handover".into()
+                Step::ReleaseLease(reason) => self.release_lease(term.fence(), reason).await,
+                Step::Start => {
+                    step = self.be_active(&mut machine, term.fence(), membership, on_event).await;
+                    continue;
                 }
-                // After an outage, the standby finds out whether the lease was really lost.
-                StopReason::Failed(failure) if !exits_when_lost || failure.is_outage() => {
-                    let reason = error_chain(failure.as_ref());
-                    *standby = backoff(FAILURE_BACKOFF, Some(failure));
-                    reason
-                }
-                StopReason::Failed(failure) => {
-                    shutdown.root().fail(failure);
+                Step::Exit => return Ok(Exit::Shutdown),
+                Step::ExitWithFailure(failure) => {
+                    self.tasks.shutdown().root().fail(failure);
                     return Ok(Exit::Shutdown);
                 }
+                Step::Reload => return Ok(Exit::Reload(term.fence().clone())),
+                Step::Fail(error) => return Err(error),
+                other => unreachable!("the step {other:?} needs the active role"),
             };
-            on_event(LifecycleEvent::SteppedDown { reason });
+            step = machine.handle(event);
+        }
+    }
+
+    /// Runs the standby role. Returns `None` if shutdown is requested before the lease is acquired.
+    async fn wait_for_lease(
+        &self,
+        membership: &mut Membership,
+        state: &mut StandbyState,
+        on_event: &mut impl FnMut(LifecycleEvent),
+    ) -> Result<Option<Fence>, NodeError> {
+        self.prepared.app_loader.stop_scanning();
+        self.prepared.stop_when_drained.send_replace(false);
+        let measuring = Box::pin(self.measure_reach(membership.yields()));
+        let standby = Standby::new(self.prepared, self.reporter, membership, state);
+        tokio::select! {
+            acquired = standby.wait_for_lease(self.tasks.shutdown(), on_event) => acquired,
+            never = measuring => match never {},
         }
     }
 
@@ -342,15 +346,11 @@ impl Roles<'_> {
     }
 
     /// Replaces the lease term `held` by a new one, which fences the writer of the previous
-    /// applications. If that fails, releases the lease and returns `None`.
+    /// applications. Returns `None` if that fails.
     async fn next_term(&self, membership: &mut Membership, held: &Fence) -> Option<Fence> {
         let next = timeout(POLL_TIMEOUT, membership.next_term(held)).await;
         // The standby role reports a database failure that lasts.
-        let next = next.ok().and_then(Result::ok).flatten();
-        if next.is_none() {
-            self.release_lease(held, LossReason::Reloaded).await;
-        }
-        next
+        next.ok().and_then(Result::ok).flatten()
     }
 
     /// Checks that this instance and all other active ones run the packages that the database lists.
@@ -375,14 +375,16 @@ impl Roles<'_> {
         }
     }
 
-    /// Resets the database of a notary cluster's worker if it has lost commits, and releases the
-    /// lease, because a reset voids the lease term. Returns `None` if no reset is due.
-    async fn reset_worker(&self, fence: &Fence) -> Option<Result<(), NodeError>> {
+    /// Resets the database of a notary cluster's worker if it has lost commits.
+    async fn reset_worker(&self, fence: &Fence) -> Event {
         let prepared = self.prepared;
-        prepared.notary_cluster.as_ref()?;
+        if prepared.notary_cluster.is_none() {
+            return Event::NoResetDue;
+        }
         // Activation checks the database again, and handles every failure of this check.
-        let due = timeout(CHECK_TIMEOUT, prepared.due_worker_reset()).await;
-        let reason = due.ok()?.ok()??;
+        let Ok(Ok(Some(reason))) = timeout(CHECK_TIMEOUT, prepared.due_worker_reset()).await else {
+            return Event::NoResetDue;
+        };
         self.reporter.publish_role("starting");
         let settings = &prepared.configuration.mutual_exclusion;
         let resetting = prepared.reset_worker(fence, &reason);
@@ -391,23 +393,74 @@ impl Roles<'_> {
             failure = renew_until_lost(&prepared.store, fence, settings, || None) => Err(failure),
             result = self.reporter.report_if_hanging("starting", None, resetting) => result,
         };
-        self.release_lease(fence, LossReason::Maintenance).await;
-        Some(result)
+        match result {
+            Ok(()) => Event::ResetDone,
+            Err(failure) => Event::ResetFailed(failure),
+        }
     }
 
-    /// Starts the services under the fencing token `fence`, runs them until the instance must stop
-    /// serving, and releases the lease unless the reason is [`StopReason::Reload`].
+    /// Performs the steps of the active role under the fencing token `fence`, beginning with
+    /// [`Step::Start`]. Returns the first step after that role.
     async fn be_active(
         &self,
+        machine: &mut Machine,
         fence: &Fence,
         membership: &mut Membership,
         on_event: &mut impl FnMut(LifecycleEvent),
-    ) -> Result<StopReason, NodeError> {
+    ) -> Step {
+        let services = ServiceTasks::new();
+        let mut step =
+            Box::pin(self.run_services(machine, fence, &services, membership, on_event)).await;
+        loop {
+            let event = match step {
+                Step::ReportStartFailure(failure) => {
+                    let reason = error_chain(failure.as_ref());
+                    tracing::error!(reason, "this instance failed to become active");
+                    self.reporter.publish_failure("stopping", &failure);
+                    Event::Done
+                }
+                Step::AbortRemaining => {
+                    services.abort().await;
+                    Event::Done
+                }
+                Step::ResetGauges => {
+                    reset_active_gauges(&self.prepared.metrics);
+                    Event::Done
+                }
+                Step::ReleaseLease(reason) => self.release_lease(fence, reason).await,
+                Step::LeaveMembership => {
+                    let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
+                    Event::Done
+                }
+                Step::WaitForClients => {
+                    services.wait_for_clients().await;
+                    services.abort().await;
+                    Event::Done
+                }
+                Step::Diagnose(failure) => Event::Diagnosed(self.prepared.diagnose(failure).await),
+                other => return other,
+            };
+            step = machine.handle(event);
+        }
+    }
+
+    /// Performs the steps during which the lease is renewed: starting, serving and stopping.
+    /// Returns the first step after them.
+    ///
+    /// The renewal is dropped on return, and therefore before the lease is released. A renewal that
+    /// was left halfway would keep its database connection.
+    async fn run_services(
+        &self,
+        machine: &mut Machine,
+        fence: &Fence,
+        services: &ServiceTasks,
+        membership: &mut Membership,
+        on_event: &mut impl FnMut(LifecycleEvent),
+    ) -> Step {
         let prepared = self.prepared;
         let reporter = self.reporter;
         reporter.publish_role("starting");
         let start_time = Instant::now();
-        let services = ServiceTasks::new();
         let mut lease_lost = Box::pin(async {
             let settings = &prepared.configuration.mutual_exclusion;
             let last_commit = || services.last_commit_at();
@@ -426,66 +479,48 @@ impl Roles<'_> {
             prepared.verify_databases().await?;
             prepared.sync_marks().await?;
             self.agree_on_apps(fence, membership).await?;
-            ActiveNode::start(prepared, fence.clone(), self.tasks, &services).await
+            ActiveNode::start(prepared, fence.clone(), self.tasks, services).await
         };
+        let mut active = None;
         // Renew the lease during startup, which may take longer than the lease lasts.
-        let started = tokio::select! {
+        let mut event = tokio::select! {
             biased;
-            () = self.tasks.shutdown().requested() => Err(StopReason::Shutdown),
-            failure = &mut lease_lost => Err(StopReason::Failed(Arc::new(failure))),
-            started = reporter.report_if_hanging("starting", Some(&services), start) => Ok(started),
+            () = self.tasks.shutdown().requested() => Event::StopRequested(StopReason::Shutdown),
+            failure = &mut lease_lost => Event::StopRequested(StopReason::Failed(Arc::new(failure))),
+            started = reporter.report_if_hanging("starting", Some(services), start) => match started {
+                Ok(started) => {
+                    active = Some(started);
+                    Event::Started
+                }
+                Err(error) => Event::StartFailed(error),
+            },
         };
-        let has_started = matches!(started, Ok(Ok(_)));
-        let mut is_graceful = false;
-        let stop_reason = match started {
-            Ok(Ok(mut active)) => {
-                let on_serving = |addresses| {
-                    on_event(LifecycleEvent::Active {
-                        addresses,
-                        generation: fence.generation(),
-                        startup_time: start_time.elapsed(),
-                    });
-                };
-                let lost = lease_lost.as_mut();
-                let serving = self.serve(&mut active, fence, membership, lost, on_serving);
-                let stop_reason = Box::pin(serving).await;
-                is_graceful = self.stop(active, &stop_reason, lease_lost.as_mut()).await;
-                stop_reason
-            }
-            Ok(Err(error)) => activation_failure(error),
-            Err(stop_reason) => Ok(stop_reason),
-        };
-        // A renewal that was left halfway would keep its database connection.
-        drop(lease_lost);
-        if let Ok(StopReason::Failed(failure)) = &stop_reason
-            && !has_started
-        {
-            let reason = error_chain(failure.as_ref());
-            tracing::error!(reason, "this instance failed to become active");
-            reporter.publish_failure("stopping", failure);
-        }
-        let is_reload = matches!(stop_reason, Ok(StopReason::Reload));
-        if !is_graceful || is_reload {
-            // Abort any service that has not stopped yet.
-            services.abort().await;
-        }
-        reset_active_gauges(&prepared.metrics);
-        if is_reload {
-            return stop_reason;
-        }
-        // If the database or this process failed, the lease may still be held. Release it, so that
-        // the next instance need not wait for it to expire.
-        let is_released = self.release_lease(fence, loss_reason(&stop_reason)).await;
-        if is_released && !matches!(stop_reason, Ok(StopReason::Placement | StopReason::Isolated)) {
-            let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
-        }
-        if is_graceful {
-            services.wait_for_clients().await;
-            services.abort().await;
-        }
-        match stop_reason? {
-            StopReason::Failed(failure) => Ok(StopReason::Failed(prepared.diagnose(failure).await)),
-            stop_reason => Ok(stop_reason),
+        loop {
+            event = match machine.handle(event) {
+                Step::Serve => {
+                    let active = active.as_mut().expect("the services have started");
+                    let on_serving = |addresses| {
+                        on_event(LifecycleEvent::Active {
+                            addresses,
+                            generation: fence.generation(),
+                            startup_time: start_time.elapsed(),
+                        });
+                    };
+                    let lost = lease_lost.as_mut();
+                    let serving = self.serve(active, fence, membership, lost, on_serving);
+                    Event::StopRequested(Box::pin(serving).await)
+                }
+                Step::Stop { grace } => {
+                    let active = active.take().expect("the services have started");
+                    self.stop(active, grace, lease_lost.as_mut()).await
+                }
+                Step::Abort => {
+                    let active = active.take().expect("the services have started");
+                    let failure = machine.failure().expect("only a failure causes an abort");
+                    self.abort(active, failure).await
+                }
+                other => return other,
+            };
         }
     }
 
@@ -497,7 +532,7 @@ impl Roles<'_> {
         membership: &mut Membership,
         mut lease_lost: Pin<&mut impl Future<Output = NodeError>>,
         mut on_serving: impl FnMut(ListenAddresses),
-    ) -> Result<StopReason, NodeError> {
+    ) -> StopReason {
         let prepared = self.prepared;
         let reporter = self.reporter;
         let status = &active.status;
@@ -537,12 +572,12 @@ impl Roles<'_> {
                 None => {}
             }
             tokio::select! {
-                () = self.tasks.shutdown().requested() => return Ok(StopReason::Shutdown),
-                () = reporter.control.wait_for_handover_request() => return Ok(StopReason::HandOver),
-                () = status.apps_changed.notified() => return Ok(StopReason::Reload),
-                failure = status.wait_for_failure(prepared) => return Ok(StopReason::Failed(failure)),
-                failure = &mut lease_lost => return Ok(StopReason::Failed(Arc::new(failure))),
-                placed = &mut placing => return placed.or_else(activation_failure),
+                () = self.tasks.shutdown().requested() => return StopReason::Shutdown,
+                () = reporter.control.wait_for_handover_request() => return StopReason::HandOver,
+                () = status.apps_changed.notified() => return StopReason::Reload,
+                failure = status.wait_for_failure(prepared) => return StopReason::Failed(failure),
+                failure = &mut lease_lost => return StopReason::Failed(Arc::new(failure)),
+                reason = &mut placing => return reason,
                 Ok(()) = addresses.changed() => {}
                 Ok(()) = partitions.changed() => {}
                 Ok(()) = draining.changed() => {}
@@ -552,79 +587,63 @@ impl Roles<'_> {
         }
     }
 
-    /// Stops the services, gracefully unless the instance has failed. Returns whether the graceful
-    /// stop was completed.
+    /// Stops the services gracefully, unless the lease is lost first.
     async fn stop(
         &self,
         active: ActiveNode<'_>,
-        stop_reason: &Result<StopReason, NodeError>,
+        grace: Option<Duration>,
         lease_lost: Pin<&mut impl Future<Output = NodeError>>,
-    ) -> bool {
-        let failure = match stop_reason {
-            Ok(StopReason::Failed(failure)) => Some(failure.as_ref()),
-            Ok(_) => None,
-            Err(error) => Some(error),
-        };
-        if let Some(failure) = failure {
-            let reason = error_chain(failure);
-            tracing::error!(reason, "this instance stops serving");
-            self.reporter.publish_failure("stopping", failure);
-        } else {
-            self.reporter.publish_role("stopping");
+    ) -> Event {
+        self.reporter.publish_role("stopping");
+        self.report_inactive();
+        // Keep renewing the lease during the graceful stop. Without the lease, no work can be
+        // completed.
+        tokio::select! {
+            reports = active.stop(grace) => {
+                log_unfinished(&reports);
+                Event::Stopped { is_graceful: true }
+            }
+            failure = lease_lost => {
+                let reason = error_chain(&failure);
+                tracing::error!(reason,
+                    "this instance lost the lease before it could finish the work in progress");
+                Event::Stopped { is_graceful: false }
+            }
         }
-        self.reporter.detach();
-        RoleMetrics::new(&self.prepared.metrics).set_inactive();
-        let settings = &self.prepared.configuration.mutual_exclusion;
-        let grace = STOP_TIMEOUT.min(settings.wait_interval / WAIT_INTERVAL_PER_GRACE);
-        let grace = match stop_reason {
-            Ok(StopReason::Reload) => Some(RELOAD_GRACE),
-            _ => (settings.mode != Mode::HotCold).then_some(grace),
-        };
-        let (reports, is_graceful) = match failure {
-            Some(_) => (active.abort().await, false),
-            // Keep renewing the lease during the graceful stop. Without the lease, no work can be
-            // completed.
-            None => tokio::select! {
-                reports = active.stop(grace) => (reports, true),
-                failure = lease_lost => {
-                    let reason = error_chain(&failure);
-                    tracing::error!(reason,
-                        "this instance lost the lease before it could finish the work in progress");
-                    (Vec::new(), false)
-                }
-            },
-        };
-        for report in reports.into_iter().filter(|report| !report.is_clean()) {
-            tracing::warn!(%report,
-                "some tasks had not finished when the instance stopped serving");
-        }
-        is_graceful
     }
 
-    /// Returns whether the lease was released.
-    async fn release_lease(&self, fence: &Fence, reason: LossReason) -> bool {
+    /// Reports `failure` and stops the services immediately.
+    async fn abort(&self, active: ActiveNode<'_>, failure: &NodeError) -> Event {
+        let reason = error_chain(failure);
+        tracing::error!(reason, "this instance stops serving");
+        self.reporter.publish_failure("stopping", failure);
+        self.report_inactive();
+        let reports = active.abort().await;
+        log_unfinished(&reports);
+        Event::Stopped { is_graceful: false }
+    }
+
+    fn report_inactive(&self) {
+        self.reporter.detach();
+        RoleMetrics::new(&self.prepared.metrics).set_inactive();
+    }
+
+    async fn release_lease(&self, fence: &Fence, reason: LossReason) -> Event {
         let release = lease::step_down(&self.prepared.store, fence, reason);
         let released = timeout(CLEANUP_TIMEOUT, release).await;
         let reason = match released {
-            Ok(Ok(())) => return true,
+            Ok(Ok(())) => return Event::LeaseReleased,
             Ok(Err(error)) => error_chain(&error),
             Err(_) => "the database does not respond".to_owned(),
         };
         tracing::warn!(reason, "cannot release the lease; it will expire by itself");
-        false
+        Event::LeaseNotReleased
     }
 }
 
-/// Returns the reason for the failover history.
-fn loss_reason(stop_reason: &Result<StopReason, NodeError>) -> LossReason {
-    match stop_reason {
-        Ok(StopReason::Shutdown) => LossReason::Shutdown,
-        Ok(StopReason::HandOver) => LossReason::Handover,
-        Ok(StopReason::Reload) => LossReason::Reloaded,
-        Ok(StopReason::Placement) => LossReason::Preferred,
-        Ok(StopReason::Isolated) => LossReason::Isolated,
-        Ok(StopReason::Failed(failure)) => LossReason::Failed(Some(failure.reason().code)),
-        Err(failure) => LossReason::Failed(Some(failure.reason().code)),
+fn log_unfinished(reports: &[StopReport]) {
+    for report in reports.iter().filter(|report| !report.is_clean()) {
+        tracing::warn!(%report, "some tasks had not finished when the instance stopped serving");
     }
 }
 
@@ -634,30 +653,21 @@ async fn follow_placement(
     fence: &Fence,
     membership: &mut Membership,
     ownership: &mut Ownership<'_>,
-) -> Result<StopReason, NodeError> {
+) -> StopReason {
     loop {
-        match timeout(POLL_TIMEOUT, membership.next_step(fence)).await {
-            Ok(Ok(Step::Stay)) => {}
-            Ok(Ok(Step::Claim(set))) => ownership.claim(set).await?,
-            Ok(Ok(Step::Release(set))) => ownership.release(set).await?,
-            Ok(Ok(Step::StandBy)) if membership.yields() => return Ok(StopReason::Isolated),
-            Ok(Ok(Step::StandBy)) => return Ok(StopReason::Placement),
-            Ok(Err(error)) if !error.can_clear() => return Err(error),
+        let result = match timeout(POLL_TIMEOUT, membership.next_step(fence)).await {
+            Ok(Ok(placement::Step::Stay)) => Ok(()),
+            Ok(Ok(placement::Step::Claim(set))) => ownership.claim(set).await,
+            Ok(Ok(placement::Step::Release(set))) => ownership.release(set).await,
+            Ok(Ok(placement::Step::StandBy)) if membership.yields() => return StopReason::Isolated,
+            Ok(Ok(placement::Step::StandBy)) => return StopReason::Placement,
+            Ok(Err(error)) if !error.can_clear() => Err(error),
             // The lease renewal decides when an outage has lasted too long.
-            Ok(Err(_)) | Err(_) => {}
+            Ok(Err(_)) | Err(_) => Ok(()),
+        };
+        if let Err(error) = result {
+            return StopReason::of_activation_failure(error);
         }
         sleep(poll_interval(settings)).await;
-    }
-}
-
-/// Decides whether a failure to start services or to move partitions ends the process.
-fn activation_failure(error: NodeError) -> Result<StopReason, NodeError> {
-    if let NodeError::AppsChanged = error {
-        return Ok(StopReason::Reload);
-    }
-    let is_fenced = matches!(error, NodeError::Store(quorate_storage::Error::Fenced { .. }));
-    match is_fenced || error.can_clear() {
-        true => Ok(StopReason::Failed(Arc::new(error))),
-        false => Err(error),
     }
 }
