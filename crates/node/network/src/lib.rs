@@ -11,7 +11,7 @@
 //! * [`router`] moves messages between the durable queues and peers. [`witness`] detects a rollback of
 //!   the database from what peers have received.
 //! * [`peer_queries`] exchanges requests that bypass the queues. A query implements
-//!   [`PeerQuery`](peer_queries::PeerQuery), and `quorate-node` registers it in `lifecycle/startup`.
+//!   [`PeerQuery`](peer_queries::PeerQuery), and `quorate-node` registers it in `lifecycle/active/startup`.
 //!   [`ledger_queries`] returns lost transactions to a member, and [`notary_evidence`] to a notary.
 //!   [`unrecorded_signatures`] adds what flows have received but not recorded.
 //!   With [`deposit_queries`], a notary's worker keeps encrypted copies for the members.

@@ -7,6 +7,15 @@
 //! The services start without partitions. [`Ownership`] then resumes the flows and messages of
 //! each partition, and admits clients last.
 
+mod backfill;
+mod key_survey;
+pub(super) mod ownership;
+pub(super) mod rpc_servers;
+mod settings;
+pub(super) mod startup;
+mod takeover;
+mod vault_role;
+
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -22,14 +31,14 @@ use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::apps::AppWatcher;
-use super::key_health::KeyHealth;
-use super::ownership::Ownership;
-use super::ping::Pinger;
+use self::ownership::Ownership;
+use self::settings::SharedSettings;
+use self::startup::{STOP_TIMEOUT, StartedFlows, StartedMessaging, Startup};
+use super::checks::key_health::KeyHealth;
+use super::checks::ping::Pinger;
+use super::checks::self_check::SelfChecks;
+use super::databases::apps::AppWatcher;
 use super::prepared::PreparedNode;
-use super::self_check::SelfChecks;
-use super::settings::SharedSettings;
-use super::startup::{STOP_TIMEOUT, StartedFlows, StartedMessaging, Startup};
 use crate::api::operations::ActiveOperations;
 use crate::api::restored_ids::RestoredIds;
 use crate::api::rpc_audit::RpcAudit;
@@ -94,41 +103,41 @@ impl ServiceTasks {
 }
 
 /// The running services of an active node.
-pub(super) struct ActiveNode<'a> {
+pub(crate) struct ActiveNode<'a> {
     messaging: StartedMessaging,
     router: Arc<MessageRouter>,
-    pub(super) ownership: Ownership<'a>,
-    pub(super) status: ServiceStatus,
+    pub(crate) ownership: Ownership<'a>,
+    pub(crate) status: ServiceStatus,
 }
 
 /// The handles through which the state of the running services is observed.
-pub(super) struct ServiceStatus {
+pub(crate) struct ServiceStatus {
     services: ServiceTasks,
-    pub(super) flows: DriverHandle,
-    pub(super) node_flows: Arc<NodeFlows>,
-    pub(super) pinger: Pinger,
+    pub(crate) flows: DriverHandle,
+    pub(crate) node_flows: Arc<NodeFlows>,
+    pub(crate) pinger: Pinger,
     /// Shows whether the database accepts writes.
-    pub(super) writes: WriteHealth,
-    pub(super) keys: KeyHealth,
-    pub(super) self_checks: SelfChecks,
+    pub(crate) writes: WriteHealth,
+    pub(crate) keys: KeyHealth,
+    pub(crate) self_checks: SelfChecks,
     /// Set if the node is a worker of a notary cluster.
-    pub(super) notary_worker: Option<watch::Receiver<WorkerStatus>>,
+    pub(crate) notary_worker: Option<watch::Receiver<WorkerStatus>>,
     /// `true` while the node is in draining mode and starts no new flows.
-    pub(super) draining: watch::Receiver<bool>,
+    pub(crate) draining: watch::Receiver<bool>,
     /// Notified when the instance must switch to other applications.
-    pub(super) apps_changed: Arc<Notify>,
+    pub(crate) apps_changed: Arc<Notify>,
 }
 
 impl ServiceStatus {
     /// Returns the current outage of the node's database or of the notary workers' shared one.
-    pub(super) fn outage(&self, prepared: &PreparedNode) -> Option<NodeError> {
+    pub(crate) fn outage(&self, prepared: &PreparedNode) -> Option<NodeError> {
         let shared = prepared.notary_database.as_ref();
         let outage = self.writes.outage().or_else(|| shared?.outage());
         outage.map(NodeError::Outage)
     }
 
     /// Waits until an essential service fails and returns the failure.
-    pub(super) async fn wait_for_failure(&self, prepared: &PreparedNode) -> Arc<NodeError> {
+    pub(crate) async fn wait_for_failure(&self, prepared: &PreparedNode) -> Arc<NodeError> {
         let core = self.services.core.shutdown();
         let api = self.services.api.shutdown();
         let stopped = tokio::select! {

@@ -15,11 +15,11 @@ use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer, migrate};
 
+use super::commands::new_key::NewKeyRecord;
+use super::commands::restore;
 use super::instance::LogConnector;
-use super::new_key::NewKeyRecord;
 use super::notary::retry_while_locked;
 use super::prepared::{NotaryCluster, PreparedNode};
-use super::restore;
 use crate::error::NodeError;
 
 /// The file in the base directory that shows that the worker's vault has held states. A wiped
@@ -31,7 +31,7 @@ const VAULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl NotaryCluster {
     /// Starts to follow the channel in `tasks`, and to apply it through `writer`.
-    pub(super) fn start_worker(
+    pub(crate) fn start_worker(
         &self,
         node: &PreparedNode,
         writer: &Writer,
@@ -57,7 +57,7 @@ impl NotaryCluster {
 
 impl PreparedNode {
     /// Loads the record keys and creates the channel's client, if `notary.ordering` is set.
-    pub(super) async fn join_notary_cluster(
+    pub(crate) async fn join_notary_cluster(
         &mut self,
         connector: Option<LogConnector>,
         tasks: &Tasks,
@@ -96,7 +96,7 @@ impl PreparedNode {
 
     /// Returns why the database is quarantined, if this node is a worker of a notary cluster and
     /// may lift the quarantine by itself. Creates the tables again if they are gone.
-    pub(super) async fn due_worker_reset(&self) -> Result<Option<String>, NodeError> {
+    pub(crate) async fn due_worker_reset(&self) -> Result<Option<String>, NodeError> {
         if self.notary_cluster.is_none() {
             return Ok(None);
         }
@@ -126,7 +126,7 @@ impl PreparedNode {
 
     /// Starts a new incarnation and new queue epochs, ends all flows and lifts the quarantine. This
     /// voids the lease term of `fence`. If it is interrupted, the quarantine stays.
-    pub(super) async fn reset_worker(&self, fence: &Fence, reason: &str) -> Result<(), NodeError> {
+    pub(crate) async fn reset_worker(&self, fence: &Fence, reason: &str) -> Result<(), NodeError> {
         tracing::warn!(
             reason,
             "the database of this notary worker has lost commits; resetting its sessions and \
@@ -149,7 +149,7 @@ impl PreparedNode {
 
     /// Returns whether this process has reset its database. It does so only once, because two
     /// copies of a worker would otherwise reset each other for ever.
-    pub(super) fn has_reset_worker(&self) -> bool {
+    pub(crate) fn has_reset_worker(&self) -> bool {
         self.notary_cluster.as_ref().is_some_and(|it| it.has_reset.load(Ordering::Relaxed))
     }
 

@@ -28,10 +28,10 @@ use quorate_runtime::{Clock, Metrics};
 use quorate_storage::{Outage, WriteHealth};
 use tokio::sync::{Notify, watch};
 
-use super::instances::{Instances, InstancesError};
+use super::checks::ping::Pinger;
+use super::checks::self_check::SelfChecks;
+use super::membership::instances::{Instances, InstancesError};
 use super::notary::worker_status;
-use super::ping::Pinger;
-use super::self_check::SelfChecks;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
 
@@ -192,12 +192,12 @@ impl NodeControl {
     }
 
     /// Returns the client for queries to peers, if this instance is active.
-    pub(super) fn peer_client(&self) -> Option<PeerClient> {
+    pub(crate) fn peer_client(&self) -> Option<PeerClient> {
         Some(lock(&self.inner.pinger).as_ref()?.peers.clone())
     }
 
     /// Returns why this worker of a notary cluster declines some or all requests, if it does.
-    pub(super) fn notary_problem(&self) -> Option<String> {
+    pub(crate) fn notary_problem(&self) -> Option<String> {
         let status = self.notary_worker().ok()?;
         status.reason.or(status.clock_problem)
     }
@@ -206,17 +206,17 @@ impl NodeControl {
         *lock(&self.inner.notary_worker) = Some(status);
     }
 
-    pub(super) fn set_self_checks(&self, checks: SelfChecks) {
+    pub(crate) fn set_self_checks(&self, checks: SelfChecks) {
         *lock(&self.inner.self_checks) = Some(checks);
     }
 
     /// Returns the failures that an active instance has found by polling.
-    pub(super) fn polled_failures(&self) -> Vec<String> {
+    pub(crate) fn polled_failures(&self) -> Vec<String> {
         let checks = lock(&self.inner.self_checks);
         checks.iter().flat_map(|it| it.failures().into_values()).collect()
     }
 
-    pub(super) fn set_warning_source(&self, source: WarningSource) {
+    pub(crate) fn set_warning_source(&self, source: WarningSource) {
         let _ = self.inner.warnings.set(source);
     }
 
@@ -224,15 +224,15 @@ impl NodeControl {
         let _ = self.inner.monitoring.set((health.clone(), metrics.clone()));
     }
 
-    pub(super) fn set_instances(&self, instances: Instances) {
+    pub(crate) fn set_instances(&self, instances: Instances) {
         let _ = self.inner.instances.set(instances);
     }
 
-    pub(super) fn set_apps(&self, loader: &Arc<AppLoader>) {
+    pub(crate) fn set_apps(&self, loader: &Arc<AppLoader>) {
         let _ = self.inner.apps.set(Arc::clone(loader));
     }
 
-    pub(super) fn apps(&self) -> Result<InstalledApps, RequestError> {
+    pub(crate) fn apps(&self) -> Result<InstalledApps, RequestError> {
         let listed = self.inner.apps.get().map(|loader| loader.list());
         listed.ok_or_else(|| RequestError::InTransition(self.role()))
     }
@@ -323,7 +323,7 @@ impl NodeControl {
         }
     }
 
-    pub(super) fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {
+    pub(crate) fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {
         let worker = lock(&self.inner.notary_worker).clone();
         if let Some(worker) = worker {
             let mut status = worker_status(&worker.borrow());
@@ -344,7 +344,7 @@ impl NodeControl {
 
     /// Like [`Self::with_instances`], but first waits for this instance to start. Before its first
     /// role, it may have no lease row to change.
-    pub(super) async fn change_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
+    pub(crate) async fn change_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
         &'a self,
         request: impl FnOnce(&'a Instances) -> F,
     ) -> Result<T, RequestError> {
@@ -358,7 +358,7 @@ impl NodeControl {
         }
     }
 
-    pub(super) async fn with_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
+    pub(crate) async fn with_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
         &'a self,
         request: impl FnOnce(&'a Instances) -> F,
     ) -> Result<T, RequestError> {
@@ -378,7 +378,7 @@ impl NodeControl {
         }
     }
 
-    pub(super) async fn ping(
+    pub(crate) async fn ping(
         &self,
         name: Option<&str>,
         notaries: bool,
@@ -403,11 +403,11 @@ impl NodeControl {
         Ok(MonitoringSnapshot { health: health.collect(), metrics: metrics.render() })
     }
 
-    pub(super) fn role(&self) -> String {
+    pub(crate) fn role(&self) -> String {
         self.inner.report.borrow().status.clone()
     }
 
-    pub(super) fn promote(&self, force: bool) -> Result<String, RequestError> {
+    pub(crate) fn promote(&self, force: bool) -> Result<String, RequestError> {
         self.check_one_is_active()?;
         if self.role() != "standby" {
             return Err(RequestError::NotStandby(self.role()));
@@ -427,7 +427,7 @@ impl NodeControl {
 
     /// Starts a handover without waiting for it. This instance must have the given name and lease
     /// generation.
-    pub(super) fn request_handover(&self, name: &str, generation: u64) -> Result<(), RequestError> {
+    pub(crate) fn request_handover(&self, name: &str, generation: u64) -> Result<(), RequestError> {
         self.check_one_is_active()?;
         // The borrow blocks role changes, so the request cannot reach a later term.
         let report = self.inner.report.borrow();

@@ -28,12 +28,12 @@ use quorate_storage::Store;
 use quorate_storage::lease::Holder;
 
 use super::control::{NodeControl, RESTORE_MARKER};
-use super::database::follow_promotions;
+use super::databases::database::follow_promotions;
 use super::notary::SharedNotaryDatabase;
+use super::placement::reach::ReachMonitor;
 use super::prepared::{
     LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
 };
-use super::reach::ReachMonitor;
 use super::warnings::Warnings;
 use crate::api::queries::InstanceInfo;
 use crate::cordapps::AppLoader;
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// Like [`Node::prepare`], but fails instead of waiting unless `waits_for_map` is set.
-    pub(super) async fn open(options: NodeOptions, waits_for_map: bool) -> Result<Self, NodeError> {
+    pub(crate) async fn open(options: NodeOptions, waits_for_map: bool) -> Result<Self, NodeError> {
         let configuration = options.configuration;
         let clock = options.clock;
         let tasks = options.tasks;
@@ -170,7 +170,8 @@ impl Node {
             Err(NodeError::Store(error)) if error.is_missing_table() => {}
             checked => drop(checked?),
         }
-        let (store, applications) = super::apps::open(&configuration, &app_loader, &store).await?;
+        let (store, applications) =
+            super::databases::apps::open(&configuration, &app_loader, &store).await?;
         let exclusion = configuration.mutual_exclusion.clone();
         let holder = Holder::this_process(
             exclusion.machine_name.clone(),
@@ -181,7 +182,7 @@ impl Node {
             false => SharedNotaryDatabase::open(&configuration, &keys, holder.clone()).await?,
         };
         // Apply the stored CRLs before the first map is verified, because its signer may be revoked.
-        let crls = super::crls::load(&store).await?;
+        let crls = super::checks::crls::load(&store).await?;
         for crl in &crls {
             // The network map receives the same CRLs below, and logs any error.
             let _ = keys.trust().add_crl(crl, UnixTime(clock.now_seconds()));

@@ -3,6 +3,11 @@
 //! The module translates between lease rows and the inputs of [`placement`], refuses to run beside
 //! an incompatible instance, and revokes lapsed leases in hot-hot.
 
+pub(super) mod compatibility;
+pub(super) mod copies;
+pub(super) mod instances;
+pub(super) mod renewal;
+
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,11 +22,11 @@ use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Mem
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
 
-use super::compatibility::{Compatibility, hash_grants};
-use super::copies::{self, Standing};
+use self::compatibility::{Compatibility, hash_grants};
+use self::copies::Standing;
+use super::placement::reach::ReachMonitor;
 use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, Yielding};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
-use super::reach::ReachMonitor;
 use super::warnings::{Warning, Warnings};
 use crate::error::NodeError;
 use crate::metrics::RoleMetrics;
@@ -29,15 +34,15 @@ use crate::metrics::RoleMetrics;
 /// What an instance publishes with its lease, as JSON. Other releases read it, so a new field needs
 /// a default.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Profile {
-    pub(super) compatibility: Compatibility,
+pub(crate) struct Profile {
+    pub(crate) compatibility: Compatibility,
     /// Whether the instance can own partitions. In hot-hot, this is false until its services run.
-    pub(super) ready: bool,
+    pub(crate) ready: bool,
     /// The URLs of the instance's console on its web port and on its operations port.
-    pub(super) web_url: Option<String>,
-    pub(super) operations_url: Option<String>,
+    pub(crate) web_url: Option<String>,
+    pub(crate) operations_url: Option<String>,
     /// The revision of the list of packages.
-    pub(super) apps_revision: usize,
+    pub(crate) apps_revision: usize,
     /// The nodes that the instance can connect to. `None` if it would not take over by itself.
     #[serde(default)]
     reach: Option<Reach>,
@@ -49,12 +54,12 @@ pub(super) struct Profile {
     has_inbound_worked: bool,
     /// The hash of the configured signers and grants of packages.
     #[serde(default)]
-    pub(super) grants: Option<SecureHash>,
+    pub(crate) grants: Option<SecureHash>,
 }
 
 impl Profile {
     /// Returns `None` for the lease of a recovery command, which has no profile.
-    pub(super) fn of(lease: &Lease) -> Option<Self> {
+    pub(crate) fn of(lease: &Lease) -> Option<Self> {
         serde_json::from_str(&lease.profile).ok()
     }
 
@@ -75,7 +80,7 @@ fn console_url(prepared: &PreparedNode, address: Option<&NetworkHostAndPort>) ->
     Some(format!("{scheme}://{address}/console/"))
 }
 
-pub(super) fn state_of(Member { lease, expires_in }: &Member) -> State {
+pub(crate) fn state_of(Member { lease, expires_in }: &Member) -> State {
     match Profile::of(lease) {
         _ if expires_in.is_zero() => State::Gone,
         _ if lease.released => State::Standby,
@@ -94,11 +99,11 @@ const REVOCATION_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// Since when, and why, a lapsed lease has not been revoked. Clones share the state.
 #[derive(Clone, Default)]
-pub(super) struct PendingRevocation(Arc<Mutex<Option<(Instant, String)>>>);
+pub(crate) struct PendingRevocation(Arc<Mutex<Option<(Instant, String)>>>);
 
 impl PendingRevocation {
     /// Describes the revocation if it is overdue.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         let (since, problem) = lock(&self.0).clone()?;
         (since.elapsed() >= REVOCATION_REPORT_DELAY).then_some(problem)
     }
@@ -125,7 +130,7 @@ impl PendingRevocation {
 }
 
 /// This instance as a member of its node. It lasts through all role changes.
-pub(super) struct Membership {
+pub(crate) struct Membership {
     store: Store,
     candidate: Candidate,
     holder: Holder,
@@ -148,7 +153,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    pub(super) fn new(prepared: &PreparedNode, holder: Holder) -> Self {
+    pub(crate) fn new(prepared: &PreparedNode, holder: Holder) -> Self {
         let store = &prepared.store;
         let settings = &prepared.configuration.mutual_exclusion;
         let profile = Profile {
@@ -189,7 +194,7 @@ impl Membership {
     }
 
     /// Adopts the applications to which `prepared` has switched.
-    pub(super) fn switch_apps(&mut self, prepared: &PreparedNode) {
+    pub(crate) fn switch_apps(&mut self, prepared: &PreparedNode) {
         self.store = prepared.store.clone();
         self.profile.compatibility = Compatibility::of(prepared);
         self.profile.apps_revision = prepared.applications.catalog.revision();
@@ -198,13 +203,13 @@ impl Membership {
     }
 
     /// Replaces the term of `fence` by a new one. Returns `None` if the lease has been lost.
-    pub(super) async fn next_term(&mut self, fence: &Fence) -> Result<Option<Fence>, StoreError> {
+    pub(crate) async fn next_term(&mut self, fence: &Fence) -> Result<Option<Fence>, StoreError> {
         self.candidate.next_term(fence).await
     }
 
     /// Returns whether another instance has an active lease and an older list of packages. Revokes
     /// lapsed leases, so that a lost instance does not count for ever.
-    pub(super) async fn has_member_with_older_apps(&mut self) -> Result<bool, StoreError> {
+    pub(crate) async fn has_member_with_older_apps(&mut self) -> Result<bool, StoreError> {
         let members = self.observe().await?;
         let ours = self.profile.apps_revision;
         let active = members.iter().filter(|member| !member.lease.released);
@@ -217,15 +222,15 @@ impl Membership {
         Ok(has_older)
     }
 
-    pub(super) fn pending_revocation(&self) -> PendingRevocation {
+    pub(crate) fn pending_revocation(&self) -> PendingRevocation {
         self.pending_revocation.clone()
     }
 
-    pub(super) fn holder(&self) -> &Holder {
+    pub(crate) fn holder(&self) -> &Holder {
         &self.holder
     }
 
-    pub(super) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
+    pub(crate) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
         let members = self.candidate.observe().await?;
         let is_active = |it: &Member| !it.lease.released && it.lease.is_valid_for_holder();
         if self.settings.enabled && members.iter().any(is_active) {
@@ -251,12 +256,12 @@ impl Membership {
     }
 
     /// Returns whether this instance leaves the work to one that reaches more of the network.
-    pub(super) fn yields(&self) -> bool {
+    pub(crate) fn yields(&self) -> bool {
         self.profile.yields
     }
 
     /// Returns whether a standby should send its heartbeat early.
-    pub(super) fn is_profile_changed(&self) -> bool {
+    pub(crate) fn is_profile_changed(&self) -> bool {
         self.is_profile_changed
     }
 
@@ -300,7 +305,7 @@ impl Membership {
     }
 
     /// Checks that this instance can use the database schema and may run beside the live `members`.
-    pub(super) async fn check_compatible(&self, members: &[Member]) -> Result<(), NodeError> {
+    pub(crate) async fn check_compatible(&self, members: &[Member]) -> Result<(), NodeError> {
         for Member { lease, expires_in } in members {
             // An instance in another mode may renew less often than this one's lease lasts.
             let is_live = !expires_in.is_zero() || lease.is_valid_for_holder();
@@ -316,7 +321,7 @@ impl Membership {
     }
 
     /// Checks that no process outside this node's instances serves the node's addresses.
-    pub(super) async fn check_genuine(&mut self, prepared: &PreparedNode) -> Result<(), NodeError> {
+    pub(crate) async fn check_genuine(&mut self, prepared: &PreparedNode) -> Result<(), NodeError> {
         if self.standing == Standing::Unchecked {
             self.standing = copies::probe(prepared).await;
             if self.standing != Standing::Genuine {
@@ -332,14 +337,14 @@ impl Membership {
 
     /// Repeats [`Self::check_compatible`] after the acquisition of `fence`, because incompatible
     /// instances that start together both pass it beforehand. The one that acquired first stays.
-    pub(super) async fn check_admitted(&mut self, fence: &Fence) -> Result<(), NodeError> {
+    pub(crate) async fn check_admitted(&mut self, fence: &Fence) -> Result<(), NodeError> {
         let mut members = self.observe().await?;
         members.retain(|member| member.lease.generation < fence.generation());
         self.check_compatible(&members).await
     }
 
     /// Sends a standby's heartbeat.
-    pub(super) async fn stand_by(&mut self) -> Result<(), StoreError> {
+    pub(crate) async fn stand_by(&mut self) -> Result<(), StoreError> {
         self.has_joined = true;
         self.candidate.stand_by().await?;
         self.reach.set_joined();
@@ -348,7 +353,7 @@ impl Membership {
     }
 
     /// Acquires the lease if it is free. With `force`, fences its holder.
-    pub(super) async fn try_acquire(&mut self, force: bool) -> Result<AcquireOutcome, StoreError> {
+    pub(crate) async fn try_acquire(&mut self, force: bool) -> Result<AcquireOutcome, StoreError> {
         self.has_joined = true;
         if !force {
             return self.candidate.try_acquire().await;
@@ -361,7 +366,7 @@ impl Membership {
 
     /// Stops being a standby, so that no instance waits for this one or hands over to it. The
     /// fail-back delay starts again with the next heartbeat.
-    pub(super) async fn leave(&mut self) -> Result<(), StoreError> {
+    pub(crate) async fn leave(&mut self) -> Result<(), StoreError> {
         match std::mem::take(&mut self.has_joined) {
             true => self.candidate.leave().await,
             false => Ok(()),
@@ -369,7 +374,7 @@ impl Membership {
     }
 
     /// Returns a live instance that has priority over this standby, if there is one.
-    pub(super) fn better_instance<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
+    pub(crate) fn better_instance<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
         let instances = self.instances(members);
         let this = self.own_instance(members, &instances);
         placement::better_instance(self.settings.mode, &instances, &this).map(|it| &members[it])
@@ -377,7 +382,7 @@ impl Membership {
 
     /// Returns what this instance does next. It must be active under `fence`, with its services
     /// running. Cancellation-safe.
-    pub(super) async fn next_step(&mut self, fence: &Fence) -> Result<Step, NodeError> {
+    pub(crate) async fn next_step(&mut self, fence: &Fence) -> Result<Step, NodeError> {
         // Hot-cold needs no database poll unless this instance may have to hand over.
         if self.settings.mode == Mode::HotCold
             && self.own_reach() == self.profile.reach

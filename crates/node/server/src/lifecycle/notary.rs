@@ -34,7 +34,7 @@ use crate::error::NodeError;
 pub const NOTARY_SETTING: &str = "notary";
 
 /// The high-water mark of the notary workers' shared database, in the base directory.
-pub(super) const NOTARY_MARK: &str = "notary-high-water-mark";
+pub(crate) const NOTARY_MARK: &str = "notary-high-water-mark";
 
 /// How long a worker waits while another worker migrates the shared database.
 const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -171,7 +171,7 @@ async fn prepare_schema(
 
 /// Migrates a database that other instances or workers share. Those that start at the same time
 /// wait for each other's migration lock.
-pub(super) async fn retry_while_locked<
+pub(crate) async fn retry_while_locked<
     F: Future<Output = Result<Vec<Migration>, quorate_storage::Error>>,
 >(
     migrate: impl Fn() -> F,
@@ -225,7 +225,7 @@ pub(crate) fn enforce_sole_provider(
     Ok(())
 }
 
-pub(super) fn worker_status(status: &WorkerStatus) -> NotaryWorkerStatus {
+pub(crate) fn worker_status(status: &WorkerStatus) -> NotaryWorkerStatus {
     let failure = status.not_serving.clone().map(NodeError::NotaryNotServing);
     NotaryWorkerStatus {
         serving: failure.is_none(),

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use self::activity::Activity;
 use self::assessment::{Assessor, add_problem};
 use self::probes::Prober;
-pub(super) use self::probes::ReportServer;
+pub(crate) use self::probes::ReportServer;
 use self::stored::{Stored, StoredReader};
 use super::control::NodeControl;
 use super::prepared::PreparedNode;
@@ -43,7 +43,7 @@ const MAX_CONFLICTS: usize = 50;
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The sources of a node's overview.
-pub(super) struct Overview {
+pub(crate) struct Overview {
     control: NodeControl,
     info: Arc<InstanceInfo>,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
@@ -61,7 +61,7 @@ pub(super) struct Overview {
 impl Overview {
     /// Spawns the background sources in `tasks`, and exports the certificates' expiry times. The
     /// health checks of `control` include the overview's warnings from then on.
-    pub(super) fn start(
+    pub(crate) fn start(
         prepared: &PreparedNode,
         control: &NodeControl,
         warnings: Warnings,
@@ -79,7 +79,7 @@ impl Overview {
         for (purpose, expires) in assessor.expiry_times() {
             prepared.metrics.set_certificate_expiry(purpose, expires.0);
         }
-        super::retired_notaries::monitor(prepared, &warnings, tasks);
+        super::checks::retired_notaries::monitor(prepared, &warnings, tasks);
         let overview = Arc::new(Self {
             control: control.clone(),
             info: Arc::clone(&prepared.instance_info),
@@ -111,7 +111,7 @@ impl Overview {
     }
 
     /// Returns the overview. A source that fails is reported in it. Cancellation-safe.
-    pub(super) async fn node(&self) -> api::NodeOverview {
+    pub(crate) async fn node(&self) -> api::NodeOverview {
         let stored = self.stored.read().await;
         let mut peers = self.peers(&stored);
         let peer_count = peers.len() as u64;
@@ -183,7 +183,7 @@ impl Overview {
     }
 
     /// Returns the state of all notary workers. Cancellation-safe.
-    pub(super) async fn notaries(&self) -> api::NotaryStatus {
+    pub(crate) async fn notaries(&self) -> api::NotaryStatus {
         self.prober.refresh().await;
         self.probed_notaries()
     }

@@ -1,8 +1,11 @@
-//! Decides which instance is active and which partitions it owns. It performs no I/O.
+//! Decides which instance is active and which partitions it owns. It performs no I/O, except
+//! in [`reach`], which measures one of its inputs.
 //!
 //! Every instance applies these functions to the same lease rows and acts only for itself, so there
 //! is no coordinator. A decision from outdated rows is harmless, because the database grants a
 //! partition to only one term at a time. Start reading at [`next_step`].
+
+pub(super) mod reach;
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -29,7 +32,7 @@ const YIELD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(7), SWITCH_PROBA
 /// The nodes to which an instance can connect, from the worst result to the best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Reach {
+pub(crate) enum Reach {
     Nobody,
     /// There is no result, as on a standby behind a firewall.
     #[default]
@@ -43,21 +46,21 @@ pub(super) enum Reach {
 
 /// What placement knows about one instance of the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Instance {
-    pub(super) state: State,
+pub(crate) struct Instance {
+    pub(crate) state: State,
     /// An instance that is gone keeps its partitions until its lease is revoked.
-    pub(super) partitions: PartitionSet,
+    pub(crate) partitions: PartitionSet,
     /// Whether an operator has drained it. It then works only if no other instance can.
-    pub(super) drained: bool,
+    pub(crate) drained: bool,
     /// Whether it has found that another instance reaches more of the network. See [`Yielding`].
-    pub(super) yields: bool,
-    pub(super) preferred: bool,
+    pub(crate) yields: bool,
+    pub(crate) preferred: bool,
     /// Whether it has renewed its lease without a lapse for the fail-back delay.
-    pub(super) is_stable: bool,
+    pub(crate) is_stable: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum State {
+pub(crate) enum State {
     /// It has stopped, or its lease has expired.
     #[default]
     Gone,
@@ -69,7 +72,7 @@ pub(super) enum State {
 
 /// What an active instance does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Stay,
     Claim(PartitionSet),
     Release(PartitionSet),
@@ -79,7 +82,7 @@ pub(super) enum Step {
 
 /// Returns the next step of the active instance `instances[own]`. All instances must list each
 /// other in the same order.
-pub(super) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step {
+pub(crate) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step {
     let this = &instances[own];
     let is_successor = |other: &Instance| {
         other.state == State::Standby
@@ -96,7 +99,7 @@ pub(super) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step 
 }
 
 /// Returns the index of a live instance that has priority over the standby `this`, if there is one.
-pub(super) fn better_instance(
+pub(crate) fn better_instance(
     mode: Mode,
     instances: &[Instance],
     this: &Instance,
@@ -106,7 +109,7 @@ pub(super) fn better_instance(
 }
 
 /// Returns whether the operator wants the work of `this` on another instance, in any state.
-pub(super) fn is_outranked(mode: Mode, instances: &[Instance], this: &Instance) -> bool {
+pub(crate) fn is_outranked(mode: Mode, instances: &[Instance], this: &Instance) -> bool {
     instances.iter().any(|other| outranks(mode, other, this))
 }
 
@@ -122,7 +125,7 @@ fn outranks(mode: Mode, one: &Instance, other: &Instance) -> bool {
 /// Decides whether an instance *yields*: whether it leaves the work to instances that reach more of
 /// the network. The instance publishes the result, so that all instances agree on it.
 #[derive(Debug, Default)]
-pub(super) struct Yielding {
+pub(crate) struct Yielding {
     yields: bool,
     /// Since when the comparison has contradicted `yields`.
     contradicted_since: Option<Instant>,
@@ -134,7 +137,7 @@ pub(super) struct Yielding {
 impl Yielding {
     /// Returns whether the instance yields. `others` has the reach of each live instance that would
     /// take over by itself, and whether it yields.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         own: Reach,
         others: &[(Reach, bool)],
@@ -173,7 +176,7 @@ impl Yielding {
 /// The instance that steps down keeps this state, because the standby may exit and restart after
 /// each failure.
 #[derive(Debug, Default)]
-pub(super) struct SwitchBackoff {
+pub(crate) struct SwitchBackoff {
     stepped_down_at: Option<Instant>,
     failures: u32,
     next_attempt: Option<Instant>,
@@ -181,7 +184,7 @@ pub(super) struct SwitchBackoff {
 
 impl SwitchBackoff {
     /// Returns the active instance's `step`, or [`Step::Stay`] if it is too early to step down.
-    pub(super) fn limit(&mut self, step: Step, now: Instant) -> Step {
+    pub(crate) fn limit(&mut self, step: Step, now: Instant) -> Step {
         match self.stepped_down_at.take() {
             Some(at) if now - at < SWITCH_PROBATION => {
                 let delay = SWITCH_BACKOFF.delay(self.failures);

@@ -30,7 +30,7 @@ use quorate_storage::{Store, Writer};
 use tokio::sync::watch;
 
 use super::notary::SharedNotaryDatabase;
-use super::reach::ReachMonitor;
+use super::placement::reach::ReachMonitor;
 use super::warnings::Warnings;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::cordapps::AppLoader;
@@ -54,71 +54,71 @@ pub struct PreparedNode {
     /// unusable key store is reported before a failover.
     pub(crate) rpc_tls: Option<Arc<rustls::ServerConfig>>,
     /// When the certificate in `rpc_tls` expires.
-    pub(super) rpc_tls_expiry: Option<UnixTime>,
+    pub(crate) rpc_tls_expiry: Option<UnixTime>,
     /// Replaced together with `store`, and only between lease terms.
     pub applications: Arc<Applications>,
-    pub(super) app_loader: Arc<AppLoader>,
+    pub(crate) app_loader: Arc<AppLoader>,
     pub store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
     pub(crate) notary_database: Option<SharedNotaryDatabase>,
     /// The ordering channel and record keys of a notary cluster's worker. A command has none.
-    pub(super) notary_cluster: Option<NotaryCluster>,
+    pub(crate) notary_cluster: Option<NotaryCluster>,
     pub network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) agreement: AgreementFollower,
     /// Submits node infos and revocations to the network map.
     pub(crate) map_handle: MapHandle,
-    pub(super) map_service: Option<MapService>,
+    pub(crate) map_service: Option<MapService>,
     pub(crate) clock: Clock,
     pub entropy: Entropy,
     pub(crate) metrics: Metrics,
     pub(crate) instance_info: Arc<InstanceInfo>,
     /// The RPC methods that work in every role. They exist once the node runs.
-    pub(super) instance_operations: Option<Arc<dyn Operations<Caller>>>,
-    pub(super) forgeries: OnceLock<Arc<Forgeries>>,
-    pub(super) deposit_failures: DepositFailures,
-    pub(super) deposit_space: OnceLock<Arc<DepositSpace>>,
-    pub(super) serving: Arc<ServingOperations>,
-    pub(super) console: Option<ConsoleHost>,
+    pub(crate) instance_operations: Option<Arc<dyn Operations<Caller>>>,
+    pub(crate) forgeries: OnceLock<Arc<Forgeries>>,
+    pub(crate) deposit_failures: DepositFailures,
+    pub(crate) deposit_space: OnceLock<Arc<DepositSpace>>,
+    pub(crate) serving: Arc<ServingOperations>,
+    pub(crate) console: Option<ConsoleHost>,
     /// The key of the console's login sessions. It is read at startup, so that users can log in
     /// during a database outage.
-    pub(super) login_key: HmacKey,
-    pub(super) oidc: Option<Arc<Oidc>>,
-    pub(super) http_effects: Vec<HttpEffect>,
-    pub(super) reach: ReachMonitor,
-    pub(super) warnings: Warnings,
+    pub(crate) login_key: HmacKey,
+    pub(crate) oidc: Option<Arc<Oidc>>,
+    pub(crate) http_effects: Vec<HttpEffect>,
+    pub(crate) reach: ReachMonitor,
+    pub(crate) warnings: Warnings,
     /// Whether this process has checked the members' witnesses, or has seen an active instance renew its lease.
-    pub(super) has_seen_database_in_use: Arc<AtomicBool>,
+    pub(crate) has_seen_database_in_use: Arc<AtomicBool>,
     /// Whether the startup option to pause all existing flows has yet to be applied. They are
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.
     pub(crate) pause_flows: AtomicBool,
     /// Whether the process exits once all flows have finished. The request outlasts a switch to
     /// other applications, and ends when the instance becomes a standby.
-    pub(super) stop_when_drained: watch::Sender<bool>,
+    pub(crate) stop_when_drained: watch::Sender<bool>,
 }
 
 /// The parts of a notary cluster's worker that outlive active/standby changes. A standby loads
 /// them too, so that unusable files are reported before a failover.
-pub(super) struct NotaryCluster {
-    pub(super) ordering: OrderingConfiguration,
-    pub(super) keys: RecordKeys,
-    pub(super) log: Arc<dyn Log>,
+pub(crate) struct NotaryCluster {
+    pub(crate) ordering: OrderingConfiguration,
+    pub(crate) keys: RecordKeys,
+    pub(crate) log: Arc<dyn Log>,
     /// Until when a record shows that the key was generated for this channel.
-    pub(super) key_is_new_until: Option<Timestamp>,
+    pub(crate) key_is_new_until: Option<Timestamp>,
     /// Whether this process has reset the database before.
-    pub(super) has_reset: AtomicBool,
+    pub(crate) has_reset: AtomicBool,
 }
 
 /// The operations of the RPC servers, for as long as this instance serves.
 #[derive(Default)]
-pub(super) struct ServingOperations(Mutex<Option<Weak<dyn NodeOperations>>>);
+pub(crate) struct ServingOperations(Mutex<Option<Weak<dyn NodeOperations>>>);
 
 impl ServingOperations {
-    pub(super) fn set(&self, operations: &Arc<dyn NodeOperations>) {
+    pub(crate) fn set(&self, operations: &Arc<dyn NodeOperations>) {
         *lock(&self.0) = Some(Arc::downgrade(operations));
     }
 
-    pub(super) fn get(&self) -> Option<Arc<dyn NodeOperations>> {
+    pub(crate) fn get(&self) -> Option<Arc<dyn NodeOperations>> {
         let operations = lock(&self.0).as_ref()?.upgrade()?;
         operations.ready().is_ok().then_some(operations)
     }
@@ -126,7 +126,7 @@ impl ServingOperations {
 
 impl PreparedNode {
     /// Returns the space for the members' deposits, if this is a notary's node.
-    pub(super) fn deposit_space(&self) -> Option<&Arc<DepositSpace>> {
+    pub(crate) fn deposit_space(&self) -> Option<&Arc<DepositSpace>> {
         let notary = self.configuration.notary.as_ref()?;
         let name = notary.service_legal_name.as_ref().unwrap_or(&self.configuration.my_legal_name);
         let divide =
@@ -136,7 +136,7 @@ impl PreparedNode {
 
     /// Returns the names whose messages this node receives. A node that only holds a notary's key
     /// must send its requests to that notary's workers.
-    pub(super) fn served_names(&self) -> Vec<X500Name> {
+    pub(crate) fn served_names(&self) -> Vec<X500Name> {
         match self.configuration.notary {
             Some(_) => self.keys.served_names(),
             None => vec![self.keys.name().clone()],
@@ -156,7 +156,7 @@ impl PreparedNode {
     }
 
     /// Returns this instance's audit of the stored transactions.
-    pub(super) fn forgeries(&self) -> Arc<Forgeries> {
+    pub(crate) fn forgeries(&self) -> Arc<Forgeries> {
         Arc::clone(self.forgeries.get_or_init(|| {
             let may_write = !self.configuration.read_only;
             let instance = may_write.then(|| self.instance_info.instance.clone());
@@ -199,7 +199,7 @@ impl PreparedNode {
     }
 
     /// Returns the node's keys with a trust store that follows `crlCheckSoftFail`.
-    pub(super) fn p2p_keys(&self) -> NodeKeys {
+    pub(crate) fn p2p_keys(&self) -> NodeKeys {
         let trust = self.keys.trust().clone().with_crl_policy(self.configuration.crl_policy);
         self.keys.clone().with_trust(trust)
     }
@@ -220,13 +220,13 @@ impl PreparedNode {
 
     /// Returns the external broker that this instance needs in order to be active. Returns `None`
     /// for a single instance, which keeps serving RPC because no other could take over.
-    pub(super) fn required_broker(&self) -> Option<&quorate_messaging::Broker> {
+    pub(crate) fn required_broker(&self) -> Option<&quorate_messaging::Broker> {
         let has_others = self.configuration.mutual_exclusion.enabled;
         self.broker.as_ref().filter(|_| has_others)
     }
 
     /// Waits until the [required broker](Self::required_broker) is lost. Cancellation-safe.
-    pub(super) async fn watch_broker(&self) -> NodeError {
+    pub(crate) async fn watch_broker(&self) -> NodeError {
         match self.required_broker() {
             Some(broker) => broker.lost().await.into(),
             None => std::future::pending().await,

@@ -10,7 +10,10 @@
 //!
 //! `machine` decides each change of role and the order of its steps. This module performs them.
 
+mod instance_api;
 mod machine;
+pub(super) mod reporting;
+mod standby;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -26,22 +29,22 @@ use quorate_storage::Fence;
 use quorate_storage::lease::{self, LossReason};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::instance_api::InstanceOperations;
 use self::machine::{Event, LeaseBackoff, Machine, Options, Step, StopReason};
+use self::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
+use self::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
+use super::active::ownership::Ownership;
+use super::active::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
+use super::active::startup::STOP_TIMEOUT;
 use super::active::{ActiveNode, ServiceTasks};
 use super::control::READ_ONLY;
+use super::databases::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use super::instance::Node;
-use super::instance_api::InstanceOperations;
-use super::instances::Instances;
 use super::membership::Membership;
-use super::ownership::Ownership;
+use super::membership::instances::Instances;
+use super::membership::renewal::renew_until_lost;
 use super::placement;
 use super::prepared::PreparedNode;
-use super::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
-use super::renewal::renew_until_lost;
-use super::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
-use super::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
-use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
-use super::startup::STOP_TIMEOUT;
 use super::warnings::Warning;
 use crate::api::read_only::ReadOnlyOperations;
 use crate::error::NodeError;
@@ -104,10 +107,10 @@ impl Node {
             warnings.set("dev-mode", Some(Warning::new(message, "Remove `devMode` and restart.")));
         }
         self.control.register_quarantine_check(&self.health);
-        super::crls::monitor(&self.prepared, &warnings, tasks);
-        super::findings::monitor(&self.prepared, &warnings, tasks);
-        super::grant_warning::monitor(&self.prepared, &warnings, tasks);
-        super::deposit_warning::monitor(&self.prepared, &warnings, tasks);
+        super::checks::crls::monitor(&self.prepared, &warnings, tasks);
+        super::commands::findings::monitor(&self.prepared, &warnings, tasks);
+        super::checks::grant_warning::monitor(&self.prepared, &warnings, tasks);
+        super::checks::deposit_warning::monitor(&self.prepared, &warnings, tasks);
         let operations = Arc::new(InstanceOperations::new(&self, warnings, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
         self.prepared.instance_operations = Some(operations);

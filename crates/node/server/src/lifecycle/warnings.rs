@@ -11,35 +11,35 @@ use quorate_runtime::tasks::lock;
 
 /// A condition on which the operator should act.
 #[derive(Clone)]
-pub(super) struct Warning {
-    pub(super) message: String,
-    pub(super) remedy: &'static str,
+pub(crate) struct Warning {
+    pub(crate) message: String,
+    pub(crate) remedy: &'static str,
     /// The sentence for the overview's health line, if the node counts as degraded.
-    pub(super) problem: Option<&'static str>,
+    pub(crate) problem: Option<&'static str>,
     /// A continuation of `message` that only the control socket shows, such as amounts of money.
-    pub(super) private_details: Option<String>,
+    pub(crate) private_details: Option<String>,
 }
 
 impl Warning {
-    pub(super) fn new(message: impl Into<String>, remedy: &'static str) -> Self {
+    pub(crate) fn new(message: impl Into<String>, remedy: &'static str) -> Self {
         Self { message: message.into(), remedy, problem: None, private_details: None }
     }
 }
 
 /// The current warnings, by code. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Warnings {
+pub(crate) struct Warnings {
     health: Health,
     raised: Arc<Mutex<BTreeMap<&'static str, Warning>>>,
 }
 
 impl Warnings {
-    pub(super) fn new(health: &Health) -> Self {
+    pub(crate) fn new(health: &Health) -> Self {
         Self { health: health.clone(), raised: Arc::default() }
     }
 
     /// Raises, replaces or clears the warning with this code.
-    pub(super) fn set(&self, code: &'static str, warning: Option<Warning>) {
+    pub(crate) fn set(&self, code: &'static str, warning: Option<Warning>) {
         let mut raised = lock(&self.raised);
         self.health.set_warning(code, warning.is_some());
         match warning {
@@ -49,23 +49,23 @@ impl Warnings {
     }
 
     /// Returns a handle to the warning with this code, for a task that ends with the active role.
-    pub(super) fn scoped(&self, code: &'static str) -> ScopedWarning {
+    pub(crate) fn scoped(&self, code: &'static str) -> ScopedWarning {
         ScopedWarning { warnings: self.clone(), code }
     }
 
-    pub(super) fn current(&self) -> BTreeMap<&'static str, Warning> {
+    pub(crate) fn current(&self) -> BTreeMap<&'static str, Warning> {
         lock(&self.raised).clone()
     }
 }
 
 /// One warning, which is cleared when this value is dropped.
-pub(super) struct ScopedWarning {
+pub(crate) struct ScopedWarning {
     warnings: Warnings,
     code: &'static str,
 }
 
 impl ScopedWarning {
-    pub(super) fn set(&self, warning: Option<Warning>) {
+    pub(crate) fn set(&self, warning: Option<Warning>) {
         self.warnings.set(self.code, warning);
     }
 }

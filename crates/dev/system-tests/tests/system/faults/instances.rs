@@ -28,7 +28,8 @@ use crate::faults::support::{TIMEOUT, millis};
 /// How soon payments must resume after an instance freezes or is cut off.
 pub(super) const RESUME_LIMIT: Duration = Duration::from_secs(4);
 /// How long a planned switch may delay a payment. In a debug build, the delay is mostly CPU time, so
-/// the limit only shows that no standby waits for a takeover delay or a lease, which take 1 s or more.
+/// the limit only shows that no standby waits for a takeover delay or a lease, which take 1 s or
+/// more.
 const SWITCH_LIMIT: Duration =
     Duration::from_millis(if cfg!(debug_assertions) { 1_000 } else { 500 });
 /// How long a failed hot-hot instance may delay the flows that do not depend on it.

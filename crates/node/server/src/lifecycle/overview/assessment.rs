@@ -11,8 +11,8 @@ use quorate_rpc::api::{
     DatabaseOverview, NodeHealth, NodeOverview, NodeWarning, NotaryWorker, Reachability,
 };
 
+use crate::lifecycle::databases::quarantine::Database;
 use crate::lifecycle::prepared::PreparedNode;
-use crate::lifecycle::quarantine::Database;
 
 const RENEW: &str = "Run `quorate node renew-certificates`, copy `certificates/` to the other \
     instances, restart them one at a time, and distribute the new node info.";

@@ -17,7 +17,7 @@ use quorate_storage::{Engine, Error as StoreError, Store};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::lifecycle::instances::Instances;
+use crate::lifecycle::membership::instances::Instances;
 use crate::lifecycle::membership::{Profile, state_of};
 use crate::lifecycle::placement::State;
 use crate::lifecycle::prepared::PreparedNode;

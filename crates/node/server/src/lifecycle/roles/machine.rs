@@ -12,8 +12,8 @@ use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::LossReason;
 
 use crate::error::NodeError;
-use crate::lifecycle::instances::HANDOVER_BACKOFF;
-use crate::lifecycle::startup::STOP_TIMEOUT;
+use crate::lifecycle::active::startup::STOP_TIMEOUT;
+use crate::lifecycle::membership::instances::HANDOVER_BACKOFF;
 
 /// How long a node instance that failed while active waits before it tries to take the lease again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);

@@ -1,0 +1,164 @@
+//! A node's keys, network map, database and peer connections, for a command that runs in its own
+//! process.
+//!
+//! An [`OfflineNode`] takes no lease, runs no flows, neither sends nor accepts durable messages,
+//! and ignores the quarantine. Recovery commands use it to query other members.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_identity::X500Name;
+use quorate_messaging::{
+    BindError, DeliveryError, Durable, Epoch, Inbound, Incoming, Messaging, OutboundQueue,
+    Outgoing, QueueError,
+};
+use quorate_node_flow_runner::node_info_exchange::StoredNodeInfos;
+use quorate_node_flow_runner::notary_availability;
+use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
+use quorate_node_network::witness;
+use quorate_runtime::Tasks;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::lease::Holder;
+
+use crate::error::NodeError;
+use crate::lifecycle::instance::{Node, NodeOptions};
+use crate::lifecycle::prepared::PreparedNode;
+
+/// How long the peer connections of an offline node may take to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node that is open in a command's process. It can query peers and respond to their queries.
+pub struct OfflineNode {
+    /// The configuration, keys, applications, network map and stores.
+    pub prepared: PreparedNode,
+    /// Identifies this process, for a command that takes the lease.
+    pub holder: Holder,
+    peers: PeerClient,
+    server: Arc<QueryServer>,
+    messaging: Tasks,
+}
+
+impl OfflineNode {
+    /// Reads the keys and the network map, opens the database as [`Node::prepare`] does, and binds
+    /// the P2P port. If an instance of the node has the port, this process can only send queries.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Node::prepare`]. Behind a firewall, also returns an error if the
+    /// port is in use, because the bridges connect to it.
+    pub async fn open(options: NodeOptions) -> Result<Self, NodeError> {
+        let messaging = options.tasks.child("offline");
+        let node = open_for_command(options).await?;
+        let mut prepared = node.prepared;
+        let holder = node.holder;
+        // A restored database may predate a package whose contracts the recovery needs. The store
+        // keeps its schemas, because the installation fills the new tables.
+        let applications = Box::pin(prepared.app_loader.preview(&prepared.store)).await?;
+        prepared.applications = Arc::new(applications);
+        let mut router = QueryRouter::new();
+        witness::serve(&mut router, &prepared.store, &prepared.network);
+        notary_availability::serve(&mut router, || false);
+        let server = QueryServer::new(prepared.network.clone(), router);
+        let handle = bind(&prepared)?.with_queries(server.clone()).start(&messaging);
+        let peers = PeerClient::new(prepared.network.clone());
+        peers.connect(handle.queries(), &server);
+        Ok(Self { prepared, holder, peers, server, messaging })
+    }
+
+    /// Returns the client for querying other members. Behind a firewall, a query waits for a
+    /// bridge to connect.
+    pub fn peers(&self) -> &PeerClient {
+        &self.peers
+    }
+
+    /// Serves the queries of `router`, so that nodes that recover together can help each other.
+    pub fn serve(&self, router: QueryRouter) {
+        self.server.extend(router);
+    }
+
+    /// Closes the P2P port and the peer connections. Call this before the quarantine is lifted,
+    /// because the instance that takes over needs the port. The stores stay open.
+    pub async fn close(&self) {
+        self.messaging.stop(CLOSE_TIMEOUT).await;
+    }
+}
+
+/// Opens a node's databases, high-water marks and network map, without any port.
+pub(crate) async fn open_for_command(options: NodeOptions) -> Result<Node, NodeError> {
+    let mut node = Box::pin(Node::open(options, false)).await?;
+    let prepared = &mut node.prepared;
+    prepared.open_marks(true).await?;
+    StoredNodeInfos::default().load(&prepared.store, &prepared.map_handle).await?;
+    Ok(node)
+}
+
+fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {
+    let mut options = prepared.messaging_options()?;
+    let bind = |options| {
+        let security = prepared.messaging_security();
+        let entropy = prepared.entropy.clone();
+        let queues = Arc::new(NoQueues);
+        Messaging::bind(options, security, queues.clone(), queues, entropy)
+    };
+    match bind(options.clone()) {
+        Err(error @ BindError::Listen { .. })
+            if prepared.configuration.external_bridge.is_none() =>
+        {
+            let reason = error_chain(&error);
+            tracing::info!(reason, "this process does not respond to queries");
+            options.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+            Ok(bind(options)?)
+        }
+        bound => Ok(bound?),
+    }
+}
+
+/// Sends nothing, and rejects every link and message temporarily.
+struct NoQueues;
+
+impl NoQueues {
+    fn reject<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, DeliveryError>> {
+        let reason = "the receiving node is being recovered and accepts no messages yet";
+        Box::pin(async move { Err(DeliveryError::temporary(reason)) })
+    }
+}
+
+impl Inbound for NoQueues {
+    fn deliver(
+        &self,
+        _: X500Name,
+        _: Epoch,
+        _: Vec<Incoming>,
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
+        Self::reject()
+    }
+
+    fn stored_witness(&self, _: X500Name) -> BoxFuture<'_, Result<Option<Vec<u8>>, DeliveryError>> {
+        Self::reject()
+    }
+}
+
+impl OutboundQueue for NoQueues {
+    fn fetch(
+        &self,
+        _: &X500Name,
+        _: u64,
+        _: usize,
+    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
+        Box::pin(async { Ok((Epoch::default(), Vec::new())) })
+    }
+
+    fn settled(&self, _: &X500Name, _: u64) -> BoxFuture<'_, Result<(), QueueError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn replace_oversized(
+        &self,
+        _: &X500Name,
+        _: u64,
+        _: &str,
+    ) -> BoxFuture<'_, Result<(), QueueError>> {
+        Box::pin(async { Ok(()) })
+    }
+}

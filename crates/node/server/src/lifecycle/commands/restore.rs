@@ -1,0 +1,446 @@
+//! The steps that all recovery commands share, and `quorate database restored`.
+//!
+//! A command runs its work in [`under_quarantine`], calls [`reset_once`] first and [`finish`] last.
+//! If it is interrupted, the database stays quarantined until the command is run again. Recovery is
+//! never automatic: if the node was started on an old copy by mistake, peers must keep their
+//! messages until the latest copy is back. The exception is a worker of a notary cluster, whose
+//! database holds nothing that the channel and the clients cannot supply again (`cluster_worker`).
+//!
+//! Every recovery changes the database's incarnation, starts new queue epochs and ends the
+//! unfinished flows, so no flow resumes from a state that it may already have left.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_flow::{
+    Checkpoint, Envelope, FlowOutcome, FlowStatus, PartitionSet, SessionMessage, StepCommit,
+};
+use quorate_identity::X500Name;
+use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
+use quorate_node_flow_runner::deposits::repair::all_workers;
+use quorate_node_flow_runner::dispatch::is_notarisation;
+use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
+use quorate_storage::{CommitError, Fence, Operation, Relevance, Store, UnitOfWork, Writer};
+
+use super::departures::Departures;
+use super::findings::Findings;
+use super::offline::OfflineNode;
+use crate::error::NodeError;
+use crate::lifecycle::instance::NodeOptions;
+use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
+
+/// The number of flows or inbox messages per query and per commit.
+const PAGE_SIZE: u32 = 1_000;
+
+/// The database setting that is present from the reset until the recovery has finished.
+const RESET_SETTING: &str = "recoveryReset";
+
+/// The reason in the result of each flow that a recovery ends.
+const ENDED_MESSAGE: &str = "the node's database was restored to an earlier point, and the flow \
+     may have continued after that point";
+
+/// The error sent to peers whose session requests are dropped after a database restore.
+const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it \
+     has already responded to this session";
+
+/// The health warning after `quorate database restored`.
+const NOT_FETCHED: &str = "the vault lacks all transactions since the backup, until `quorate node \
+     recover --fetch-only` has run";
+
+/// An error that prevents a node's database from being recovered.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// An instance of the node, or another recovery command, holds the lease.
+    #[error(
+        "{holder} is the active instance of this node, or was until recently; stop it and \
+         try again, at the latest in {expires_in:.0?}"
+    )]
+    LeaseHeld {
+        /// The name of the node instance that holds the lease and is therefore active.
+        holder: String,
+        /// The time until the lease expires unless its holder renews it.
+        expires_in: Duration,
+    },
+    /// The database holds a notary's spent states, so an old copy would allow double spends.
+    #[error(
+        "this database holds the spent states of a notary, so an old copy would allow double \
+         spends; restore the latest available copy and run `quorate notary recover`"
+    )]
+    Notary,
+    /// The operator asked only to fetch transactions, but the database needs a full recovery.
+    #[error(
+        "the database is quarantined, so its flows and sessions must be reset; run `quorate \
+         node recover` without --fetch-only"
+    )]
+    NotReset,
+    /// A recovery cannot keep its temporary files.
+    #[error("cannot use temporary files; set TMPDIR to a writable directory with free space")]
+    TemporaryDirectory(#[source] std::io::Error),
+    /// The node's keys, network map or database cannot be opened.
+    #[error(transparent)]
+    Open(#[from] NodeError),
+    /// The database cannot be read.
+    #[error("cannot use the database")]
+    Store(#[from] quorate_storage::Error),
+    /// A write to the database failed.
+    #[error("cannot write to the database")]
+    Commit(#[from] CommitError),
+}
+
+/// Makes a database that was restored from a backup usable again, without fetching what it has
+/// lost. Ends all unfinished flows, resets all sessions and lifts the quarantine. Returns the
+/// number of flows that it ended.
+///
+/// # Errors
+/// Returns a [`RecoveryError`] if the node is running, if the database holds a notary's spent
+/// states, or if the database fails.
+pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
+    let node = open_unless_notary(options).await?;
+    node.close().await;
+    let reason = "`quorate database restored` has not finished";
+    let marked = under_quarantine(&node, reason, async |writer| {
+        let ended = reset_once(&node, &writer).await?;
+        let mut findings = Findings::load(&node.prepared.store).await?;
+        findings.warning = Some(match findings.warning {
+            None => NOT_FETCHED.to_owned(),
+            Some(earlier) if earlier.starts_with(NOT_FETCHED) => earlier,
+            Some(earlier) => format!("{NOT_FETCHED}; {earlier}"),
+        });
+        let has_workers = !all_workers(&node.prepared.network.borrow()).is_empty();
+        if has_workers && node.prepared.configuration.notary.is_none() {
+            findings.unread_since.get_or_insert(node.prepared.store.recording_time().await?);
+        }
+        finish_with(&node, &writer, findings.into_unit()).await?;
+        Ok(ended)
+    });
+    let result = marked.await;
+    node.prepared.store.close().await;
+    result
+}
+
+/// Opens a node whose own database holds no spent states, other than a notary cluster's replica.
+pub async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
+    let configuration = &options.configuration;
+    if configuration.holds_spent_states(&configuration.database.store_options()) {
+        return Err(RecoveryError::Notary);
+    }
+    let node = OfflineNode::open(options).await?;
+    // Two different URLs can name the same database.
+    let store = &node.prepared.store;
+    let is_replica = node.prepared.configuration.notary_ordering().is_some()
+        && store.notary_replica().await?.version > 0;
+    if !is_replica && !store.spent_states(None, 1).await?.is_empty() {
+        node.close().await;
+        return Err(RecoveryError::Notary);
+    }
+    Ok(node)
+}
+
+/// Takes the lease of the node's own database, quarantines the database for `reason`, and runs
+/// `work` with a writer that ignores the quarantine. Releases the lease afterwards. The quarantine
+/// stays unless `work` calls [`finish`]. A database that was already quarantined, or that lacks the
+/// commit in the high-water mark, keeps that reason.
+pub async fn under_quarantine<T, E: From<RecoveryError>>(
+    node: &OfflineNode,
+    reason: &str,
+    work: impl AsyncFnOnce(Writer) -> Result<T, E>,
+) -> Result<T, E> {
+    with_lease(node, Some(reason), work).await
+}
+
+/// Takes the lease of the node's own database, runs `work` with a writer, and releases the lease.
+///
+/// With a `quarantine_reason`, this is [`under_quarantine`]. Without one, it sets no quarantine,
+/// and the writer cannot commit to a quarantined database.
+pub async fn with_lease<T, E: From<RecoveryError>>(
+    node: &OfflineNode,
+    quarantine_reason: Option<&str>,
+    work: impl AsyncFnOnce(Writer) -> Result<T, E>,
+) -> Result<T, E> {
+    let store = &node.prepared.store;
+    let exclusion = &node.prepared.configuration.mutual_exclusion;
+    // A node without mutual exclusion also renews its lease, so a running one is still detected.
+    let (update_interval, wait_interval) = if exclusion.enabled {
+        (exclusion.update_interval, exclusion.wait_interval)
+    } else {
+        (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL)
+    };
+    let policy = Policy::Exclusive { update_interval, wait_interval };
+    let candidate = Candidate::new(store, LEASE_RESOURCE, node.holder.clone(), policy);
+    // This comes first, because an emptied database that has a lease looks like another node's.
+    check_marks(node).await?;
+    let fence = acquire(store, candidate, wait_interval).await?;
+    let writing = async {
+        if let Some(reason) = quarantine_reason {
+            let quarantined = store.quarantine(reason).await;
+            quarantined.map_err(RecoveryError::from)?;
+        }
+        let relevance = relevance(node);
+        let (writer, service) = match quarantine_reason {
+            Some(_) => store.recovery_writer(fence.clone(), relevance),
+            None => store.writer(fence.clone(), relevance),
+        };
+        // The writer service exits when the writer is dropped.
+        tokio::join!(Box::pin(work(writer)), Box::pin(service.run())).0
+    };
+    let result = tokio::select! {
+        result = writing => result,
+        never = keep_lease(store, &fence, update_interval) => match never {},
+    };
+    let released = lease::release(store, &fence).await;
+    let value = result?;
+    released.map_err(RecoveryError::from)?;
+    Ok(value)
+}
+
+/// Returns the filter for the states that belong in the node's vault.
+pub fn relevance(node: &OfflineNode) -> Relevance {
+    let keys = &node.prepared.keys;
+    let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
+    Relevance::from_keys(identities.map(|it| it.key().public().clone()))
+}
+
+/// Checks the databases against their high-water marks. A rollback quarantines the database and
+/// stores the start of the mark's term there, so that [`Operation::RecordRestore`] voids that mark.
+pub async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
+    let shared = node.prepared.notary_database.iter();
+    for store in shared.map(|shared| &shared.store).chain([&node.prepared.store]) {
+        match store.verify().await {
+            Ok(()) | Err(quorate_storage::Error::Quarantined { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Takes the lease. In a quarantined database, waits up to `wait_interval` for it to expire: no
+/// instance is active there, but an old copy may show the lease as held.
+async fn acquire(
+    store: &Store,
+    mut candidate: Candidate,
+    wait_interval: Duration,
+) -> Result<Fence, RecoveryError> {
+    let may_wait = store.quarantine_status().await?.is_some();
+    let started = Instant::now();
+    loop {
+        let is_last = !may_wait || started.elapsed() > wait_interval + lease::ACQUIRE_POLL_INTERVAL;
+        match candidate.try_acquire().await? {
+            AcquireOutcome::Acquired(fence) => return Ok(fence),
+            AcquireOutcome::Held { lease, expires_in } if is_last => {
+                let holder = lease.holder.instance();
+                return Err(RecoveryError::LeaseHeld { holder, expires_in });
+            }
+            AcquireOutcome::Held { .. } => tokio::time::sleep(lease::ACQUIRE_POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Renews the lease, so that a second recovery command does not take it. If the lease is lost
+/// anyway, the next commit fails.
+async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(interval).await;
+        if let Err(error) = lease::renew(store, fence).await {
+            tracing::warn!(error = error_chain(&error), "cannot renew the lease");
+        }
+    }
+}
+
+/// Returns the legal names of all other nodes in the network map.
+pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
+    members_besides(&node.prepared)
+}
+
+/// Returns the members that are revoked, blocked or dropped, and therefore cannot be asked.
+pub fn former_members(node: &OfflineNode) -> BTreeSet<X500Name> {
+    Departures::current(&node.prepared).names
+}
+
+/// Describes the members that may hold transactions that `store` has lost, but are not in the
+/// network map. Call this just before the members are listed, because the map keeps changing.
+pub async fn unasked_members(
+    node: &OfflineNode,
+    store: &Store,
+) -> Result<Vec<String>, RecoveryError> {
+    let acknowledged = Departures::acknowledged(store).await?;
+    let current = Departures::current(&node.prepared);
+    let former = current.names.difference(&acknowledged.names);
+    let mut unasked =
+        Vec::from_iter(former.map(|name| format!("{name}, which has left the network map")));
+    if current.revoked_certificates > acknowledged.revoked_certificates {
+        unasked.push("any members whose certificates are revoked".to_owned());
+    }
+    if let Some(failure) = node.prepared.map_service.as_ref().and_then(|it| it.status().failure) {
+        unasked
+            .push(format!("any new members, because the network map cannot be updated: {failure}"));
+    }
+    Ok(unasked)
+}
+
+fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {
+    let own = &prepared.configuration.my_legal_name;
+    let network = prepared.network.borrow();
+    let names = network.member_names().into_iter();
+    let retired = &network.parameters().former_notaries;
+    // The nodes of a retired notary never start again, but may still be in the map.
+    let is_retired = |name: &X500Name| {
+        retired.iter().any(|it| {
+            network.party(&it.identity.name) == Some(&it.identity)
+                && network.can_act_for(name, &it.identity.name)
+        })
+    };
+    names.filter(|name| *name != own && !is_retired(name)).cloned().collect()
+}
+
+/// Returns whether an interrupted recovery has already done the work of [`reset_once`].
+pub async fn is_reset(store: &Store) -> Result<bool, quorate_storage::Error> {
+    Ok(store.setting(RESET_SETTING).await?.is_some() && !store.has_unrecorded_rollback().await?)
+}
+
+/// Commits [`Operation::RecordRestore`], makes every member fail its sessions with this node, and
+/// ends all unfinished flows, which releases their soft locks. Does nothing if an interrupted
+/// recovery got this far. Returns the number of flows that it ended.
+pub async fn reset_once(node: &OfflineNode, writer: &Writer) -> Result<u64, RecoveryError> {
+    reset(&node.prepared, writer).await
+}
+
+/// Implements [`reset_once`] for a command or an instance, which have different error types.
+pub(crate) async fn reset<E>(prepared: &PreparedNode, writer: &Writer) -> Result<u64, E>
+where
+    E: From<quorate_storage::Error> + From<CommitError>,
+{
+    let store = &prepared.store;
+    if is_reset(store).await? {
+        return Ok(0);
+    }
+    // This comes first, because peers would drop messages of the old epochs as duplicates.
+    let mut unit = UnitOfWork::of(Operation::RecordRestore);
+    unit.settings.push((RESET_SETTING.to_owned(), None));
+    let own = &prepared.configuration.my_legal_name;
+    let members = members_besides(prepared).into_iter();
+    let resets = members.map(|member| Envelope::reset(own.clone(), member));
+    unit.outgoing.extend(resets);
+    fail::fail_point!("recovery::before_reset");
+    writer.commit(unit).await?;
+    fail::fail_point!("recovery::after_reset");
+    let network = Arc::clone(&prepared.network.borrow());
+    let signatures = Box::pin(UnrecordedSignatures::of_all_flows(store, &network)).await?;
+    Box::pin(signatures.save::<E>(store, writer)).await?;
+    let ended = end_flows::<E>(store, writer).await?;
+    reject_initiations::<E>(store, writer).await?;
+    let unit = UnitOfWork::setting(RESET_SETTING, Some("done".to_owned()));
+    fail::fail_point!("recovery::before_reset_record");
+    writer.commit(unit).await?;
+    fail::fail_point!("recovery::after_reset_record");
+    Ok(ended)
+}
+
+/// Frees the P2P port and lifts the quarantine, so that a waiting instance takes over.
+pub async fn finish(node: &OfflineNode, writer: &Writer) -> Result<(), RecoveryError> {
+    finish_with(node, writer, UnitOfWork::new()).await
+}
+
+/// Like [`finish`], and commits `unit` in the same database transaction.
+pub async fn finish_with(
+    node: &OfflineNode,
+    writer: &Writer,
+    unit: UnitOfWork,
+) -> Result<(), RecoveryError> {
+    node.close().await;
+    Ok(lift_quarantine(writer, unit).await?)
+}
+
+/// Ends a recovery, and commits `unit` in the same database transaction.
+pub(crate) async fn lift_quarantine(
+    writer: &Writer,
+    mut unit: UnitOfWork,
+) -> Result<(), CommitError> {
+    let replaced = unit.operation.replace(Operation::LiftQuarantine);
+    assert!(replaced.is_none(), "the unit that ends a recovery has another operation");
+    unit.settings.push((RESET_SETTING.to_owned(), None));
+    fail::fail_point!("recovery::before_finish");
+    writer.commit(unit).await?;
+    fail::fail_point!("recovery::after_finish");
+    Ok(())
+}
+
+/// Ends every unfinished flow. If it were resumed, it could repeat work that it did after the
+/// backup, for example select other coins and pay again.
+async fn end_flows<E>(store: &Store, writer: &Writer) -> Result<u64, E>
+where
+    E: From<quorate_storage::Error> + From<CommitError>,
+{
+    let mut ended = 0;
+    let mut after = None;
+    loop {
+        let page = store.unfinished_flows(PartitionSet::ALL, after, PAGE_SIZE).await?;
+        ended += page.flows.len() as u64;
+        let mut unit = UnitOfWork::new();
+        unit.steps.extend(page.flows.into_iter().map(last_step));
+        fail::fail_point!("recovery::before_ending_flows");
+        writer.commit(unit).await?;
+        fail::fail_point!("recovery::after_ending_flows");
+        after = page.next;
+        if after.is_none() {
+            return Ok(ended);
+        }
+    }
+}
+
+fn last_step(flow: Checkpoint) -> StepCommit {
+    StepCommit {
+        flow: flow.flow,
+        start: None,
+        status: FlowStatus::Killed,
+        outcome: Some(FlowOutcome::unknown(ENDED_MESSAGE, &flow.header)),
+        checkpoint: flow.header,
+        progress: None,
+        timeline: Vec::new(),
+        parties: BTreeSet::new(),
+        entries: Vec::new(),
+        consumed: Vec::new(),
+        outgoing: Vec::new(),
+        recordings: Vec::new(),
+        locked: std::collections::BTreeMap::new(),
+        staged: None,
+        distributions: Vec::new(),
+        deliveries: Vec::new(),
+        client_tag: None,
+        attachments: Vec::new(),
+    }
+}
+
+/// Fails every session whose first message is in the inbox. The node may have responded to such a
+/// session after the backup, and must not respond twice.
+async fn reject_initiations<E>(store: &Store, writer: &Writer) -> Result<(), E>
+where
+    E: From<quorate_storage::Error> + From<CommitError>,
+{
+    let mut after = None;
+    loop {
+        let page = store.inbox(after.as_ref(), PAGE_SIZE).await?;
+        let Some(last) = page.last() else {
+            return Ok(());
+        };
+        after = Some(last.id.clone());
+        let mut unit = UnitOfWork::new();
+        for message in page {
+            // The node logs undecodable messages when it starts.
+            let Ok(envelope) = Envelope::decode(&message.envelope) else {
+                continue;
+            };
+            let is_initiation = matches!(envelope.body, SessionMessage::Initiate { .. });
+            if is_initiation && !is_notarisation(&envelope) {
+                unit.consumed.push(message.id);
+                unit.outgoing.push(envelope.undeliverable(RESTORED_MESSAGE).1);
+            }
+        }
+        fail::fail_point!("recovery::before_rejecting_sessions");
+        writer.commit(unit).await?;
+        fail::fail_point!("recovery::after_rejecting_sessions");
+    }
+}
