@@ -21,7 +21,7 @@ use crate::command::CommandOutput;
 use crate::faults::support::consistency::{NodeDatabase, audit, audit_after_losses};
 use crate::faults::support::millis;
 use crate::faults::support::network::Network;
-use crate::faults::support::payments::{Load, Payer, Settled, Stopwatch, issue_coin};
+use crate::faults::support::payments::{Load, Payer, Settled, issue_coin};
 
 static REPLICATED: [&str; 3] = ["Notary", "PartyA", "PartyB"];
 /// The nodes that are lost together, in the order of their recovery. The notary has one worker, so
@@ -131,8 +131,7 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
     let a_to_a = a_to_b.paying(&network.node("PartyA").name, "PartyA to itself");
     let a_to_c = a_to_b.paying(&network.node("PartyC").name, "PartyA to PartyC");
     let b_to_a = Payer::new(&network, "PartyB", "PartyA", COINS).await?;
-    let stopwatch = a_to_b.stopwatch.clone();
-    let payers = [a_to_b, a_to_a, a_to_c, Payer { stopwatch: stopwatch.clone(), ..b_to_a }];
+    let payers = [a_to_b, a_to_a, a_to_c, b_to_a];
     let loads = payers.clone().map(|payer| Load::tolerant(payer, IN_FLIGHT, payment_interval()));
 
     let mut results = Vec::new();
@@ -152,7 +151,7 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
             wait_for_payments(&loads).await?;
         }
         sleep(Duration::from_millis(rng.random_range(0..500))).await;
-        inject(&mut network, *step, &stopwatch).await.with_context(|| format!("{step:?}"))?;
+        inject(&mut network, *step).await.with_context(|| format!("{step:?}"))?;
         wait_for_payments(&loads).await?;
         if loses_commits && step.victims.contains(&"Notary") && round + 1 < schedule.len() {
             for payer in ["PartyA", "PartyB"] {
@@ -196,10 +195,8 @@ async fn merge_dust(
     bail!("{} has not merged its dust", node.label)
 }
 
-/// Injects one fault and repairs its effects. A recovery command does not count towards the timeout
-/// of a payment, because it reads the whole ledger, which grows for as long as the test runs.
-async fn inject(network: &mut Network, step: Step, stopwatch: &Stopwatch) -> Result<()> {
-    let Step { fault, victims, restart } = step;
+/// Injects one fault and repairs its effects.
+async fn inject(network: &mut Network, Step { fault, victims, restart }: Step) -> Result<()> {
     if restart {
         victims.iter().try_for_each(|victim| network.node(victim).kill())?;
     }
@@ -211,15 +208,14 @@ async fn inject(network: &mut Network, step: Step, stopwatch: &Stopwatch) -> Res
         if fault == Fault::LoseSite {
             fs::remove_file(node.directory.join("high-water-mark"))?;
             let is_last = victims.last() == Some(victim);
-            let command = if is_last { recover } else { recover_partly };
-            block_in_place(|| stopwatch.excluding(|| command(node)))?;
+            block_in_place(|| if is_last { recover(node) } else { recover_partly(node) })?;
         }
         if restart {
             node.spawn()?;
         }
         if fault == Fault::RollBack {
             node.wait_for_quarantine().await?;
-            block_in_place(|| stopwatch.excluding(|| recover(node)))?;
+            block_in_place(|| recover(node))?;
         }
         node.wait_until_active().await?;
     }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::network::Network;
 
-/// How long a payment may take on its payer's [`Stopwatch`], all faults included.
+/// How long a payment may take, all faults included.
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_CONCURRENT_ISSUES: usize = 8;
@@ -75,30 +75,6 @@ fn is_definite_failure(error: &ClientError) -> bool {
     matches!(error, ClientError::FlowFailed { reason, .. } if !reason.starts_with("outcome unknown"))
 }
 
-/// A clock that a test can stop. Clones share it.
-#[derive(Debug, Clone)]
-pub(crate) struct Stopwatch(Arc<Mutex<(Duration, Option<Instant>)>>);
-
-impl Stopwatch {
-    fn start() -> Self {
-        Self(Arc::new(Mutex::new((Duration::ZERO, Some(Instant::now())))))
-    }
-
-    fn read(&self) -> Duration {
-        let (earlier, running_since) = *self.0.lock().unwrap();
-        earlier + running_since.map_or(Duration::ZERO, |since| since.elapsed())
-    }
-
-    /// Runs `work`, whose duration does not count.
-    pub(crate) fn excluding<T>(&self, work: impl FnOnce() -> T) -> T {
-        let earlier = self.read();
-        *self.0.lock().unwrap() = (earlier, None);
-        let result = work();
-        *self.0.lock().unwrap() = (earlier, Some(Instant::now()));
-        result
-    }
-}
-
 /// A paying client and its recipient.
 #[derive(Debug, Clone)]
 pub(crate) struct Payer {
@@ -109,7 +85,6 @@ pub(crate) struct Payer {
     pub(crate) issued: i64,
     /// The prefix of the client ids (idempotency keys) of this payer's payment flows.
     pub(crate) prefix: &'static str,
-    pub(crate) stopwatch: Stopwatch,
 }
 
 /// Issues `coins` states, so that many payments can run concurrently.
@@ -169,7 +144,6 @@ impl Payer {
             recipient: recipient.name.clone(),
             issued: coins as i64 * COIN_VALUE,
             prefix: from,
-            stopwatch: Stopwatch::start(),
         })
     }
 
@@ -185,14 +159,13 @@ impl Payer {
     /// Makes a payment whose client id is derived from `number`.
     pub(crate) async fn pay(&self, number: u64, quantity: i64) -> Result<Settled> {
         let started_at = Instant::now();
-        let deadline = self.deadline();
         let client_id = self.client_id(number);
         let payment = async {
-            let flow = self.start(&client_id, quantity, deadline).await?;
+            let flow = self.start(&client_id, quantity, started_at).await?;
             loop {
-                match flow.result(deadline.saturating_sub(self.stopwatch.read())).await {
+                match flow.result(PAYMENT_TIMEOUT).await {
                     Ok(json) => return anyhow::Ok(serde_json::from_value::<PaymentResult>(json)?),
-                    Err(error) => self.wait_before_retry(error, deadline).await?,
+                    Err(error) => wait_before_retry(error, started_at).await?,
                 }
             }
         };
@@ -215,9 +188,9 @@ impl Payer {
 
     /// Like [`Self::pay`], but returns no error if the payment `may_fail` and does so in time.
     async fn attempt(&self, number: u64, quantity: i64, may_fail: bool) -> Result<Outcome> {
-        let deadline = self.deadline();
+        let started_at = Instant::now();
         let error = match self.pay(number, quantity).await {
-            Err(error) if may_fail && self.stopwatch.read() < deadline => error,
+            Err(error) if may_fail && started_at.elapsed() < PAYMENT_TIMEOUT => error,
             result => return result.map(Outcome::Settled),
         };
         let client_id = self.client_id(number);
@@ -228,7 +201,7 @@ impl Payer {
         Ok(Outcome::InDoubt(Box::new(InDoubt { payer: self.clone(), client_id, quantity })))
     }
 
-    async fn start(&self, id: &str, quantity: i64, deadline: Duration) -> Result<RunningFlow> {
+    async fn start(&self, id: &str, quantity: i64, started_at: Instant) -> Result<RunningFlow> {
         let arguments = json!({
             "amount": decimal(quantity), "currency": CURRENCY, "recipient": self.recipient
         });
@@ -238,23 +211,9 @@ impl Payer {
                 self.client.start_flow_with_client_id(id, Payment::NAME, arguments.clone());
             match started.await {
                 Ok(flow) => return Ok(flow),
-                Err(error) => self.wait_before_retry(error, deadline).await?,
+                Err(error) => wait_before_retry(error, started_at).await?,
             }
         }
-    }
-
-    /// Returns the reading of the stopwatch at which a payment that starts now times out.
-    fn deadline(&self) -> Duration {
-        self.stopwatch.read() + PAYMENT_TIMEOUT
-    }
-
-    /// Sleeps before a retry. Returns `error` if it is not retryable or the payment has timed out.
-    async fn wait_before_retry(&self, error: ClientError, deadline: Duration) -> Result<()> {
-        if !error.is_retryable() || self.stopwatch.read() > deadline {
-            return Err(error.into());
-        }
-        sleep(RETRY_DELAY).await;
-        Ok(())
     }
 
     /// Asks the node about a payment, without starting one.
@@ -290,6 +249,15 @@ impl Payer {
         }
         Ok(())
     }
+}
+
+/// Sleeps before a retry. Returns `error` if it is not retryable or the payment has timed out.
+async fn wait_before_retry(error: ClientError, started_at: Instant) -> Result<()> {
+    if !error.is_retryable() || started_at.elapsed() > PAYMENT_TIMEOUT {
+        return Err(error.into());
+    }
+    sleep(RETRY_DELAY).await;
+    Ok(())
 }
 
 /// What a [`Load`] has done so far. Its payments are numbered from 1.
