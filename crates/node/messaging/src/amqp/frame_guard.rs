@@ -62,6 +62,13 @@ const DETACH: u8 = 0x16;
 const END: u8 = 0x17;
 const CLOSE: u8 = 0x18;
 
+/// Returns whether `bytes` are exactly one close frame, as the AMQP library encodes it.
+pub(crate) fn is_close_frame(bytes: &[u8]) -> bool {
+    let Some((size, rest)) = bytes.split_first_chunk() else { return false };
+    u32::from_be_bytes(*size) as usize == bytes.len()
+        && rest.starts_with(&[2, FRAME_TYPE_AMQP, 0, 0, 0x00, 0x53, CLOSE])
+}
+
 /// An AMQP protocol violation by the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("protocol violation by the peer: {0}")]
@@ -132,6 +139,7 @@ pub(crate) struct FrameGuard {
     read_ahead: Arc<ReadAhead>,
     protocol_headers: u8,
     opened: bool,
+    closed: bool,
     has_session: bool,
     /// The AMQP handle (a number) that the peer assigned to the connection's only link.
     link: Option<u32>,
@@ -155,6 +163,7 @@ impl FrameGuard {
             read_ahead,
             protocol_headers: 0,
             opened: false,
+            closed: false,
             has_session: false,
             link: None,
             detached: false,
@@ -208,6 +217,11 @@ impl FrameGuard {
         }
     }
 
+    /// Returns whether the peer has sent its close frame.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed
+    }
+
     fn check_sasl(&self, body: &[u8]) -> GuardResult<()> {
         if self.opened || body.len() > MAX_SASL_FRAME_BYTES {
             return Err(ProtocolError("an unexpected or oversized SASL frame"));
@@ -230,6 +244,7 @@ impl FrameGuard {
         if code != TRANSFER && fields.end != body.len() {
             return Err(ProtocolError("trailing bytes after a performative"));
         }
+        self.closed |= code == CLOSE;
         match code {
             OPEN => self.check_open(body, &fields),
             BEGIN if self.has_session => Err(ProtocolError("a second session")),

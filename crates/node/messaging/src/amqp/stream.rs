@@ -19,11 +19,14 @@ use quorate_runtime::tasks::lock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use super::frame_guard::{FrameGuard, ReadAhead, Side};
+use super::frame_guard::{FrameGuard, ReadAhead, Side, is_close_frame};
 use crate::transport::BoxStream;
 
 /// Number of bytes per read from a TLS stream, which is the size of one TLS record.
 const READ_CHUNK_BYTES: usize = 16 * 1024;
+
+/// The most input that is buffered while a connection waits for the peer's close frame.
+const MAX_CLOSING_BYTES: usize = 1024 * 1024;
 
 /// A handle for monitoring and aborting a stream that the AMQP library owns. Dropping it aborts the
 /// connection.
@@ -107,6 +110,7 @@ pub(crate) struct GuardedStream {
     buffer: Vec<u8>,
     consumed: usize,
     checked: usize,
+    has_sent_close: bool,
     state: Arc<SharedState>,
 }
 
@@ -131,6 +135,7 @@ impl GuardedStream {
             buffer: Vec::new(),
             consumed: 0,
             checked: 0,
+            has_sent_close: false,
             state: state.clone(),
         };
         (stream, StreamMonitor { state })
@@ -187,6 +192,17 @@ impl GuardedStream {
         written
     }
 
+    /// Waits for the peer's close frame, if ours has been sent. The AMQP library would wait for it
+    /// in a busy loop, so its flush must not return before.
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.has_sent_close
+            && !self.guard.is_closed()
+            && self.buffer.len() < MAX_CLOSING_BYTES
+            && ready!(self.poll_fill(context))?
+        {}
+        Poll::Ready(Ok(()))
+    }
+
     fn record_failure(&self, error: io::Error) -> io::Error {
         lock(&self.state.failure).get_or_insert_with(|| error.to_string());
         error
@@ -237,6 +253,7 @@ impl AsyncWrite for GuardedStream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_aborted(&this.state.writer, context)?;
+        this.has_sent_close |= is_close_frame(bytes);
         let written = Pin::new(&mut this.tls).poll_write(context, bytes);
         this.read_while_blocked(context, written)
     }
@@ -245,7 +262,8 @@ impl AsyncWrite for GuardedStream {
         let this = self.get_mut();
         this.check_aborted(&this.state.writer, context)?;
         let flushed = Pin::new(&mut this.tls).poll_flush(context);
-        this.read_while_blocked(context, flushed)
+        ready!(this.read_while_blocked(context, flushed))?;
+        this.poll_closed(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -258,5 +276,50 @@ impl AsyncWrite for GuardedStream {
 impl fmt::Debug for GuardedStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GuardedStream").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncWriteExt as _, DuplexStream};
+
+    use super::*;
+
+    const HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
+    const OPEN: &[u8] = b"\0\0\0\x11\x02\0\0\0\x00\x53\x10\xc0\x04\x01\xa1\x01x";
+    const CLOSE: &[u8] = b"\0\0\0\x0c\x02\0\0\0\x00\x53\x18\x45";
+    const HEARTBEAT: &[u8] = b"\0\0\0\x08\x02\0\0\0";
+
+    /// Returns a stream that has sent its close frame, and the peer's end of it.
+    async fn closing() -> (GuardedStream, StreamMonitor, DuplexStream) {
+        let (ours, mut peer) = tokio::io::duplex(4 * MAX_CLOSING_BYTES);
+        let (mut stream, monitor) = GuardedStream::new(Box::new(ours), Side::Sender, 1_000);
+        peer.write_all(&[HEADER, OPEN].concat()).await.unwrap();
+        stream.write_all(CLOSE).await.unwrap();
+        assert!(stream.flush().now_or_never().is_none(), "the library would poll in a loop");
+        (stream, monitor, peer)
+    }
+
+    #[tokio::test]
+    async fn closing_waits_for_the_close_frame_of_the_peer() {
+        let (mut stream, _monitor, mut peer) = closing().await;
+        peer.write_all(CLOSE).await.unwrap();
+        stream.flush().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn closing_with_a_silent_peer_can_be_aborted() {
+        let (mut stream, monitor, _peer) = closing().await;
+        let (flushed, ()) = tokio::join!(biased; stream.flush(), async { monitor.abort() });
+        assert_eq!(flushed.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+    }
+
+    #[tokio::test]
+    async fn closing_buffers_only_a_part_of_a_flood() {
+        let (mut stream, _monitor, mut peer) = closing().await;
+        peer.write_all(&HEARTBEAT.repeat(3 * MAX_CLOSING_BYTES / HEARTBEAT.len())).await.unwrap();
+        stream.flush().await.unwrap();
+        assert!(stream.buffer.len() < MAX_CLOSING_BYTES + READ_CHUNK_BYTES);
     }
 }
