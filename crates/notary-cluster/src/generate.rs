@@ -22,7 +22,6 @@ mod orderer;
 mod worker;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
@@ -182,7 +181,8 @@ pub fn generate(plan: &ClusterPlan, network_directory: &Path) -> Result<Vec<Gene
         orderers: plan.machines.iter().map(Machine::orderer_address).collect(),
         founders: plan.machines.iter().map(Machine::orderer_admin_address).collect(),
     };
-    fs::create_dir_all(network_directory).map_err(GenerateError::write(network_directory))?;
+    quorate_atomic_file::create_dir_all(network_directory)
+        .map_err(GenerateError::write(network_directory))?;
     let mut staging = Staging::new(network_directory)?;
     let admin = staging.add(&directory_name(&plan.service_name, "admin"))?;
     let credentials = Credentials::generate(&admin, &plan.machines)?;

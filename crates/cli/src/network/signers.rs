@@ -55,7 +55,7 @@ pub(super) fn run(arguments: Arguments) -> Result<ExitCode> {
         format!("Copy {} to every instance, and start or restart them.", store.display());
     match arguments.command {
         Command::Request { name, out } => {
-            std::fs::create_dir_all(&out)
+            quorate_atomic_file::create_dir_all(&out)
                 .with_context(|| format!("cannot create {}", out.display()))?;
             for (role, request) in signers::request(&options, &name, now())? {
                 let file = out.join(role.as_str()).with_extension("csr");

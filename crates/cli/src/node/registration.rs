@@ -1,7 +1,6 @@
 //! `quorate node initial-registration`: delivers a [`Registration`]'s CSRs and replies, by HTTP or
 //! as files.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -156,7 +155,7 @@ fn write_csrs(
             _ => "node.csr",
         });
         let pem = registration.csr(&request, email)?.to_pem();
-        fs::create_dir_all(directory)
+        quorate_atomic_file::create_dir_all(directory)
             .and_then(|()| quorate_atomic_file::replace(&file, pem.as_bytes(), 0o644))
             .with_context(|| format!("cannot write {}", file.display()))?;
         show!("Wrote {}. Send it to the network's operator.", file.display());

@@ -1,8 +1,6 @@
 //! `quorate node generate-rpc-ssl-settings`: generates a self-signed certificate for the RPC server
 //! and a trust file for its clients.
 
-use std::fs;
-use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -38,17 +36,15 @@ pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
             bail!("{} already exists; remove it to generate a new one", path.display());
         }
         if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir)
+            quorate_atomic_file::create_dir_all(dir)
                 .with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
     }
     let hosts = Vec::from_iter(arguments.hosts.iter().map(|it| net::unbracketed(it).to_owned()));
     let identity = RpcIdentity::self_signed(&hosts, crate::now())?;
     identity.save(&key_store, &password)?;
-    let mut trust_file = fs::File::create_new(&trust)
+    quorate_atomic_file::create_new(&trust, identity.certificates_pem().as_bytes(), 0o666)
         .with_context(|| format!("cannot create the trust file {}", trust.display()))?;
-    trust_file.write_all(identity.certificates_pem().as_bytes())?;
-    trust_file.sync_all()?;
     println!("RPC server key store         : {}", key_store.display());
     println!("Trust file for clients       : {}", trust.display());
     println!("Clients connect with         : quorate shell --tls-trust {TRUST_FILE} …");

@@ -7,7 +7,7 @@
 //!   process.
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
 //! * [`rabbitmq`]: private message brokers.
-//! * [`small_disk`]: a tmpfs that a test can fill.
+//! * [`small_disk`]: a tmpfs that a test can fill; [`volatile_disk`]: a disk that can lose power.
 //! * [`proxy`]: a TCP proxy that delays, cuts or silences connections.
 //! * [`namespace`]: a network namespace whose link can be cut.
 //! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real
@@ -38,6 +38,7 @@ pub mod small_disk;
 pub mod softhsm;
 pub mod test_dir;
 pub mod tier;
+pub mod volatile_disk;
 
 /// Asserts that `text`, as formatted by [`Display`], contains the substring `part`.
 #[track_caller]

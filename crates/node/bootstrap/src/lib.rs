@@ -496,7 +496,8 @@ fn install_configuration(node: &PlannedNode) -> Result<ConfigurationChange, Boot
     let ConfigSource::File(source) = &node.origin else {
         return Ok(ConfigurationChange::Kept);
     };
-    fs::create_dir_all(&node.directory).map_err(BootstrapError::io(&node.directory, "write"))?;
+    quorate_atomic_file::create_dir_all(&node.directory)
+        .map_err(BootstrapError::io(&node.directory, "write"))?;
     let target = node.directory.join(FILE_NAME);
     let move_error = BootstrapError::io(source, "move");
     let change = match target.exists() {
@@ -541,7 +542,7 @@ fn distribute(
     let parameters = parameters.signed.encode();
     for (base, parameters_directory) in plan.destinations() {
         let dir = base.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
-        fs::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
+        quorate_atomic_file::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
         for (file, bytes) in &infos {
             write_if_changed(&dir.join(file), bytes)?;
         }
@@ -562,9 +563,7 @@ fn write_if_changed(path: &Path, bytes: &[u8]) -> Result<(), BootstrapError> {
         return Ok(());
     }
     if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
-        fs::create_dir_all(dir)
-            .and_then(|()| fs::File::open(dir.join(".."))?.sync_all())
-            .map_err(BootstrapError::io(dir, "write"))?;
+        quorate_atomic_file::create_dir_all(dir).map_err(BootstrapError::io(dir, "write"))?;
     }
     write_public(path, bytes).map_err(BootstrapError::io(path, "write"))
 }

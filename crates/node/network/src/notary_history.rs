@@ -64,7 +64,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
 }
 
 fn write_file(directory: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-    fs::create_dir_all(directory)
+    quorate_atomic_file::create_dir_all(directory)
         .and_then(|()| quorate_atomic_file::replace(&directory.join(name), bytes, PUBLIC_MODE))
         .map_err(|error| HistoryError::Write(directory.to_owned(), error))
 }

@@ -230,6 +230,8 @@ fn checked_content(mut slot: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_testkit::volatile_disk::VolatileDisk;
+
     use super::Durability::{Deferred, Synced};
     use super::*;
 
@@ -252,6 +254,34 @@ mod tests {
 
     async fn stored(path: &Path) -> Result<Option<Position>, Error> {
         Ok(Mark::open(path.to_owned(), true).await?.position())
+    }
+
+    #[tokio::test]
+    #[ignore = "full tier: needs permission to mount"]
+    async fn synced_position_survives_a_power_failure() {
+        let disk = VolatileDisk::mount();
+        let path = disk.path().join("mark");
+        let open = async || Mark::open(path.clone(), false).await.unwrap();
+        let after_power_failure = async || {
+            disk.cut_power();
+            stored(&path).await.unwrap().map(|position| position.batch)
+        };
+        raise(&open().await, 1, Synced).await.unwrap();
+        assert_eq!(after_power_failure().await, Some(1));
+
+        raise(&open().await, 2, Deferred).await.unwrap();
+        assert_eq!(after_power_failure().await, Some(1));
+
+        let mark = open().await;
+        raise(&mark, 3, Deferred).await.unwrap();
+        mark.sync().await.unwrap();
+        drop(mark);
+        assert_eq!(after_power_failure().await, Some(3));
+
+        // The next process relies on what it reads, although its predecessor has not synced it.
+        raise(&open().await, 4, Deferred).await.unwrap();
+        open().await;
+        assert_eq!(after_power_failure().await, Some(4));
     }
 
     #[test]

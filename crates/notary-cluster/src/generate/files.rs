@@ -52,6 +52,7 @@ impl Staging {
             fs::rename(self.hidden.path().join(name), &target)
                 .map_err(GenerateError::write(&target))?;
         }
+        self.hidden.close().map_err(GenerateError::write(&self.network))?;
         let synced = File::open(&self.network).and_then(|directory| directory.sync_all());
         synced.map_err(GenerateError::write(&self.network))
     }
@@ -76,7 +77,7 @@ pub(super) fn write_secret(path: &Path, bytes: &[u8]) -> Result<()> {
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let parent = path.parent().map_or(Ok(()), quorate_atomic_file::create_dir_all);
     let written = parent.and_then(|()| create_new(path, bytes, mode));
     written.map_err(GenerateError::write(path))
 }

@@ -11,8 +11,6 @@ mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::fs::OpenOptions;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::yaml::Dialect;
@@ -184,7 +182,7 @@ impl CryptoMaterial {
         &self.warnings
     }
 
-    /// Writes all generated files under `output`. Private keys are readable only by their owner.
+    /// Writes all generated files durably under `output`. Only their owner can read private keys.
     ///
     /// # Errors
     /// Returns [`CryptoError::Exists`], before writing anything, if newly generated material would
@@ -200,7 +198,8 @@ impl CryptoMaterial {
         let parents = self.files.keys().filter_map(|path| path.parent());
         for dir in self.dirs.iter().map(PathBuf::as_path).chain(parents) {
             let path = output.join(dir);
-            std::fs::create_dir_all(&path).map_err(|source| CryptoError::Write { path, source })?;
+            quorate_atomic_file::create_dir_all(&path)
+                .map_err(|source| CryptoError::Write { path, source })?;
         }
         for (path, file) in &self.files {
             let path = output.join(path);
@@ -448,11 +447,6 @@ fn node_ous(ca_file: &str) -> String {
 }
 
 fn write(path: &Path, file: &FileContent) -> std::io::Result<()> {
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    if file.is_secret {
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    }
-    options.open(path)?.write_all(file.text.as_bytes())
+    let mode = if file.is_secret { quorate_atomic_file::SECRET_MODE } else { 0o666 };
+    quorate_atomic_file::create_new(path, file.text.as_bytes(), mode)
 }

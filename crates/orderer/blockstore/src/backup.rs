@@ -139,7 +139,7 @@ pub fn unfinished(location: &Path) -> Result<BTreeSet<String>, StoreError> {
 /// Returns an error if an I/O operation fails.
 pub fn set_unfinished(location: &Path, channels: &BTreeSet<String>) -> Result<(), StoreError> {
     let path = location.join(UNFINISHED_FILE);
-    fs::create_dir_all(location).context("create", location)?;
+    quorate_atomic_file::create_dir_all(location).context("create", location)?;
     fail::fail_point!("backup::before_unfinished");
     if !channels.is_empty() {
         let text: String = channels.iter().map(|name| format!("{name}\n")).collect();

@@ -102,7 +102,7 @@ impl Ledgers {
         let chains = location.join("chains");
         let pending = location.join(PENDING_DIR);
         for dir in [&chains, &pending] {
-            fs::create_dir_all(dir).context("create", dir)?;
+            quorate_atomic_file::create_dir_all(dir).context("create", dir)?;
         }
         let dir_lock = lock_dir(location)?;
         let ownership = Ownership::take(location)?;

@@ -15,6 +15,7 @@ use quorate_fabric::block as rules;
 use quorate_fabric::proto::common::{
     Block, BlockMetadata, BlockMetadataIndex, LastConfig, Metadata,
 };
+use quorate_testkit::volatile_disk::VolatileDisk;
 use quorate_testkit::{directory, tier};
 use tempfile::TempDir;
 
@@ -1023,4 +1024,63 @@ fn opening_a_chain_removes_temporary_files() {
     assert!(ledgers.get(CHANNEL).unwrap().is_some());
     assert!(!temporary.exists());
     assert!(other.exists());
+}
+
+/// Opens the ledgers on `disk` with files of a few blocks, runs `work`, and cuts the power.
+fn then_cut_power<T>(disk: &VolatileDisk, work: impl FnOnce(&Ledgers) -> T) -> T {
+    let result = work(&Ledgers::open_with_file_size(disk.path(), 500).unwrap());
+    disk.cut_power();
+    result
+}
+
+#[test]
+#[ignore = "full tier: needs permission to mount"]
+fn synced_blocks_survive_power_failures() {
+    let disk = VolatileDisk::mount();
+    let blocks = small_blocks(30);
+    let mut synced = 0;
+    for (count, syncs) in [(1, true), (2, false), (2, true), (9, false), (7, true), (0, false)] {
+        synced = then_cut_power(&disk, |ledgers| {
+            let store = ledgers.get_or_create(CHANNEL).unwrap();
+            let height = store.height().0 as usize;
+            assert!(height >= synced, "{height} of {synced} synced blocks remain");
+            for block in &blocks[..height] {
+                assert_eq!(store.read(block.number()).unwrap().unwrap().encoded(), block.encoded());
+            }
+            append_all(&store, &blocks[height..height + count]);
+            if syncs {
+                store.sync().unwrap();
+            }
+            store.synced_height().0 as usize
+        });
+    }
+}
+
+/// A restarted process reports all blocks as synced, so it must sync those that it finds.
+#[test]
+#[ignore = "full tier: needs permission to mount"]
+fn blocks_found_after_a_crash_survive_a_power_failure() {
+    let disk = VolatileDisk::mount();
+    let open = || Ledgers::open(disk.path()).unwrap().get_or_create(CHANNEL).unwrap();
+    append_all(&open(), &small_blocks(3));
+    assert_eq!(open().synced_height(), BlockNumber(3));
+    disk.cut_power();
+    assert_eq!(open().height(), BlockNumber(3));
+}
+
+#[test]
+#[ignore = "full tier: needs permission to mount"]
+fn joins_and_removals_survive_power_failures() {
+    let disk = VolatileDisk::mount();
+    let state = |ledgers: &Ledgers| {
+        (ledgers.join_blocks().unwrap().len(), ledgers.channels().unwrap().len())
+    };
+    then_cut_power(&disk, |ledgers| ledgers.save_join_block(CHANNEL, b"block").unwrap());
+    assert_eq!(then_cut_power(&disk, state), (1, 0));
+    then_cut_power(&disk, |ledgers| drop(ledgers.get_or_create(CHANNEL).unwrap()));
+    assert_eq!(then_cut_power(&disk, state), (1, 1));
+    then_cut_power(&disk, |ledgers| ledgers.remove_join_block(CHANNEL).unwrap());
+    assert_eq!(then_cut_power(&disk, state), (0, 1));
+    then_cut_power(&disk, |ledgers| ledgers.remove(CHANNEL).unwrap());
+    assert_eq!(then_cut_power(&disk, state), (0, 0));
 }

@@ -57,7 +57,7 @@ impl DirectoryDisk {
     /// [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref().to_path_buf();
-        fs::create_dir_all(&path)?;
+        quorate_atomic_file::create_dir_all(&path)?;
         let lock = lock(&path.join(LOCK_FILE_NAME)).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => io::Error::new(
                 io::ErrorKind::WouldBlock,

@@ -26,7 +26,7 @@ impl SnapshotFiles {
     /// snapshot files.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let files = Self { dir: dir.as_ref().to_path_buf() };
-        fs::create_dir_all(&files.dir)?;
+        quorate_atomic_file::create_dir_all(&files.dir)?;
         for (_, index, path) in files.list()? {
             if let Err(reason) = decode_snapshot_file(&fs::read(&path)?, index) {
                 let file = path.display();
@@ -43,7 +43,7 @@ impl SnapshotFiles {
     /// files beyond [`MAX_SNAPSHOT_FILES`].
     pub fn save(&self, snapshot: &Snapshot) -> io::Result<()> {
         // An operator may have deleted the directory, which must not stop the group.
-        fs::create_dir_all(&self.dir)?;
+        quorate_atomic_file::create_dir_all(&self.dir)?;
         let name = format!("{:016x}-{:016x}.snap", snapshot.term.0, snapshot.index.0);
         let path = self.dir.join(name);
         // Keep the file of another program. The WAL has this snapshot too.

@@ -52,16 +52,28 @@ pub fn create_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write(path, bytes, mode, |file| Ok(file.persist_noclobber(path)?))
 }
 
+/// Creates a directory and its missing ancestors, and makes their names durable.
+///
+/// # Errors
+/// Returns the first I/O error.
+pub fn create_dir_all(path: &Path) -> io::Result<()> {
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let missing = Vec::from_iter(path.ancestors().take_while(is_missing));
+    std::fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(|dir| File::open(parent(dir))?.sync_all())
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 fn write(
     path: &Path,
     bytes: &[u8],
     mode: u32,
     rename: impl FnOnce(NamedTempFile) -> io::Result<File>,
 ) -> io::Result<()> {
-    let dir = match path.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => dir,
-        _ => Path::new("."),
-    };
+    let dir = parent(path);
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
@@ -81,7 +93,24 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
+    use quorate_testkit::volatile_disk::VolatileDisk;
+
     use super::*;
+
+    #[test]
+    #[ignore = "full tier: needs permission to mount"]
+    fn every_write_survives_a_power_failure() {
+        let disk = VolatileDisk::mount();
+        let path = disk.path().join("new/directory/file");
+        create_dir_all(parent(&path)).unwrap();
+        disk.assert_durable();
+        create_new(&path, b"first", 0o644).unwrap();
+        disk.assert_durable();
+        replace(&path, b"second", SECRET_MODE).unwrap();
+        disk.assert_durable();
+        replace_with_permissions(&path, b"third", Permissions::from_mode(0o666)).unwrap();
+        disk.assert_durable();
+    }
 
     #[test]
     fn only_replace_overwrites_and_no_temporary_file_remains() {

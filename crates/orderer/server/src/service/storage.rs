@@ -102,7 +102,7 @@ pub(super) fn open_storage(
         ("Consensus.SnapDir", &options.consensus.snap_dir),
     ];
     for (key, path) in dirs {
-        fs::create_dir_all(path).map_err(dir_error(key, path))?;
+        quorate_atomic_file::create_dir_all(path).map_err(dir_error(key, path))?;
     }
     let ledgers =
         Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;

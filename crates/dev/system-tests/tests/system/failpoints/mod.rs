@@ -1,8 +1,10 @@
 //! Crashes a process just before and just after each durable write, and checks the guarantees.
 //!
 //! Only the program under test contains failpoints. It kills itself at the one that the environment
-//! variable `TEST_FAILPOINT` names.
+//! variable `TEST_FAILPOINT` names. In the tests named `power_failure`, its disk then also loses
+//! what was not synced.
 
+mod generators;
 mod node;
 mod orderer;
 

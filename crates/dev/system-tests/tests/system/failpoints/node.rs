@@ -15,6 +15,7 @@ use quorate_devtools::local_network::{DatabaseLocation, Engine, LocalNode, NodeS
 use quorate_identity::node_keys::NODE_KEY_STORE;
 use quorate_testkit::machine;
 use quorate_testkit::postgres::ReplicationMode;
+use quorate_testkit::volatile_disk::VolatileDisk;
 use rustix::process::Signal;
 use tokio::task::block_in_place;
 
@@ -144,6 +145,8 @@ struct Scenario {
     victim: &'static str,
     payer: Payer,
     settled: Vec<Settled>,
+    /// The victim's base directory, if each crash under load also cuts its power.
+    disk: Option<VolatileDisk>,
 }
 
 impl Scenario {
@@ -160,7 +163,7 @@ impl Scenario {
     async fn start(mut network: Network, victim: &'static str) -> Result<Self> {
         network.start().await?;
         let payer = Payer::new(&network, "PartyA", "PartyB", 2 * IN_FLIGHT).await?;
-        Ok(Self { network, victim, payer, settled: Vec::new() })
+        Ok(Self { network, victim, payer, settled: Vec::new(), disk: None })
     }
 
     fn victim(&mut self) -> &mut LocalNode {
@@ -211,6 +214,7 @@ impl Scenario {
             victim.signal(Signal::TERM)?;
         }
         armed.wait_for_crash(victim).await?;
+        self.disk.iter().for_each(VolatileDisk::cut_power);
         if is_at(RENEWAL) {
             self.network.node("PartyB").signal(Signal::CONT)?;
         }
@@ -342,6 +346,68 @@ sweeps! {
     notary_mark: "Notary", &NOTARY[1..];
     notary_deposit: "Notary", DEPOSIT;
     worker: "Worker", WORKER;
+}
+
+/// Like [`sweep`] on SQLite, with a power failure after each write.
+async fn sweep_power_failures(victim: &'static str, writes: &[&str]) -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(Engine::Sqlite, victim).await?;
+    // A graceful stop removes the control socket, which cannot be copied.
+    scenario.victim().signal(Signal::TERM)?;
+    scenario.victim().wait_for_exit().await?;
+    scenario.disk = Some(VolatileDisk::mount_over(&scenario.victim().directory));
+    scenario.victim().start().await?;
+    for write in writes {
+        let failpoint = write.replace("::", "::after_");
+        scenario.crash_under_load(&failpoint).await.context(failpoint)?;
+    }
+    // The network's directory cannot be deleted while it contains a mount point.
+    scenario.victim().signal(Signal::TERM)?;
+    scenario.victim().wait_for_exit().await?;
+    scenario.disk = None;
+    scenario.network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs permission to mount"]
+async fn payer_survives_power_failures() -> Result<()> {
+    sweep_power_failures("PartyA", &[PAYER_FLOWS, RECORDINGS, MESSAGES].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs permission to mount"]
+async fn notary_survives_power_failures() -> Result<()> {
+    sweep_power_failures("Notary", &[NOTARY, DEPOSIT].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs permission to mount"]
+async fn worker_survives_power_failures() -> Result<()> {
+    sweep_power_failures("Worker", WORKER).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs permission to mount"]
+async fn backup_and_archive_survive_a_power_failure() -> Result<()> {
+    let _machine = machine::shared();
+    let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
+    let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
+    let node = network.node("PartyA");
+    let client = node.client().await?;
+    for flow in ["cash.Issue", "cash.Exit"] {
+        let cash = serde_json::json!({ "amount": "1", "currency": "GBP" });
+        client.start_flow(flow, cash).await?.result(TIMEOUT).await?;
+    }
+    let disk = VolatileDisk::mount();
+    let directory = disk.path().display().to_string();
+    block_in_place(|| node.run(&["backup", "--to", &format!("{directory}/backup")]))?;
+    disk.assert_durable();
+    node.kill()?;
+    let archive = ["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory];
+    ensure_contains(&block_in_place(|| node.run(&archive))?, &["Pruned: 2 "])?;
+    disk.assert_durable();
+    node.start().await?;
+    network.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

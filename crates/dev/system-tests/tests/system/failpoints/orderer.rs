@@ -14,6 +14,7 @@ use quorate_devtools::local_orderers::genesis_block;
 use quorate_fabric::BlockNumber;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use quorate_testkit::volatile_disk::VolatileDisk;
 
 use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
 use crate::command::{CommandOutput, quorate_command};
@@ -182,11 +183,18 @@ struct Sweep {
     load: Load,
     /// The submissions of the loads that have been stopped.
     earlier: Submissions,
+    /// The disk of the first orderer, if each crash also cuts its power.
+    disk: Option<VolatileDisk>,
 }
 
 impl Sweep {
     async fn start(consenters: usize) -> Self {
+        Self::start_with(consenters, false).await
+    }
+
+    async fn start_with(consenters: usize, cuts_power: bool) -> Self {
         let mut network = Network::create(consenters, consenters, &SETTINGS, |_| ()).await;
+        let disk = cuts_power.then(|| VolatileDisk::mount_over(&network.orderers[0].data("")));
         let all = Vec::from_iter(0..consenters);
         for &number in &all {
             network.orderers[number].set_variable("TEST_SMALL_FILES", "1");
@@ -198,6 +206,7 @@ impl Sweep {
             network,
             all,
             earlier: Submissions::new(),
+            disk,
         }
     }
 
@@ -233,6 +242,7 @@ impl Sweep {
         });
         self.load.at_high_rate(exited).await;
         victim.assert_logged(&format!("crashing at failpoint {}", name(point)));
+        self.disk.iter().for_each(VolatileDisk::cut_power);
         succeeded
     }
 
@@ -263,6 +273,8 @@ impl Sweep {
         self.check().await;
         self.network.orderers[0].kill();
         self.run(&["verify"]).assert_success(&["intact"]);
+        // The network's directory cannot be deleted while it contains a mount point.
+        self.disk = None;
     }
 
     /// Returns `quorate orderer` with `arguments` and the configuration of the crashed orderer.
@@ -524,4 +536,27 @@ async fn interrupted_export_and_takeover_lose_nothing() {
         sweep.recover().await;
     }
     sweep.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs permission to mount"]
+async fn sole_consenter_survives_power_failures() {
+    let mut sweep = Sweep::start_with(1, true).await;
+    for point in [WAL, SNAPSHOTS, BLOCKS].concat() {
+        sweep.crash(point).await;
+        sweep.recover().await;
+    }
+    sweep.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs permission to mount"]
+async fn backup_survives_a_power_failure() {
+    let mut sweep = Sweep::start(1).await;
+    sweep.load.wait_for_acks(60).await;
+    sweep.network.orderers[0].kill();
+    let disk = VolatileDisk::mount();
+    let backup = disk.path().join("backup").display().to_string();
+    sweep.run(&["backup", "--to", &backup]).assert_success(&[]);
+    disk.assert_durable();
 }
