@@ -248,7 +248,8 @@ pub async fn serve(options: NodeOptions) -> Result<()> {
             return Err(NotaryCommandError::NotQuarantined);
         }
         let mut router = QueryRouter::new();
-        notary_evidence::serve(&mut router, &node.prepared.store, None, &node.prepared.network);
+        let store = node.prepared.store.covered();
+        notary_evidence::serve(&mut router, &store, None, &node.prepared.network);
         node.serve(router);
         while spent.store.quarantine_status().await?.is_some() {
             tokio::time::sleep(RESUME_POLL_INTERVAL).await;

@@ -326,7 +326,7 @@ pub async fn recover_node(
     let node = restore::open_unless_notary(node_options).await?;
     let prepared = &node.prepared;
     let mut router = QueryRouter::new();
-    let store = &prepared.store;
+    let store = &prepared.store.covered();
     let network = &prepared.network;
     ledger_queries::serve(&mut router, store, network, &prepared.entropy);
     transfer::serve(&mut router, &prepared.applications, store);

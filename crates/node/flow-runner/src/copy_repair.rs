@@ -134,10 +134,9 @@ pub async fn is_pending(
 /// Registers the handler of [`FindCopies`].
 pub fn serve(
     router: &mut QueryRouter,
-    store: Store,
+    store: CoveredStore,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
-    let store = store.covered();
     router.register(move |peer, query: FindCopies| {
         let notary = OwnNotary::find(&network.borrow());
         find_copies(store.clone(), notary, peer, query)

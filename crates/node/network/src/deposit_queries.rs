@@ -8,7 +8,7 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_storage::{DatabaseIncarnation, Operation, Store, UnitOfWork, Writer};
+use quorate_storage::{CoveredStore, DatabaseIncarnation, Operation, UnitOfWork, Writer};
 use tokio::sync::watch;
 
 use crate::deposit_space::DepositSpace;
@@ -92,7 +92,7 @@ pub struct ParcelPage {
 #[derive(Clone)]
 pub struct DepositServer {
     /// The worker's own database.
-    pub store: Store,
+    pub store: CoveredStore,
     /// The writer of that database.
     pub writer: Writer,
     /// Gives the maximum message size.
@@ -134,9 +134,9 @@ impl DepositServer {
             )));
         }
         let account = match parcels.is_empty() {
-            true => self.store.covered().deposit_account(&member).await?,
+            true => self.store.deposit_account(&member).await?,
             // The commit below raises the high-water mark.
-            false => self.store.deposit_account(&member).await?,
+            false => self.store.uncovered().deposit_account(&member).await?,
         };
         let used = account.end.saturating_sub(account.start);
         let quota = self.space.quota();
@@ -166,7 +166,7 @@ impl DepositServer {
         query: ListParcels,
     ) -> Result<ParcelPage, QueryFailure> {
         let max_bytes = MAX_PAGE_BYTES.min(self.network.borrow().parameters().max_message_size);
-        let store = self.store.covered();
+        let store = &self.store;
         let stored = store.parcels(&member, query.from, max_bytes as u32).await?;
         let parcels = stored.into_iter().map(|it| (it.position, it.stored_at, it.bytes)).collect();
         Ok(ParcelPage { end: store.deposit_account(&member).await?.end, parcels })

@@ -18,7 +18,7 @@ use quorate_flow::{Audience, ClientTag, Direction, StatesToRecord};
 use quorate_identity::{HmacKey, PublicKey, SecureHash, X500Name};
 use quorate_ledger::{AttachmentId, SignedTransaction, TransactionSignature, TxId, canonical};
 use quorate_runtime::Entropy;
-use quorate_storage::{CoveredStore, Store};
+use quorate_storage::CoveredStore;
 use tokio::sync::watch;
 
 use super::map::NetworkSnapshot;
@@ -180,12 +180,12 @@ pub struct Ticket(SecureHash);
 /// Registers the handlers of the queries that every node serves.
 pub fn serve(
     router: &mut QueryRouter,
-    store: &Store,
+    store: &CoveredStore,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
     entropy: &Entropy,
 ) {
     let shared = Arc::new(LedgerServer {
-        store: store.covered(),
+        store: store.clone(),
         network: network.clone(),
         key: HmacKey::new(&entropy.bytes::<32>()),
     });
@@ -208,8 +208,7 @@ pub fn serve(
 
 /// Serves [`FetchSignatures`] on a worker of `notary`. If every node did, a former owner could find
 /// out which members have its transaction in a backchain.
-pub fn serve_signatures(router: &mut QueryRouter, store: Store, notary: PublicKey) {
-    let store = store.covered();
+pub fn serve_signatures(router: &mut QueryRouter, store: CoveredStore, notary: PublicKey) {
     router.register(move |_, query: FetchSignatures| {
         signatures(store.clone(), notary.clone(), query)
     });

@@ -95,11 +95,11 @@ impl EvidencePage {
 /// Serves [`EvidenceQuery`] from `store`. Without a `writer`, it refuses instead of saving signatures.
 pub fn serve(
     router: &mut QueryRouter,
-    store: &Store,
+    store: &CoveredStore,
     writer: Option<&Writer>,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
-    let store = store.covered();
+    let store = store.clone();
     let writer = writer.cloned();
     let network = network.clone();
     router.register(move |peer, query: EvidenceQuery| {

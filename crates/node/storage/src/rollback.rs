@@ -10,9 +10,10 @@
 //! was found in the same database.
 //!
 //! No result, message or acknowledgement may leave a node before the mark covers its commit. The
-//! writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and is the only
-//! store that the RPC methods have. Only a recovery commits to a quarantined database, but
-//! logouts from the console are still recorded.
+//! writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and the RPC methods
+//! and the handlers of peer queries are built from one. The exceptions must work in a quarantine:
+//! the status pages, the list of instances, and the witnesses that other nodes have signed. Only a
+//! recovery commits to a quarantined database, but logouts from the console are still recorded.
 //!
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
@@ -122,6 +123,14 @@ impl Guard {
 /// while a commit is in progress. A read also fails if that query finds a rollback.
 #[derive(Debug, Clone)]
 pub struct CoveredStore(Store);
+
+impl CoveredStore {
+    /// Returns a handle whose reads do not raise the mark. Use it only for a read whose result
+    /// leaves the process after a later commit, which raises the mark itself.
+    pub fn uncovered(&self) -> Store {
+        Store { read_hook: None, ..self.0.clone() }
+    }
+}
 
 impl std::ops::Deref for CoveredStore {
     type Target = Store;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_identity::{SecureHash, X500Name};
 use quorate_node_network::module_query::{CHUNK_BYTES, ModuleChunk};
 use quorate_node_network::peer_queries::{PeerClient, QueryError, QueryFailure, QueryRouter};
-use quorate_storage::Store;
+use quorate_storage::CoveredStore;
 use quorate_wasm::sandbox::ModuleKind;
 
 use crate::applications::Applications;
@@ -22,7 +22,7 @@ const MAX_CHUNKS: usize = ModuleKind::Contract.max_module_bytes() / CHUNK_BYTES 
 const MAX_SIGNERS: usize = 64;
 
 /// Serves the installed and the fetched modules.
-pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: &Store) {
+pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: &CoveredStore) {
     let applications = Arc::clone(applications);
     let store = store.clone();
     router.register(move |_, query| respond(Arc::clone(&applications), store.clone(), query));
@@ -30,7 +30,7 @@ pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: 
 
 async fn respond(
     applications: Arc<Applications>,
-    store: Store,
+    store: CoveredStore,
     ModuleChunk { code, signers, index }: ModuleChunk,
 ) -> Result<Vec<u8>, QueryFailure> {
     let installed = applications

@@ -13,7 +13,7 @@ use quorate_identity::HmacKey;
 use quorate_ledger::TxId;
 use quorate_node_api::store_error;
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
-use quorate_storage::Store;
+use quorate_storage::CoveredStore;
 
 /// The setting that holds the time since which a restored database has not read all its deposits.
 pub(crate) const UNREAD_SETTING: &str = "recoveryUnreadSince";
@@ -21,7 +21,7 @@ pub(crate) const UNREAD_SETTING: &str = "recoveryUnreadSince";
 /// Detects the client ids that may belong to lost flows. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RestoredIds {
-    store: Store,
+    store: CoveredStore,
     incarnation: u64,
     /// The key of the client tags, or `None` if no tag was recovered, which saves a query for each
     /// flow start. Recovery never runs while an instance is active.
@@ -33,10 +33,13 @@ pub(crate) struct RestoredIds {
 
 impl RestoredIds {
     /// Reads the state of the database. Call it each time the instance becomes active.
-    pub(crate) async fn load(store: &Store, key: HmacKey) -> Result<Self, quorate_storage::Error> {
+    pub(crate) async fn load(
+        store: CoveredStore,
+        key: HmacKey,
+    ) -> Result<Self, quorate_storage::Error> {
         let key = store.has_recovered_client_tags().await?.then_some(key);
         let was_unread = Arc::new(AtomicBool::new(store.setting(UNREAD_SETTING).await?.is_some()));
-        Ok(Self { store: store.clone(), incarnation: store.incarnation().await?, key, was_unread })
+        Ok(Self { incarnation: store.incarnation().await?, store, key, was_unread })
     }
 
     pub(super) fn incarnation(&self) -> u64 {

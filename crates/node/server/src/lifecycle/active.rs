@@ -18,7 +18,7 @@ mod vault_role;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_node_flow_runner::driver::DriverHandle;
 use quorate_node_flow_runner::node_flows::{NodeFlows, NodeFlowsContext, is_draining};
@@ -29,7 +29,7 @@ use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
 use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::ownership::Ownership;
 use self::settings::SharedSettings;
@@ -230,8 +230,11 @@ impl<'a> ActiveNode<'a> {
             flows: flows.clone(),
             node_flows: NodeFlows::start(node_flows, &services.core),
             queries: prepared.queries(),
-            restored_ids: RestoredIds::load(&prepared.store, prepared.deposit_key.client_tag_key())
-                .await?,
+            restored_ids: RestoredIds::load(
+                prepared.store.covered(),
+                prepared.deposit_key.client_tag_key(),
+            )
+            .await?,
             acceptor,
             app_retired: Arc::default(),
             writer: writer.clone(),

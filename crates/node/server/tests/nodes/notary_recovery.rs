@@ -384,7 +384,7 @@ impl LostPayment {
     fn serve_honestly(&self) {
         let mut router = QueryRouter::new();
         let prepared = &self.member.prepared;
-        notary_evidence::serve(&mut router, &prepared.store, None, &prepared.network);
+        notary_evidence::serve(&mut router, &prepared.store.covered(), None, &prepared.network);
         self.member.serve(router);
     }
 

@@ -311,7 +311,7 @@ impl<'a> Startup<'a> {
     fn deposit_server(&self) -> Option<DepositServer> {
         let prepared = self.prepared;
         Some(DepositServer {
-            store: prepared.store.clone(),
+            store: prepared.store.covered(),
             writer: self.writer.clone(),
             network: prepared.network.clone(),
             retention: prepared.configuration.notary.as_ref()?.deposit_retention,
@@ -326,7 +326,7 @@ impl<'a> Startup<'a> {
         notary_status: Option<&NotaryStatusServer>,
     ) -> QueryRouter {
         let mut queries = QueryRouter::new();
-        let store = &self.prepared.store;
+        let store = &self.prepared.store.covered();
         let network = &self.prepared.network;
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
         transfer::serve(&mut queries, &self.prepared.applications, store);
