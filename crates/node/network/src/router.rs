@@ -519,7 +519,11 @@ impl Inbound for MessageRouter {
             }
             let receive_spans = self.spans.start_receive_spans(&envelopes);
             let deadline = Instant::now() + MAX_BUFFER_TIME;
-            let buffer = |after| self.writer.buffer(&received, witness.as_deref(), after);
+            // The commits of the node's messages to itself could overlap with buffering.
+            let may_buffer = !self.own_names.contains(&from);
+            let buffer = |after| {
+                may_buffer.then(|| self.writer.buffer(&received, witness.as_deref(), after))?
+            };
             let dispatched = self.inbox.dispatch_buffered(&from, envelopes, buffer).await;
             let buffered = match dispatched {
                 Ok(buffered) => Some(buffered),

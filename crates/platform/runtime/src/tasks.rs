@@ -21,7 +21,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Context;
 use std::time::Duration;
@@ -193,6 +193,15 @@ impl Shutdown {
             () = self.requested() => None,
             output = future => Some(output),
         }
+    }
+
+    /// Runs `future`, and stops the whole process if it panics. Use it for work that may return
+    /// early, but whose broken invariant must not go unnoticed. The panic continues afterwards.
+    pub async fn stop_on_panic<F: Future>(&self, name: &str, future: F) -> F::Output {
+        AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| {
+            self.root().request(format!("the {name} has panicked; please report this bug"));
+            resume_unwind(panic)
+        })
     }
 
     /// Returns the topmost ancestor of this shutdown signal. Triggering it stops the whole process.
@@ -652,6 +661,17 @@ mod tests {
         let shutdown = clean_tasks.shutdown().clone();
         clean_tasks.spawn_essential("listener", async move { shutdown.requested().await });
         assert!(clean_tasks.stop(TIMEOUT).await.is_clean());
+    }
+
+    #[tokio::test]
+    async fn panic_of_guarded_work_stops_the_process() {
+        let root = Shutdown::new();
+        let child = root.child();
+        assert_eq!(child.stop_on_panic("writer", async { 7 }).await, 7);
+        assert!(!root.is_requested());
+        let broken = async move { child.stop_on_panic("writer", async { panic!("gap") }).await };
+        assert!(tokio::spawn(broken).await.unwrap_err().is_panic());
+        assert!(root.reason().is_some_and(|reason| !reason.is_clean()));
     }
 
     #[test]

@@ -11,7 +11,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_identity::{NodeKeys, X500Name};
 use quorate_node_config::{DatabaseConfiguration, Mode, NodeConfiguration};
@@ -27,6 +27,7 @@ use quorate_storage::{
     CommitError, Outage, Protection, Relevance, SchemaError, Store, WriteHealth, Writer, WriterExit,
 };
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::error::NodeError;
 
@@ -135,7 +136,8 @@ impl SharedNotaryDatabase {
         });
         let shutdown = core.shutdown().clone();
         writers.spawn("notary writer", async move {
-            let WriterExit::Fenced(error) = service.run().await else {
+            let exit = shutdown.stop_on_panic("notary writer", service.run()).await;
+            let WriterExit::Fenced(error) = exit else {
                 return;
             };
             if matches!(*error, quorate_storage::Error::Fenced { .. }) {

@@ -15,12 +15,11 @@
 //! sent again.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use quorate_flow::InboxId;
 use quorate_identity::X500Name;
-use quorate_runtime::tasks::lock;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -99,6 +98,7 @@ impl WriteBehind {
         }
         for message in &unit.received {
             if let Some(peer) = self.peers.get_mut(&message.peer) {
+                assert!(peer.buffered.is_empty(), "a received message overtakes buffered ones");
                 peer.last = None;
             }
         }
@@ -115,6 +115,10 @@ impl WriteBehind {
             let Some(peer) = self.peers.get_mut(&stored.message.peer) else {
                 continue;
             };
+            assert!(
+                peer.buffered.front().is_none_or(|first| first.number >= stored.number),
+                "a buffered message was committed before an earlier one"
+            );
             if peer.buffered.front().is_some_and(|first| Arc::ptr_eq(first, stored)) {
                 peer.buffered.pop_front();
                 peer.buffered_bytes -= stored.message.envelope.len();
@@ -125,6 +129,7 @@ impl WriteBehind {
                 }
             }
         }
+        assert_eq!(unit.received.len(), committed.received.len(), "a message has no outcome");
         for (message, outcome) in unit.received.iter().zip(&committed.received) {
             if let ReceiveOutcome::Accepted(id) = outcome {
                 let peer = self.peers.entry(id.peer.clone()).or_default();
@@ -140,6 +145,11 @@ impl WriteBehind {
 }
 
 impl Writer {
+    /// After a failed assertion under this lock, every commit panics, which stops the process.
+    fn write_behind(&self) -> MutexGuard<'_, WriteBehind> {
+        self.write_behind.lock().expect("an invariant of the buffered messages is broken")
+    }
+
     /// Takes consecutive messages of one peer without writing them, so that a unit of work can
     /// consume them without an inbox row. Their inbox numbers follow `after`. `witness` is stored
     /// with them.
@@ -155,7 +165,7 @@ impl Writer {
         after: u64,
     ) -> Option<BufferedBatch> {
         let name = &messages.first().filter(|_| !self.fence.is_shared())?.peer;
-        let state = &mut *lock(&self.write_behind);
+        let state = &mut *self.write_behind();
         let peer = state.peers.get_mut(name)?;
         let (epoch, sequence, _) = peer.last.filter(|(.., number)| *number == after)?;
         let count = messages.len() as u64;
@@ -165,6 +175,8 @@ impl Writer {
         };
         // The database rejects a number that is too large, which a hostile peer can bring about.
         if int(after.max(sequence).saturating_add(count)).is_err()
+            // Only a change of the tables by another program lowers the numbers.
+            || *peer.durable.borrow() > after
             || !messages.iter().zip(sequence + 1..).all(is_next)
             || peer.buffered.len() + messages.len() > MAX_BUFFERED_PER_PEER
             || peer.buffered_bytes + bytes > MAX_BUFFERED_BYTES_PER_PEER
@@ -172,6 +184,8 @@ impl Writer {
         {
             return None;
         }
+        let previous = peer.buffered.back().map(|it| it.number);
+        assert!(previous.is_none_or(|it| it == after), "the buffered messages have a gap");
         for (message, number) in messages.iter().cloned().zip(after + 1..) {
             peer.buffered.push_back(Arc::new(BufferedMessage { message, number }));
         }
@@ -202,13 +216,15 @@ impl Writer {
         if timeout_at(deadline, is_durable).await == Ok(true) {
             return Ok(());
         }
-        self.store_buffered(&batch.last.peer).await
+        self.store_buffered(&batch.last.peer).await?;
+        assert!(*batch.durable.borrow() >= last, "a message is not durable after its commit");
+        Ok(())
     }
 
     /// Returns the encoded envelope of a buffered message. If there is none, the message is in the
     /// inbox or has been consumed.
     pub fn buffered_message(&self, id: &InboxId) -> Option<Arc<[u8]>> {
-        let state = lock(&self.write_behind);
+        let state = self.write_behind();
         let mut messages = state.peers.get(&id.peer)?.buffered.iter();
         let found = messages.find(|it| it.number == id.sequence)?;
         Some(found.message.envelope.clone())
@@ -217,14 +233,14 @@ impl Writer {
     /// Deletes the messages up to and including `up_to` from the outbox of `peer`, as part of a
     /// later commit. Call [`Writer::flush_settlements`] in case there is none.
     pub fn settle_later(&self, peer: &X500Name, up_to: u64) {
-        let mut state = lock(&self.write_behind);
+        let mut state = self.write_behind();
         let last = state.settlements.entry(peer.clone()).or_default();
         *last = up_to.max(*last);
     }
 
     /// Commits the deletions that [`Writer::settle_later`] has postponed, if there are any.
     pub async fn flush_settlements(&self) -> Result<(), CommitError> {
-        let settlements = lock(&self.write_behind).settlements.clone();
+        let settlements = self.write_behind().settlements.clone();
         if !settlements.is_empty() {
             let unit = PreparedUnit {
                 settled: settlements.into_iter().collect(),
@@ -237,13 +253,13 @@ impl Writer {
 
     /// Returns when a unit of work last carried the postponed settlements.
     pub fn settled_at(&self) -> Option<Instant> {
-        lock(&self.write_behind).settled_at
+        self.write_behind().settled_at
     }
 
     /// Commits the buffered messages of `peer` to the inbox, if there are any.
     pub(super) async fn store_buffered(&self, peer: &X500Name) -> Result<(), CommitError> {
         let has_buffered = |peer: &InboundPeer| !peer.buffered.is_empty();
-        if lock(&self.write_behind).peers.get(peer).is_some_and(has_buffered) {
+        if self.write_behind().peers.get(peer).is_some_and(has_buffered) {
             self.submit(PreparedUnit::default(), Some(peer)).await?;
         }
         Ok(())
@@ -261,14 +277,14 @@ impl Writer {
         let unit = {
             // Queue the unit under the lock. It must not overtake an older witness, or follow a
             // message that was received after its buffered messages became durable.
-            let mut state = lock(&self.write_behind);
+            let mut state = self.write_behind();
             state.attach(&mut unit, flushed);
             let unit = Arc::new(unit);
             slot.send(Job::Unit(unit.clone(), reply));
             unit
         };
         let committed = response.await.map_err(|_| self.stopped_error())??;
-        lock(&self.write_behind).note_commit(&unit, &committed);
+        self.write_behind().note_commit(&unit, &committed);
         Ok(committed)
     }
 }

@@ -136,7 +136,8 @@ impl<'a> Startup<'a> {
         });
         // The writer exits last, once all handles to it have been dropped.
         writers.spawn("writer", async move {
-            if let WriterExit::Fenced(error) = service.run().await {
+            let exit = core_shutdown.stop_on_panic("writer", service.run()).await;
+            if let WriterExit::Fenced(error) = exit {
                 core_shutdown.fail(Arc::new(CommitError::Fenced(error)));
             }
         });
