@@ -2,7 +2,8 @@
 //! quarantined or sealed, and list the applications that the instance runs.
 
 pub(super) mod apps;
-pub(super) mod database;
+pub(super) mod connections;
 pub(super) mod quarantine;
+pub(super) mod replication;
 pub mod seal;
 pub(super) mod spent_states;

@@ -28,7 +28,7 @@ use quorate_storage::Store;
 use quorate_storage::lease::Holder;
 
 use super::control::{NodeControl, RESTORE_MARKER};
-use super::databases::database::follow_promotions;
+use super::databases::connections::follow_promotions;
 use super::notary::SharedNotaryDatabase;
 use super::placement::reach::ReachMonitor;
 use super::prepared::{

@@ -45,7 +45,7 @@ pub use commands::new_key::NewKeyRecord;
 pub use commands::offline::OfflineNode;
 pub use commands::restore::{RecoveryError, mark_restored};
 pub use commands::{acknowledge, restore};
-pub use databases::database::wait_for_databases;
+pub use databases::connections::wait_for_databases;
 pub use databases::seal;
 pub use databases::spent_states::SpentStates;
 pub use instance::{LogConnector, Node, NodeOptions, write_node_info};

@@ -8,12 +8,14 @@
 //! An instance that has not yet noticed the loss of its lease cannot do harm, because the store
 //! checks the lease generation (the fencing token) on every write.
 //!
-//! `machine` decides each change of role and the order of its steps. This module performs them.
+//! `machine` decides each change of role and the order of its steps, and `takeover` decides when a
+//! standby tries to acquire the lease. Neither has I/O. This module performs the steps.
 
 mod instance_api;
 mod machine;
 pub(super) mod reporting;
 mod standby;
+mod takeover;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};

@@ -12,7 +12,7 @@ use quorate_runtime::Tasks;
 use quorate_storage::{CommitError, Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
 
-use super::database::hold_connections;
+use super::connections::hold_connections;
 use super::seal::{SealFile, check_not_migrated};
 use crate::error::NodeError;
 use crate::lifecycle::notary::NOTARY_MARK;

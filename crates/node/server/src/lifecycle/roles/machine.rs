@@ -205,8 +205,6 @@ struct Stopped {
 pub(super) struct Machine {
     options: Options,
     state: State,
-    /// Whether the most recent lease term is shared.
-    is_shared: bool,
 }
 
 impl Machine {
@@ -220,7 +218,7 @@ impl Machine {
         } else {
             stand_by(None, None)
         };
-        (Self { options, state, is_shared: false }, step)
+        (Self { options, state }, step)
     }
 
     /// Takes the result of the previous step and returns the next step.
@@ -232,7 +230,8 @@ impl Machine {
         let state = std::mem::replace(&mut self.state, State::Finished);
         let (state, step) = match (state, event) {
             (State::ReplacingTerm | State::Standby, Event::LeaseAcquired { is_shared }) => {
-                self.is_shared = is_shared;
+                let is_hot_hot = self.options.mode == Mode::HotHot;
+                assert_eq!(is_shared, is_hot_hot, "the lease contradicts the mode");
                 (State::Resetting, Step::ResetWorker)
             }
             (State::ReplacingTerm, Event::TermNotReplaced) => {
@@ -346,7 +345,9 @@ impl Machine {
             StopReason::Reload => (State::Finished, Step::Reload),
             StopReason::Fatal(error) => (State::Finished, Step::Fail(error)),
             StopReason::Failed(failure) => (State::Diagnosing, Step::Diagnose(failure)),
-            StopReason::Placement if self.is_shared => step_down(None, "it is drained"),
+            StopReason::Placement if self.options.mode == Mode::HotHot => {
+                step_down(None, "it is drained")
+            }
             StopReason::Placement => {
                 step_down(None, "it is drained, or another instance is preferred")
             }

@@ -17,9 +17,10 @@ use quorate_storage::lease::{self, AcquireOutcome, Lease, Member};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::reporting::{LifecycleEvent, Reporter};
+use super::takeover::{Decision, LeaseState, Observation, Takeover};
 use crate::error::{FailureReason, NodeError};
 use crate::lifecycle::control::Promotion;
-use crate::lifecycle::databases::database::ReplicationCheck;
+use crate::lifecycle::databases::replication::ReplicationCheck;
 use crate::lifecycle::membership::copies;
 use crate::lifecycle::membership::{Membership, Profile};
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -37,10 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a lease poll in progress may continue after shutdown is requested.
 const POLL_GRACE: Duration = Duration::from_secs(1);
-
-/// How long a standby leaves a free lease to a standby with higher priority. The time is limited,
-/// because that standby may have failed.
-const PRECEDENCE: Duration = Duration::from_secs(1);
 
 /// Returns the interval at which an instance reads the leases. Short leases are read more often.
 pub(crate) fn poll_interval(settings: &MutualExclusion) -> Duration {
@@ -110,8 +107,7 @@ pub(crate) struct Standby<'a> {
     /// When the databases last passed their checks.
     checked_at: Option<Instant>,
     heartbeat_at: Option<Instant>,
-    /// Since when the lease has been left to a better standby.
-    deferring_since: Option<Instant>,
+    takeover: Takeover,
 }
 
 impl<'a> Standby<'a> {
@@ -129,7 +125,7 @@ impl<'a> Standby<'a> {
             state,
             checked_at: None,
             heartbeat_at: None,
-            deferring_since: None,
+            takeover: Takeover::new(&prepared.configuration.mutual_exclusion),
         }
     }
 
@@ -334,35 +330,30 @@ impl<'a> Standby<'a> {
 
     /// Returns `None` if this instance should try to acquire the lease now.
     fn reason_to_wait(&mut self, members: &[Member], promotion: Option<Promotion>) -> Option<Poll> {
-        let deferring_since = self.deferring_since.take();
-        if promotion == Some(Promotion::Force) {
-            return None;
-        }
-        let held_by = |member: &Member| Poll::HeldByOther(member.clone());
         let acquired = members.iter().filter(|member| member.lease.generation > 0);
         let latest = acquired.max_by_key(|member| member.lease.generation);
         let latest = latest.filter(|member| !self.is_own(&member.lease));
-        // In manual mode, an instance that has been a standby waits even after a release.
-        if self.waits_for_promotion()
-            && let Some(Member { lease, expires_in }) = latest
-            && (self.state.reported_generation.is_some() || !lease.released)
-        {
-            let expires_in = if lease.released { Duration::ZERO } else { *expires_in };
-            let lease = lease.clone();
-            return Some(Poll::HeldByOther(Member { lease, expires_in }));
-        }
         let better = self.membership.better_instance(members);
-        if self.settings.mode == Mode::HotHot {
-            return better.map(held_by);
-        }
-        let is_active = |member: &&Member| !member.lease.released && !member.expires_in.is_zero();
-        if let Some(holder) = latest.filter(is_active).filter(|_| self.settings.enabled) {
-            return Some(held_by(holder));
-        }
-        better.filter(|_| promotion.is_none())?;
-        let since = deferring_since.unwrap_or_else(Instant::now);
-        self.deferring_since = Some(since);
-        (since.elapsed() < PRECEDENCE).then_some(Poll::BackingOff)
+        let observation = Observation {
+            latest: latest.map(|Member { lease, expires_in }| match lease.released {
+                true => LeaseState::Released,
+                false if expires_in.is_zero() => LeaseState::Expired,
+                false => LeaseState::Held,
+            }),
+            has_better_instance: better.is_some(),
+            promotion,
+            was_standby: self.state.reported_generation.is_some(),
+        };
+        Some(match self.takeover.decide(observation, Instant::now()) {
+            Decision::Acquire => return None,
+            Decision::Defer => Poll::BackingOff,
+            Decision::WaitForBetter => Poll::HeldByOther(better?.clone()),
+            Decision::WaitForLatest => {
+                let Member { lease, expires_in } = latest?.clone();
+                let expires_in = if lease.released { Duration::ZERO } else { expires_in };
+                Poll::HeldByOther(Member { lease, expires_in })
+            }
+        })
     }
 
     /// Reports this instance as a standby in the readiness report. Also logs that and emits an

@@ -16,7 +16,7 @@ use quorate_notary::{
 
 use super::Startup;
 use crate::error::NodeError;
-use crate::lifecycle::databases::database::ReplicationCheck;
+use crate::lifecycle::databases::replication::ReplicationCheck;
 use crate::lifecycle::notary::enforce_sole_provider;
 use crate::lifecycle::overview::ReportServer;
 
