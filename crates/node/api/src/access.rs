@@ -267,7 +267,7 @@ impl fmt::Debug for Caller {
 impl Caller {
     /// Returns the caller on the control socket. A configured user's name cannot contain a colon,
     /// and an OIDC user's name starts with `oidc:`.
-    pub(crate) fn local_operator() -> Self {
+    pub fn local_operator() -> Self {
         Self {
             user: "local:operator".into(),
             origin: quorate_rpc::control::CONTROL_SOCKET.to_owned(),

@@ -1,4 +1,4 @@
-//! A node's part in backchain transfers, in memory. The simulator of `quorate-flow` uses it too.
+//! A node's part in backchain transfers, in memory.
 
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@
 //!
 //! This crate is pure: it uses no async runtime, I/O, clock or randomness. The [`Machine`] turns
 //! events (a message arrived, a commit completed, a timer fired) into actions (commit this step,
-//! perform this request), which the caller carries out. The simulator therefore runs the same code
-//! as the node. Other crates make a [`StepCommit`] durable (`storage`), deliver an [`Envelope`]
+//! perform this request), which the caller carries out.
+//! Other crates make a [`StepCommit`] durable (`storage`), deliver an [`Envelope`]
 //! (`messaging`) and perform a [`HostRequest`] (`node-flow-runner`).
 //!
 //! To write an application, start with [`Flow`], [`Responder`], [`Context`] and [`App`], and

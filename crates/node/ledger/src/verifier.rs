@@ -1,6 +1,6 @@
 //! The transaction verifier: every rule that decides whether a node accepts a transaction.
 //!
-//! Flows, validating notaries, ledger recovery, the application test kit and the flow simulation
+//! Flows, validating notaries, ledger recovery and the application test kit
 //! all call [`verify`]. It makes the checks and decides their order. A [`Host`] only loads data,
 //! looks up trusted modules and chooses the thread on which contracts run, so it cannot omit a
 //! rule. [`verify_in_memory`] needs no async runtime.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_identity::X500Name;
 use quorate_runtime::listener::{Listener, Slots};
 use quorate_runtime::tasks::StopReport;
-use quorate_runtime::{Entropy, Tasks};
+use quorate_runtime::{Entropy, Tasks, simulation};
 use tokio::sync::{Semaphore, broadcast};
 
 use crate::context::Context;
@@ -69,12 +69,16 @@ impl Messaging {
     ) -> Result<Self, BindError> {
         options.validate()?;
         let address = options.listen;
-        let (address, port) = match security.broker.clone() {
-            Some(broker) => (SocketAddr::new(address.ip(), 0), Port::Broker(broker)),
-            None => {
-                let listener = Listener::bind_resolved("messaging port", address)
-                    .map_err(|source| BindError::Listen { address, source })?;
+        let failed = |source| BindError::Listen { address, source };
+        let (address, port) = match (security.broker.clone(), simulation::current()) {
+            (Some(broker), _) => (SocketAddr::new(address.ip(), 0), Port::Broker(broker)),
+            (None, None) => {
+                let listener =
+                    Listener::bind_resolved("messaging port", address).map_err(failed)?;
                 (listener.address(), Port::Tcp(listener))
+            }
+            (None, Some(system)) => {
+                (address, Port::Simulated(system.listen(address.port()).map_err(failed)?))
             }
         };
         let context = Context {

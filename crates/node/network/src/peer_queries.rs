@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use futures::future::BoxFuture;
@@ -19,6 +19,7 @@ use quorate_identity::X500Name;
 use quorate_messaging::{QueryClient, QueryHandler};
 use quorate_runtime::tasks::{error_chain, lock};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::map::{NetworkSnapshot, look_up};
 

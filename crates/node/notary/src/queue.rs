@@ -8,13 +8,14 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::{Envelope, InboxId, SessionId, SessionMessage};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError};
 use quorate_runtime::tasks::lock;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use crate::metrics::NotaryMetrics;
 use crate::shares::{BYTES_PER_STATE, Shares};

@@ -1,7 +1,7 @@
 //! The notary service task, which takes requests from the queue and commits them in batches.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::InboxId;
 use quorate_identity::{Party, SigningError, X500Name};
@@ -13,6 +13,7 @@ use quorate_runtime::tasks::{self, TaskFailure, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use quorate_storage::{NotaryEntry, NotaryResult, Queued, ResponseBuilder};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::check::{ValidatedRequest, full_transaction_required, validate_request};
 use crate::conflicts::RecentConflicts;

@@ -11,10 +11,11 @@
 //! Locking and responses are left to `queue`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_runtime::metrics::gauge_value;
+use tokio::time::Instant;
 
 use crate::metrics::{MemberFamilies, MemberMetrics};
 

@@ -12,7 +12,7 @@ mod admission;
 mod directory;
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::App;
 use quorate_ledger::schema::MappedSchema;
@@ -23,6 +23,7 @@ use quorate_rpc::api::{AppStatus, InstalledApps, RejectedPackage};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{CommitError, RejectionError, Store, Writer};
 use quorate_wasm::package::Package;
+use tokio::time::Instant;
 
 use self::admission::Plan;
 pub(crate) use self::admission::Refusal;

@@ -32,6 +32,6 @@ pub use error::{FailureReason, NodeError};
 pub use lifecycle::{
     Departures, Findings, ForgeryExtent, IDENTITY_SETTING, LEASE_RESOURCE, LifecycleEvent,
     ListenAddresses, LogConnector, NOTARY_SETTING, NewKeyRecord, Node, NodeOptions, OfflineNode,
-    RecoveryError, SpentStates, acknowledge, clear_network_cache, control, mark_restored, restore,
-    seal, wait_for_databases, write_node_info,
+    RecoveryError, ServingOperations, SpentStates, acknowledge, clear_network_cache, control,
+    mark_restored, restore, seal, wait_for_databases, write_node_info,
 };

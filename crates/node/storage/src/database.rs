@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use self::spares::Spares;
 use crate::driver::postgres::{Login, TlsSettings};
-use crate::driver::sqlite::{SqliteSession, SqliteSettings};
+use crate::driver::sqlite::{SqliteSession, SqliteSettings, is_simulated_server};
 use crate::error::{DriverError, Error, ErrorClass, ErrorContext, SchemaError, SqlResult};
 use crate::options::{DatabaseUrl, Engine, Options, ServerType, UrlError};
 use crate::overload::Overload;
@@ -75,7 +75,11 @@ pub(crate) enum ConnectionPurpose {
 /// Where the connections of a database lead.
 enum Location {
     Postgres(Arc<Servers>),
-    Sqlite { path: PathBuf, queue: WriteQueue },
+    /// A [simulated server](crate::simulation) has no queue, because it orders its waiters itself.
+    Sqlite {
+        path: PathBuf,
+        queue: Option<WriteQueue>,
+    },
 }
 
 /// The connection pools and connection options of one database.
@@ -140,7 +144,8 @@ impl Database {
                     );
                 }
                 create_private_file(path);
-                Location::Sqlite { path: path.clone(), queue: WriteQueue::new(path) }
+                let queue = (!is_simulated_server(path)).then(|| WriteQueue::new(path));
+                Location::Sqlite { path: path.clone(), queue }
             }
             DatabaseUrl::Postgres { ignored, .. } => {
                 if !ignored.is_empty() {
@@ -175,6 +180,11 @@ impl Database {
 
     pub(crate) fn engine(&self) -> Engine {
         self.options.url.engine()
+    }
+
+    /// Returns whether a server holds the locks, so that it can end sessions and can fail over.
+    pub(crate) fn is_server(&self) -> bool {
+        matches!(self.location, Location::Postgres(_) | Location::Sqlite { queue: None, .. })
     }
 
     pub(crate) fn overload(&self) -> &Mutex<Overload> {
@@ -276,8 +286,8 @@ impl Database {
     /// that lock. PostgreSQL orders its waiters itself.
     pub(crate) async fn queued<T>(&self, work: impl Future<Output = T>) -> T {
         match &self.location {
-            Location::Postgres(_) => work.await,
-            Location::Sqlite { queue, .. } => Box::pin(queue.run(work)).await,
+            Location::Sqlite { queue: Some(queue), .. } => Box::pin(queue.run(work)).await,
+            _ => work.await,
         }
     }
 

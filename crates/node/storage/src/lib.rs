@@ -13,6 +13,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `simulation` | What a simulator replaces: the database server and the process table |
 //! | `selection` | Coin selection beyond the writer's bounded attempt |
 //! | `writer` | Group commit, retries, and commits whose outcome is unknown |
 //! | `archive` | Finds the history that no live state needs, and reads tombstones |
@@ -30,6 +31,7 @@
 //! | `mark`, `position` | The high-water mark file; the name of one commit |
 //! | `sql` | One interface to both engines |
 //! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
+//! | `processes` | Inspects and kills the other processes of this host |
 //! | `driver` | The PostgreSQL and SQLite drivers; TLS |
 //!
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
@@ -71,6 +73,7 @@ mod packages;
 mod pool;
 mod position;
 mod prepare;
+mod processes;
 mod progress;
 mod queue_reads;
 mod reads;
@@ -84,6 +87,7 @@ mod seal;
 mod selection;
 mod selection_index;
 mod servers;
+pub mod simulation;
 mod spends;
 mod spent;
 mod sql;

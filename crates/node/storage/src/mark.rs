@@ -140,6 +140,11 @@ impl Mark {
     }
 }
 
+/// Returns the position in the file, or `None` if it has none or cannot be read. Blocks.
+pub(crate) fn read(path: &Path) -> Option<Position> {
+    State::open(path, true).ok()??.position
+}
+
 impl State {
     /// Opens or creates the file. Returns `None` if it has no intact slot, or one in another format.
     fn open(path: &Path, read_only: bool) -> io::Result<Option<Self>> {

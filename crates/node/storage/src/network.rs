@@ -6,11 +6,12 @@
 //! Start reading at [`NetworkStore`].
 
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_identity::{CertRole, CertificatePath, PublicKey, SecureHash, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::{MapId, SignedNetworkParameters, SignedNodeInfo};
+use tokio::time::Instant;
 
 use crate::database::DiscardGuard;
 use crate::error::{Error, ErrorContext, SchemaError};

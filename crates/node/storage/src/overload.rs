@@ -1,6 +1,8 @@
 //! Decides by how much an overloaded instance lengthens its shared lease.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 const MAX_FACTOR: u32 = 16;
 

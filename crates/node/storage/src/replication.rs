@@ -47,9 +47,16 @@ impl Store {
     }
 }
 
-/// Reads the replication state of the PostgreSQL server to which `control` is connected.
+/// Reads the replication state of the server to which `control` is connected.
 pub(crate) async fn read_replication(control: &mut Connection) -> Result<Replication, Error> {
     let operation = "reading the replication state";
+    if control.engine() == Engine::Sqlite {
+        // Only a simulated server has these functions.
+        let row = control.fetch_one(operation, "SELECT timeline(), is_synchronous()", values![]);
+        let row = row.await?.ok_or_else(DriverError::no_row).context(operation)?;
+        let timeline = row.int(0)?.try_into().ok();
+        return Ok(Replication { timeline, synchronous: row.int(1)? == 1, standbys: 1, slots: 0 });
+    }
     // Logical subscribers cannot be promoted, and base backups use temporary slots. Only a user
     // with `pg_monitor` sees the state that identifies a base backup's connection.
     let sql = "SELECT

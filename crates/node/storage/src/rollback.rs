@@ -30,7 +30,6 @@ use tokio::sync::watch;
 use crate::Store;
 use crate::error::Error;
 use crate::mark::{Durability, Mark};
-use crate::options::Engine;
 use crate::pool::ReadHook;
 use crate::position::{Position, Rollback};
 use crate::replication::read_replication;
@@ -438,8 +437,7 @@ impl Store {
         database: &[u8; 16],
     ) -> Result<(), Error> {
         let protection = self.guard().map(|guard| &guard.protection);
-        let applies =
-            |ours: &&Protection| ours.holds_spent_states && self.engine() == Engine::Postgres;
+        let applies = |ours: &&Protection| ours.holds_spent_states && self.database().is_server();
         let Some(protection) = protection.filter(applies) else {
             return Ok(());
         };

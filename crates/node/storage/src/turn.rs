@@ -9,11 +9,12 @@
 //! that adopts its flows would then wait for those locks while it holds the turn.
 
 use std::convert::Infallible;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_ledger::Timestamp;
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::Counter;
+use tokio::time::Instant;
 use tracing::debug;
 
 use crate::Store;

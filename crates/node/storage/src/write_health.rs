@@ -1,10 +1,11 @@
 //! Tracks whether the database accepts writes, from the writer's commits and from probes.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_runtime::tasks::{error_chain, lock};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::database::ConnectionPurpose;

@@ -11,9 +11,11 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_runtime::Clock;
+use tokio::time::Instant;
 
 /// The interval at which a waiting connection reads or refreshes the ticket.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -25,7 +27,7 @@ const TICKET_LIFETIME: Duration = Duration::from_millis(100);
 /// applies.
 const MAX_HOLD_BACK: Duration = Duration::from_secs(2);
 
-/// Times are in nanoseconds since 1970. The default ticket is stale.
+/// Times are in microseconds since 1970. The default ticket is stale.
 #[derive(Default, BorshSerialize, BorshDeserialize)]
 struct Ticket {
     /// The start of the wait, which also identifies the waiter.
@@ -78,7 +80,7 @@ impl WriteQueue {
         let file = File::open(&self.file).ok()?;
         file.read_exact_at(&mut bytes, 0).ok()?;
         let ticket = Ticket::try_from_slice(&bytes).ok()?;
-        let age = Duration::from_nanos(now().abs_diff(ticket.refreshed));
+        let age = Duration::from_micros(now().abs_diff(ticket.refreshed));
         (age < TICKET_LIFETIME).then_some(ticket.since)
     }
 
@@ -92,8 +94,7 @@ impl WriteQueue {
 }
 
 fn now() -> u64 {
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    elapsed.as_nanos() as u64
+    Clock::system().now_micros().try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@
 mod write_behind;
 
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::{FlowId, LockTarget, PartitionSet};
 use quorate_ledger::vault::Criteria;
@@ -31,6 +31,7 @@ use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCo
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Metrics};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 pub use self::write_behind::BufferedBatch;

@@ -305,13 +305,31 @@ impl KeyStore {
     /// Returns [`KeyStoreError::Io`] if the file cannot be written, and
     /// [`KeyStoreError::TooManyEntries`] if the entry limit is exceeded.
     pub fn write(&self, path: &Path, password: &str) -> Result<(), KeyStoreError> {
+        self.write_with_cost(path, password, KDF_MEMORY_KIB)
+    }
+
+    /// Like [`write`](Self::write), with a key derivation that takes no time and therefore does not
+    /// protect the password. Use it only for tests and simulations.
+    ///
+    /// # Errors
+    /// Returns the errors of [`write`](Self::write).
+    pub fn write_unprotected(&self, path: &Path, password: &str) -> Result<(), KeyStoreError> {
+        self.write_with_cost(path, password, Params::MIN_M_COST)
+    }
+
+    fn write_with_cost(
+        &self,
+        path: &Path,
+        password: &str,
+        memory_kib: u32,
+    ) -> Result<(), KeyStoreError> {
         if self.entries.len() > MAX_ENTRIES {
             return Err(KeyStoreError::TooManyEntries {
                 path: path.to_owned(),
                 count: self.entries.len(),
             });
         }
-        let sealed = self.seal(password);
+        let sealed = self.seal(password, memory_kib);
         // A larger file could not be read again.
         if sealed.len() as u64 > MAX_KEY_STORE_BYTES {
             return Err(write_error(path, io::ErrorKind::FileTooLarge.into()));
@@ -340,12 +358,12 @@ impl KeyStore {
         }
     }
 
-    fn seal(&self, password: &str) -> Vec<u8> {
+    fn seal(&self, password: &str, memory_kib: u32) -> Vec<u8> {
         let mut salt = [0; SALT_BYTES];
         aws_lc_rs::rand::fill(&mut salt).expect("the system random generator does not fail");
         let kdf = Kdf {
             algorithm: KDF_ALGORITHM.to_owned(),
-            memory_kib: KDF_MEMORY_KIB,
+            memory_kib,
             iterations: KDF_ITERATIONS,
             lanes: KDF_LANES,
             salt: BASE64.encode(salt),

@@ -6,11 +6,14 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::simulation::{self, System};
 
 /// A source of wall-clock and monotonic time. Cheap to clone.
 #[derive(Clone)]
@@ -18,7 +21,7 @@ pub struct Clock(Source);
 
 #[derive(Clone)]
 enum Source {
-    System { origin: Instant },
+    System { origin: Instant, simulated: Option<Arc<dyn System>> },
     Manual(watch::Receiver<ManualTime>),
 }
 
@@ -31,8 +34,7 @@ struct ManualTime {
 impl Clock {
     /// Returns a clock that reads the operating system's time.
     pub fn system() -> Self {
-        let origin = Instant::now();
-        Self(Source::System { origin })
+        Self(Source::System { origin: Instant::now(), simulated: simulation::current() })
     }
 
     /// Creates a clock that stays at `wall_micros` (microseconds since the Unix epoch) until the
@@ -48,6 +50,7 @@ impl Clock {
     /// forwards or backwards.
     pub fn now_micros(&self) -> i64 {
         match &self.0 {
+            Source::System { simulated: Some(system), .. } => system.now_micros(),
             Source::System { .. } => match SystemTime::now().duration_since(UNIX_EPOCH) {
                 Ok(after) => i64::try_from(after.as_micros()).unwrap_or(i64::MAX),
                 Err(before) => {
@@ -76,7 +79,7 @@ impl Clock {
     /// of a clock share its starting point.
     pub fn monotonic(&self) -> Duration {
         match &self.0 {
-            Source::System { origin } => origin.elapsed(),
+            Source::System { origin, .. } => origin.elapsed(),
             Source::Manual(manual_time) => manual_time.borrow().monotonic,
         }
     }

@@ -36,9 +36,12 @@ impl Entropy {
     /// Fills `buffer` with random bytes.
     pub fn fill(&self, buffer: &mut [u8]) {
         match &self.0 {
-            Source::System => {
-                aws_lc_rs::rand::fill(buffer).expect("the operating system's RNG does not fail");
-            }
+            Source::System => match crate::simulation::current() {
+                None => {
+                    aws_lc_rs::rand::fill(buffer).expect("the operating system's RNG does not fail")
+                }
+                Some(system) => system.fill_random(buffer),
+            },
             Source::Seeded(rng) => crate::tasks::lock(rng).fill_bytes(buffer),
         }
     }

@@ -15,6 +15,7 @@
 //! * [`http_client`]: requests to other services, with limits on time and size.
 //! * [`go_json`]: JSON responses that match Fabric's byte for byte.
 //! * [`traces`]: export of OpenTelemetry spans.
+//! * [`simulation`]: the interface through which a simulator replaces the operating system.
 //! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
@@ -41,6 +42,7 @@ pub mod metrics;
 pub mod net;
 pub mod operations;
 pub mod proxy;
+pub mod simulation;
 pub mod tasks;
 pub mod telemetry;
 pub mod traces;

@@ -32,6 +32,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::simulation;
+
 /// The maximum number of task failures that a group keeps for its [`StopReport`]. Further failures
 /// are only logged.
 pub const MAX_RECORDED_FAILURES: usize = 64;
@@ -456,10 +458,7 @@ impl Tasks {
         let guard = Registration { group: Arc::downgrade(&self.inner), id };
         let group = Arc::downgrade(&self.inner);
         let shutdown = self.inner.shutdown.clone();
-        let mut set = lock(&self.inner.join_set);
-        // Reap finished tasks, so that a group with many short tasks does not leak memory.
-        while set.try_join_next().is_some() {}
-        set.spawn(async move {
+        let task = async move {
             let guard = guard;
             let outcome = match AssertUnwindSafe(future).catch_unwind().await {
                 Ok(Some(failure)) => Some(format!("failed: {failure}")),
@@ -483,7 +482,14 @@ impl Tasks {
                 }
             }
             drop(guard);
-        });
+        };
+        let mut set = lock(&self.inner.join_set);
+        // Reap finished tasks, so that a group with many short tasks does not leak memory.
+        while set.try_join_next().is_some() {}
+        match simulation::current() {
+            None => set.spawn(task),
+            Some(system) => set.spawn(system.attach_task(Box::pin(task))),
+        };
     }
 }
 
@@ -573,12 +579,19 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    let join_result =
-        tokio::task::spawn_blocking(move || catch_unwind(AssertUnwindSafe(work))).await;
-    let outcome = match join_result {
-        Ok(Ok(value)) => return Ok(value),
-        Ok(Err(payload)) => format!("panicked: {}", panic_text(payload.as_ref())),
-        Err(_) => "was cancelled: the process is stopping".to_owned(),
+    let work = move || catch_unwind(AssertUnwindSafe(work));
+    let finished = match simulation::current() {
+        None => tokio::task::spawn_blocking(work).await.ok(),
+        Some(system) => {
+            let (report, result) = tokio::sync::oneshot::channel();
+            system.spawn_blocking(Box::new(move || drop(report.send(work()))));
+            result.await.ok()
+        }
+    };
+    let outcome = match finished {
+        Some(Ok(value)) => return Ok(value),
+        Some(Err(payload)) => format!("panicked: {}", panic_text(payload.as_ref())),
+        None => "was cancelled: the process is stopping".to_owned(),
     };
     Err(TaskFailure { task: name.to_owned(), outcome })
 }

@@ -176,3 +176,33 @@ fn flow_context_has_the_same_methods_in_webassembly() {
     assert!(!native.is_empty());
     assert_eq!(native, methods("src/guest/context.rs"));
 }
+
+/// The node simulation cannot replace these, so a seed would not repeat a run (decision 0063).
+#[test]
+fn simulated_crates_do_not_read_the_real_clock() {
+    let real_clock = regex::Regex::new(r"std::time::(\{[^}]*)?Instant|SystemTime::").unwrap();
+    for name in ["node", "node-admin", "node-flow-runner", "node-network", "notary", "storage"] {
+        for (path, text) in sources(name) {
+            let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            let is_test = path.ends_with("tests.rs");
+            assert!(
+                is_test || !real_clock.is_match(product),
+                "{} reads the real clock",
+                path.display()
+            );
+        }
+    }
+}
+
+#[test]
+fn planted_bugs_apply_to_the_sources() {
+    for entry in fs::read_dir(crate_dirs()["simulation"].join("bugs")).unwrap() {
+        let patch = entry.unwrap().path();
+        let mut git = std::process::Command::new("git");
+        let output =
+            git.current_dir(workspace_root()).args(["apply", "--check"]).arg(&patch).output();
+        let output = output.expect("git is installed");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "update {}: {error}", patch.display());
+    }
+}

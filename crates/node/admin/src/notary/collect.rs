@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use quorate_identity::X500Name;
@@ -12,6 +12,7 @@ use quorate_node_network::notary_evidence::{Cursor, EvidencePage, EvidenceQuery,
 use quorate_node_network::peer_queries::QueryError;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{NotaryRepair, Operation, SignedSpends, UnitOfWork, Writer};
+use tokio::time::Instant;
 
 use super::Result;
 use super::report::MemberReport;

@@ -10,7 +10,7 @@
 //! otherwise name data that it does not have, and fetch that later (decision 0062).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::standard::{
     MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of, topological_sort,
@@ -28,6 +28,7 @@ use quorate_node_network::ledger_queries::{
 use quorate_node_network::peer_queries::{PeerQuery, QueryError};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Holding, UnitOfWork};
+use tokio::time::Instant;
 
 use super::consent;
 use super::ledger::Ledger;

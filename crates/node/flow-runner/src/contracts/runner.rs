@@ -2,11 +2,12 @@
 
 use std::num::NonZero;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::HostError;
 use quorate_runtime::tasks::{blocking, lock};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 /// The average verification time above which contracts run on blocking threads.
 const SLOW_VERIFICATION: Duration = Duration::from_millis(1);

@@ -260,7 +260,7 @@ pub enum Event {
 
 impl Event {
     /// Returns the flow that the event is for, or `None` for a message or a tick.
-    pub fn flow(&self) -> Option<FlowId> {
+    pub(crate) fn flow(&self) -> Option<FlowId> {
         match self {
             Self::Start { flow, .. }
             | Self::NotRestored { flow, .. }

@@ -1,5 +1,5 @@
-//! Step-by-step tests of the flow machine and golden tests of its formats. The simulation is a
-//! separate test target.
+//! Step-by-step tests of the flow machine and golden tests of its formats. `quorate-simulation` runs
+//! the machine under random faults.
 
 #![allow(
     clippy::unwrap_used,

@@ -9,8 +9,11 @@ mod link;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::StreamExt as _;
+use futures::stream::poll_fn;
 use quorate_identity::{CertificatePath, X500Name};
 use quorate_runtime::listener::Listener;
+use quorate_runtime::simulation::Connections;
 use quorate_runtime::{Shutdown, Tasks};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
@@ -19,9 +22,9 @@ use tokio_rustls::TlsAcceptor;
 use crate::broker::Broker;
 use crate::context::Context;
 use crate::query::QueryServer;
-use crate::transport::BoxStream;
 use crate::transport::accept::{TlsListener, accept_tls, await_handshake};
 use crate::transport::query_frame::QUERY_HEADER;
+use crate::transport::{BoxStream, Stream};
 use crate::tunnel::hub::Hub;
 use crate::tunnel::node::{accept_client, report_handshake};
 
@@ -30,6 +33,7 @@ use crate::tunnel::node::{accept_client, report_handshake};
 pub(crate) enum Port {
     Tcp(Listener),
     Broker(Broker),
+    Simulated(Connections),
 }
 
 /// Accepts peers, or bridges if the node is behind a firewall, until shutdown is requested.
@@ -41,7 +45,15 @@ pub(crate) async fn listen(
 ) {
     let listener = match port {
         Port::Tcp(listener) => listener,
-        Port::Broker(broker) => return listen_on_broker(context, broker, queries, tasks).await,
+        Port::Broker(broker) => {
+            let mut streams = broker.listen(context.options.own_name.clone());
+            let streams = poll_fn(|task| streams.poll_recv(task));
+            return accept_streams(context, streams, queries, tasks).await;
+        }
+        Port::Simulated(mut streams) => {
+            let streams = poll_fn(|task| streams.poll_recv(task));
+            return accept_streams(context, streams, queries, tasks).await;
+        }
     };
     let listener = TlsListener {
         listener,
@@ -54,22 +66,22 @@ pub(crate) async fn listen(
     listener.serve(tasks, serve).await;
 }
 
-async fn listen_on_broker(
+/// Serves the connections that do not come from a TCP port.
+async fn accept_streams<S: Stream + 'static>(
     context: Arc<Context>,
-    broker: Broker,
+    mut streams: impl futures::Stream<Item = (S, SocketAddr)> + Unpin,
     queries: Option<Arc<QueryServer>>,
     tasks: Tasks,
 ) {
     let config = context.security.server_config();
-    let mut streams = broker.listen(context.options.own_name.clone());
-    while let Some(Some((stream, from))) = tasks.shutdown().run(streams.recv()).await {
+    while let Some(Some((stream, from))) = tasks.shutdown().run(streams.next()).await {
         let slot = context.pending.acquire_for(from.ip());
         let limit = context.options.handshake_timeout;
         let handshake = accept_tls(config.clone().into(), stream);
         let context = context.clone();
         let queries = queries.clone();
         let shutdown = tasks.shutdown().clone();
-        tasks.spawn("stream through the broker", async move {
+        tasks.spawn(format!("stream from {from}"), async move {
             let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
             if let Some((stream, path)) = client {
                 serve(context, queries, shutdown, stream, path, from).await;

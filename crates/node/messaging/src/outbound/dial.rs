@@ -21,7 +21,7 @@ use crate::amqp::{CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_close};
 use crate::context::Context;
 use crate::queues::QueueError;
 use crate::transport::accept::{peer_path, with_readable_reason};
-use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
+use crate::transport::{BoxStream, ConnectError, HostAndPort, connect_to_node};
 use crate::tunnel::frame::{DialRequest, OpenRequest};
 use crate::tunnel::hub::OpenError;
 use crate::tunnel::node::report_handshake;
@@ -189,7 +189,7 @@ pub(crate) async fn connect_tls(
             .map_err(|error| DialError::Tls(address.clone(), with_readable_reason(error)))?;
         (stream, expected, Ok(path))
     } else {
-        let tcp = connect(address).await?;
+        let tcp = connect_to_node(address).await?;
         let expected = security.serving_names(peer);
         let tls = TlsConnector::from(security.client_config(&expected))
             .connect(server_name(peer), tcp)

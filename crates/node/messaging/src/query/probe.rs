@@ -8,7 +8,7 @@ use super::client::{Failure, QueryError, greet};
 use crate::outbound::dial::DialError;
 use crate::security::Security;
 use crate::transport::accept::with_readable_reason;
-use crate::transport::{BoxStream, HostAndPort, connect};
+use crate::transport::{BoxStream, HostAndPort, connect_to_node};
 
 /// Connects to `peer` at any of `addresses` without a messaging service, as on a standby. It never
 /// uses a firewall. The caller must set a timeout. Cancellation-safe.
@@ -28,7 +28,7 @@ pub async fn probe_directly(
 }
 
 async fn probe(security: &Security, peer: &X500Name, address: &HostAndPort) -> Result<(), Failure> {
-    let tcp = connect(address).await.map_err(DialError::from)?;
+    let tcp = connect_to_node(address).await.map_err(DialError::from)?;
     let tls = TlsConnector::from(security.client_config(&security.serving_names(peer)))
         .connect(server_name(peer), tcp)
         .await

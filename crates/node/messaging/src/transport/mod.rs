@@ -9,7 +9,7 @@ pub(crate) mod query_frame;
 use std::io;
 use std::time::Duration;
 
-use quorate_runtime::net;
+use quorate_runtime::{net, simulation};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -47,6 +47,15 @@ pub(crate) async fn connect(address: &HostAndPort) -> Result<TcpStream, ConnectE
     let tcp = net::connect_any(found).await.map_err(failed)?;
     configure_socket(&tcp).map_err(failed)?;
     Ok(tcp)
+}
+
+/// Like [`connect`], for a direct connection to another node, which a simulation replaces.
+pub(crate) async fn connect_to_node(address: &HostAndPort) -> Result<BoxStream, ConnectError> {
+    let Some(system) = simulation::current() else {
+        return Ok(Box::new(connect(address).await?));
+    };
+    let stream = system.connect(&address.to_string()).await;
+    Ok(Box::new(stream.map_err(|error| ConnectError::Connect(address.clone(), error))?))
 }
 
 /// Sets `TCP_NODELAY` and TCP keepalive on an inbound or outbound connection.

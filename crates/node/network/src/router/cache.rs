@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_messaging::{Epoch, Outgoing};
 use quorate_storage::{OutboxHead, OutboxPeer, Queued};
+use tokio::time::Instant;
 
 /// The maximum number of outgoing messages cached per peer. Older ones are read from the database.
 const MAX_TAIL_MESSAGES: usize = 2_048;

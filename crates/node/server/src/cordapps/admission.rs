@@ -2,7 +2,6 @@
 //! compile and run the package's modules. Start reading at [`Plan::add`].
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use quorate_flow::App;
 use quorate_identity::SecureHash;
@@ -17,6 +16,7 @@ use quorate_runtime::tasks::TaskFailure;
 use quorate_storage::{Error as StoreError, Operation, SchemaError, UnitOfWork};
 use quorate_wasm::package::{Package, PackageError};
 use quorate_wasm::{LoadError, WasmApp};
+use tokio::time::Instant;
 
 /// The maximum number of installed packages. Every instance keeps all of them in memory.
 const MAX_PACKAGES: usize = 1_000;

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
 use quorate_flow::FlowStartError;
@@ -27,6 +27,7 @@ use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Clock, Metrics};
 use quorate_storage::{Outage, WriteHealth};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::checks::ping::Pinger;
 use super::checks::self_check::SelfChecks;

@@ -32,7 +32,8 @@ use super::databases::connections::follow_promotions;
 use super::notary::SharedNotaryDatabase;
 use super::placement::reach::ReachMonitor;
 use super::prepared::{
-    LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
+    LEASE_RESOURCE, PreparedNode, ServingOperations, certificate_clock, load_rpc_tls,
+    unrecorded_identities,
 };
 use super::warnings::Warnings;
 use crate::api::queries::InstanceInfo;
@@ -306,6 +307,11 @@ impl Node {
     pub fn with_console(mut self, console: ConsoleHost) -> Self {
         self.prepared.console = Some(console);
         self
+    }
+
+    /// Returns an in-process handle for RPC calls, which bypass authentication and auditing.
+    pub fn operations(&self) -> Arc<ServingOperations> {
+        Arc::clone(&self.prepared.serving)
     }
 
     /// Returns an in-process handle for controlling the running node.

@@ -11,7 +11,7 @@ pub(super) mod renewal;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
@@ -21,6 +21,7 @@ use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use self::compatibility::{Compatibility, hash_grants};
 use self::copies::Standing;

@@ -50,5 +50,5 @@ pub use databases::seal;
 pub use databases::spent_states::SpentStates;
 pub use instance::{LogConnector, Node, NodeOptions, write_node_info};
 pub use notary::NOTARY_SETTING;
-pub use prepared::{IDENTITY_SETTING, LEASE_RESOURCE};
+pub use prepared::{IDENTITY_SETTING, LEASE_RESOURCE, ServingOperations};
 pub use roles::reporting::LifecycleEvent;

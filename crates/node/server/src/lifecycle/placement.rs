@@ -8,12 +8,13 @@
 pub(super) mod reach;
 
 use std::cmp::Reverse;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::{Partition, PartitionSet};
 use quorate_node_config::Mode;
 use quorate_runtime::Backoff;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 /// The most partitions that move in one step of a rebalancing. Their flows pause until the new
 /// owner has restored them.

@@ -111,14 +111,16 @@ pub(crate) struct NotaryCluster {
 
 /// The operations of the RPC servers, for as long as this instance serves.
 #[derive(Default)]
-pub(crate) struct ServingOperations(Mutex<Option<Weak<dyn NodeOperations>>>);
+pub struct ServingOperations(Mutex<Option<Weak<dyn NodeOperations>>>);
 
 impl ServingOperations {
     pub(crate) fn set(&self, operations: &Arc<dyn NodeOperations>) {
         *lock(&self.0) = Some(Arc::downgrade(operations));
     }
 
-    pub(crate) fn get(&self) -> Option<Arc<dyn NodeOperations>> {
+    /// Returns the operations, unless the instance does not serve. Keep them only for one call,
+    /// because a graceful stop waits for them.
+    pub fn get(&self) -> Option<Arc<dyn NodeOperations>> {
         let operations = lock(&self.0).as_ref()?.upgrade()?;
         operations.ready().is_ok().then_some(operations)
     }

@@ -1,43 +1,60 @@
 //! A connection to a SQLite file. SQLite's calls block, so each connection has a thread.
+//! In a simulation, the simulator runs the requests instead.
 
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hashlink::LruCache;
+use quorate_runtime::simulation;
 use rusqlite::types::{FromSql, Type, ValueRef};
-use rusqlite::{CachedStatement, OpenFlags};
+use rusqlite::{CachedStatement, OpenFlags, ffi};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use super::{STATEMENT_CACHE, Value};
-use crate::error::{DriverError, SqlResult};
+use crate::error::{DbMessage, DriverError, SqlResult};
 
 /// The number of rows that a streamed query reads ahead.
 const READ_AHEAD: usize = 16;
 
 /// How to open a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct SqliteSettings {
+pub struct SqliteSettings {
     /// The empty path selects a temporary database, whose file is unlinked when it is opened.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// How long a statement waits for another connection's lock.
-    pub(crate) busy_timeout: Duration,
+    pub busy_timeout: Duration,
     /// The statements that configure the connection.
-    pub(crate) setup: String,
+    pub setup: String,
 }
 
 /// The blocking side of a connection.
-struct Blocking {
+pub struct SqliteConnection {
     connection: rusqlite::Connection,
     /// For each statement, the index of the value for each of its parameters. SQLite treats `$2` as
     /// a name and numbers the names in order of appearance, and each lookup scans all of them.
     value_indexes: LruCache<Arc<str>, Vec<usize>>,
 }
 
-impl Blocking {
-    fn open(settings: &SqliteSettings) -> SqlResult<Self> {
+impl SqliteConnection {
+    /// Opens the file, or creates it.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be opened, or the setup fails.
+    pub fn open(settings: &SqliteSettings) -> Result<Self, DbMessage> {
+        Ok(Self::open_and_configure(settings)?)
+    }
+
+    /// Returns the library's connection, to which a simulator adds its functions and triggers.
+    pub fn raw(&mut self) -> &mut rusqlite::Connection {
+        &mut self.connection
+    }
+
+    fn open_and_configure(settings: &SqliteSettings) -> SqlResult<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
             | OpenFlags::SQLITE_OPEN_CREATE
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -108,55 +125,161 @@ impl Blocking {
     }
 }
 
+/// A statement or script that a session has sent. Dropping it without a response reports a broken
+/// connection.
+pub struct Request {
+    sql: Arc<str>,
+    job: Box<dyn Job>,
+}
+
+/// The result of running a [`Request`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// It has taken effect.
+    Succeeded,
+    /// Another connection holds the write lock. It may be run again.
+    Locked,
+    /// It has failed for another reason.
+    Failed,
+}
+
+impl Request {
+    /// Returns the SQL text, which is empty for a ping.
+    pub fn sql(&self) -> &str {
+        &self.sql
+    }
+
+    /// Runs the request, and keeps the result for [`respond`](Self::respond). Blocks.
+    pub fn run(&mut self, connection: &mut SqliteConnection) -> Outcome {
+        match self.job.run(connection, &self.sql) {
+            None => Outcome::Succeeded,
+            Some(DriverError::Sqlite { code: ffi::SQLITE_BUSY, .. }) => Outcome::Locked,
+            Some(_) => Outcome::Failed,
+        }
+    }
+
+    /// Sends the result of the last run.
+    pub fn respond(self) {
+        self.job.respond(None);
+    }
+
+    /// Sends the error of a full disk.
+    pub fn fail_with_full_disk(self) {
+        let message = "database or disk is full".to_owned();
+        self.job.respond(Some(DriverError::Sqlite { code: ffi::SQLITE_FULL, message }));
+    }
+}
+
+/// Hides the result type of a request.
+trait Job: Send {
+    /// Returns the error, if there is one.
+    fn run(&mut self, connection: &mut SqliteConnection, sql: &Arc<str>) -> Option<&DriverError>;
+
+    /// Sends `failure`, or else the result of the last run.
+    fn respond(self: Box<Self>, failure: Option<DriverError>);
+}
+
+struct TypedJob<T, F> {
+    work: F,
+    result: Option<SqlResult<T>>,
+    report: oneshot::Sender<SqlResult<T>>,
+}
+
+impl<T, F> Job for TypedJob<T, F>
+where
+    T: Send,
+    F: FnMut(&mut SqliteConnection, &Arc<str>) -> SqlResult<T> + Send,
+{
+    fn run(&mut self, connection: &mut SqliteConnection, sql: &Arc<str>) -> Option<&DriverError> {
+        self.result.insert((self.work)(connection, sql)).as_ref().err()
+    }
+
+    fn respond(self: Box<Self>, failure: Option<DriverError>) {
+        if let Some(result) = failure.map(Err).or(self.result) {
+            let _ = self.report.send(result);
+        }
+    }
+}
+
+/// The channel to a simulated connection. Dropping it closes the connection.
+pub type Requests = UnboundedSender<Request>;
+
+/// The SQLite databases of a simulation, as one process sees them.
+pub trait Databases: Send + Sync {
+    /// Opens a connection. Dropping the future cancels the attempt.
+    fn connect(&self, settings: SqliteSettings) -> BoxFuture<'static, io::Result<Requests>>;
+
+    /// Returns whether the database at `path` stands in for a PostgreSQL server.
+    fn is_server(&self, path: &Path) -> bool;
+}
+
+pub(crate) fn is_simulated_server(path: &Path) -> bool {
+    simulation::service::<Arc<dyn Databases>>().is_some_and(|databases| databases.is_server(path))
+}
+
 enum Command {
-    Run(Box<dyn FnOnce(&mut Blocking) + Send>),
+    Run(Request),
     /// The sender is dropped once the file is closed.
     Close(oneshot::Sender<()>),
 }
 
+enum Channel {
+    Thread(mpsc::Sender<Command>),
+    Simulated(Requests),
+}
+
 /// An open connection. A request whose future is dropped still takes effect. Dropping the session
 /// closes the connection in the background, which rolls back its transaction.
-pub(crate) struct SqliteSession {
-    commands: mpsc::Sender<Command>,
-}
+pub(crate) struct SqliteSession(Channel);
 
 impl SqliteSession {
     /// Opens the file, or creates it. Cancellation-safe.
     pub(crate) async fn open(settings: SqliteSettings) -> SqlResult<Self> {
+        if let Some(databases) = simulation::service::<Arc<dyn Databases>>() {
+            return Ok(Self(Channel::Simulated(databases.connect(settings).await?)));
+        }
         let (commands, receiver) = mpsc::channel();
         let (report, opened) = oneshot::channel();
         thread::Builder::new().name("sqlite".into()).spawn(move || {
-            let mut connection = match Blocking::open(&settings) {
+            let mut connection = match SqliteConnection::open_and_configure(&settings) {
                 Ok(connection) => connection,
                 Err(error) => return drop(report.send(Err(error))),
             };
             let _ = report.send(Ok(()));
             for command in receiver {
                 match command {
-                    Command::Run(work) => work(&mut connection),
+                    Command::Run(mut request) => {
+                        request.run(&mut connection);
+                        request.respond();
+                    }
                     Command::Close(done) => return drop((connection, done)),
                 }
             }
         })?;
-        opened.await.map_err(|_| thread_ended())??;
-        Ok(Self { commands })
+        opened.await.map_err(|_| connection_ended())??;
+        Ok(Self(Channel::Thread(commands)))
     }
 
-    /// Starts `work` at once, and returns the future of its result.
+    /// Starts `work` on `sql` at once, and returns the future of its result.
     fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Blocking) -> SqlResult<T> + Send + 'static,
+        sql: Arc<str>,
+        work: impl FnMut(&mut SqliteConnection, &Arc<str>) -> SqlResult<T> + Send + 'static,
     ) -> impl Future<Output = SqlResult<T>> {
         let (report, result) = oneshot::channel();
-        let command = Command::Run(Box::new(|connection| drop(report.send(work(connection)))));
-        let _ = self.commands.send(command);
-        async { result.await.map_err(|_| thread_ended())? }
+        let request = Request { sql, job: Box::new(TypedJob { work, result: None, report }) };
+        // A failed send drops the request, which the result reports.
+        match &self.0 {
+            Channel::Thread(commands) => drop(commands.send(Command::Run(request))),
+            Channel::Simulated(requests) => drop(requests.send(request)),
+        }
+        async { result.await.map_err(|_| connection_ended())? }
     }
 
     /// Runs a statement and returns the number of affected rows.
     pub(crate) async fn execute(&self, sql: Arc<str>, values: Vec<Value>) -> SqlResult<u64> {
-        self.run(move |blocking| {
-            blocking.query(&sql, &values, |_| true)?;
+        self.run(sql, move |blocking, sql| {
+            blocking.query(sql, &values, |_| true)?;
             Ok(blocking.connection.changes())
         })
         .await
@@ -170,9 +293,9 @@ impl SqliteSession {
     ) -> SqlResult<Vec<SqliteRow>> {
         // A cancelled query stops at its next row. A write is complete before its first one.
         let (cancellation, _cancel_on_drop) = oneshot::channel::<()>();
-        self.run(move |blocking| {
+        self.run(sql, move |blocking, sql| {
             let mut rows = Vec::new();
-            blocking.query(&sql, &values, |row| {
+            blocking.query(sql, &values, |row| {
                 rows.push(row);
                 !cancellation.is_closed()
             })?;
@@ -187,9 +310,14 @@ impl SqliteSession {
         sql: Arc<str>,
         mut visit: impl FnMut(SqliteRow) -> Result<(), E>,
     ) -> SqlResult<Result<(), E>> {
+        if let Channel::Simulated(_) = self.0 {
+            // Waiting for the reader would block a simulation's only thread.
+            return Ok(self.fetch(sql, Vec::new()).await?.into_iter().try_for_each(visit));
+        }
         let (sender, mut rows) = tokio::sync::mpsc::channel(READ_AHEAD);
-        let send = move |row| sender.blocking_send(row).is_ok();
-        let finished = self.run(move |blocking| blocking.query(&sql, &[], send));
+        let finished = self.run(sql, move |blocking, sql| {
+            blocking.query(sql, &[], |row| sender.blocking_send(row).is_ok())
+        });
         while let Some(row) = rows.recv().await {
             if let Err(error) = visit(row) {
                 return Ok(Err(error));
@@ -200,24 +328,26 @@ impl SqliteSession {
 
     /// Runs several statements without parameters.
     pub(crate) async fn script(&self, sql: String) -> SqlResult<()> {
-        self.run(move |blocking| blocking.script(&sql)).await
+        self.run(sql.into(), |blocking, sql| blocking.script(sql)).await
     }
 
     /// Waits until all earlier requests have finished.
     pub(crate) async fn ping(&self) -> SqlResult<()> {
-        self.run(|_| Ok(())).await
+        self.run(Arc::default(), |_, _| Ok(())).await
     }
 
     /// Closes the connection, and waits until it has released the file.
     pub(crate) async fn close(self) {
-        let (done, closed) = oneshot::channel();
-        let _ = self.commands.send(Command::Close(done));
-        let _ = closed.await;
+        if let Channel::Thread(commands) = self.0 {
+            let (done, closed) = oneshot::channel();
+            let _ = commands.send(Command::Close(done));
+            let _ = closed.await;
+        }
     }
 }
 
-fn thread_ended() -> DriverError {
-    io::Error::new(ErrorKind::BrokenPipe, "the thread of the SQLite connection has ended").into()
+fn connection_ended() -> DriverError {
+    io::Error::new(ErrorKind::BrokenPipe, "the SQLite connection has ended").into()
 }
 
 impl From<rusqlite::Error> for DriverError {

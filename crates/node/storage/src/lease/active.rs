@@ -1,10 +1,11 @@
 //! The operations on an active lease: renewal, profile changes and release.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::PartitionSet;
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::lock;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::events::{self, LossReason};

@@ -4,7 +4,6 @@
 //! its writer retries. On SQLite, only killing the process frees the lock, so the conditions are
 //! stricter. Safety never depends on an eviction.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,8 +15,9 @@ use super::rows::{self, Lease};
 use crate::Store;
 use crate::database::{APPLICATION_NAME, CANDIDATE_APPLICATION_NAME, ConnectionPurpose};
 use crate::error::Error;
-use crate::options::DatabaseUrl;
-use crate::sql::{Connection, values};
+use crate::options::{DatabaseUrl, Engine};
+use crate::processes;
+use crate::sql::{Connection, Row, values};
 
 /// How long a lease takeover waits for the old holder's database transaction before it terminates
 /// that session or process. A healthy transaction takes milliseconds.
@@ -32,8 +32,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter timeout for a process that is known to be suspended.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The byte of SQLite's `-shm` file that a writer locks (<https://sqlite.org/walformat.html>).
-const WAL_WRITE_LOCK: u64 = 120;
+const TERMINATING: &str = "terminating a stalled writer's session";
 
 /// Evicts the holder of the write turn if it has stalled, and returns whether it did. Call it
 /// repeatedly while waiting for the turn, because the next holder may have stalled too. It can take
@@ -86,40 +85,28 @@ async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
     }
     let mut connection = store.database().connect(ConnectionPurpose::Control).await?;
     let evicted = match &store.database().options().url {
-        DatabaseUrl::Postgres { .. } => terminate_sessions(store, &mut connection, ending).await,
-        DatabaseUrl::Sqlite { path } => kill_process(&mut connection, path, ending).await,
+        DatabaseUrl::Sqlite { path } if !store.database().is_server() => {
+            kill_process(&mut connection, path, ending).await
+        }
+        _ => terminate_sessions(store, &mut connection, ending).await,
     };
     connection.close().await;
     evicted
 }
 
 /// Terminates a stalled holder of the write turn, and the sessions that lock the rows of `ending`.
-/// A row's `xmax` is the transaction that is updating it. Unlike `pg_blocking_pids`, it does not
-/// name the healthy sessions that are waiting for the same row.
 async fn terminate_sessions(
     store: &Store,
     connection: &mut Connection,
     ending: &[Lease],
 ) -> Result<bool, Error> {
-    let operation = "terminating a stalled writer's session";
-    let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
-               FROM pg_stat_activity
-               WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM write_turn)
-                   AND wait_event_type = 'Client'
-                   AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond'";
     // If this instance is overloaded, the holder is probably only slow too.
     let factor = lock(store.database().overload()).factor();
     let millis = (STALL_TIMEOUT * factor).as_millis() as i64;
-    let parameters = values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME];
-    let mut sessions = connection.fetch(operation, sql, parameters).await?;
-    for lease in ending {
-        let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
-                   FROM pg_stat_activity WHERE application_name = $1 AND backend_xid IN
-                       (SELECT xmax FROM leases WHERE resource = $2 AND generation = $3)";
-        let generation = lease.generation as i64;
-        let parameters = values![APPLICATION_NAME, lease.resource.as_str(), generation];
-        sessions.extend(connection.fetch(operation, sql, parameters).await?);
-    }
+    let sessions = match connection.engine() {
+        Engine::Postgres => terminate_backends(connection, millis, ending).await?,
+        Engine::Sqlite => terminate_simulated(connection, millis, ending).await?,
+    };
     for row in &sessions {
         let session = row.int(0)?;
         warn!(session, "terminated a database session that had stalled in a transaction");
@@ -127,12 +114,54 @@ async fn terminate_sessions(
     Ok(!sessions.is_empty())
 }
 
+/// A row's `xmax` is the transaction that is updating it. Unlike `pg_blocking_pids`, it does not
+/// name the healthy sessions that are waiting for the same row.
+async fn terminate_backends(
+    connection: &mut Connection,
+    millis: i64,
+    ending: &[Lease],
+) -> Result<Vec<Row>, Error> {
+    let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+               FROM pg_stat_activity
+               WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM write_turn)
+                   AND wait_event_type = 'Client'
+                   AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond'";
+    let parameters = values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME];
+    let mut sessions = connection.fetch(TERMINATING, sql, parameters).await?;
+    for lease in ending {
+        let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+                   FROM pg_stat_activity WHERE application_name = $1 AND backend_xid IN
+                       (SELECT xmax FROM leases WHERE resource = $2 AND generation = $3)";
+        let generation = lease.generation as i64;
+        let parameters = values![APPLICATION_NAME, lease.resource.as_str(), generation];
+        sessions.extend(connection.fetch(TERMINATING, sql, parameters).await?);
+    }
+    Ok(sessions)
+}
+
+/// Uses the function that a [simulated server](crate::simulation) has instead of the system views.
+async fn terminate_simulated(
+    connection: &mut Connection,
+    millis: i64,
+    ending: &[Lease],
+) -> Result<Vec<Row>, Error> {
+    let sql = "WITH ended AS MATERIALIZED (SELECT terminate_writer($1, $2) AS session)
+               SELECT session FROM ended WHERE session IS NOT NULL";
+    let holders = ending.iter().map(|lease| Some(i64::from(lease.holder.process.id)));
+    let mut sessions = Vec::new();
+    for holder in holders.chain([None]) {
+        sessions.extend(connection.fetch(TERMINATING, sql, values![millis, holder]).await?);
+    }
+    Ok(sessions)
+}
+
 async fn kill_process(
     connection: &mut Connection,
     database: &Path,
     ending: &[Lease],
 ) -> Result<bool, Error> {
-    let Some(id) = lock_holder(database, ending).filter(|id| *id != std::process::id()) else {
+    let own_id = processes::table().own_id();
+    let Some(id) = lock_holder(database, ending).filter(|id| *id != own_id) else {
         return Ok(false);
     };
     let process = ProcessIdentity::local(id);
@@ -187,26 +216,8 @@ async fn lease_of(
 
 /// Returns the PID of the process that holds the write lock of a SQLite database.
 fn lock_holder(database: &Path, ending: &[Lease]) -> Option<u32> {
-    let Ok(locks) = std::fs::read_to_string("/proc/locks") else {
-        // Some sandboxes do not list locks. An exclusive lease then names the likely holder.
-        let exclusive = ending.iter().find(|lease| !lease.shared);
-        return exclusive.map(|lease| lease.holder.process.id);
-    };
-    let mut index = database.canonicalize().ok()?.into_os_string();
-    index.push("-shm");
-    // Do not open the file: closing it would release all of this process's locks on it.
-    let inode = std::fs::metadata(index).ok()?.ino();
-    locks.lines().find_map(|line| write_lock_owner(line, inode))
-}
-
-/// Parses a line of `/proc/locks`, such as `1: POSIX ADVISORY WRITE 4711 08:01:99 120 120`. The
-/// device is ignored, because some file systems report another one to `stat`.
-fn write_lock_owner(line: &str, inode: u64) -> Option<u32> {
-    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [_, "POSIX", _, "WRITE", process, file, start, end] = fields[..] else {
-        return None;
-    };
-    let range = start.parse::<u64>().ok()?..=end.parse().ok()?;
-    let is_match = file.rsplit(':').next()?.parse() == Ok(inode) && range.contains(&WAL_WRITE_LOCK);
-    process.parse().ok().filter(|_| is_match)
+    processes::table().write_lock_holder(database).unwrap_or_else(|_| {
+        // Without a list of locks, an exclusive lease names the likely holder.
+        ending.iter().find(|lease| !lease.shared).map(|lease| lease.holder.process.id)
+    })
 }

@@ -1,9 +1,10 @@
 //! Decides when another instance's lease has lapsed.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_ledger::Timestamp;
+use tokio::time::Instant;
 
 use super::holder::Holder;
 use super::rows::{Lease, elapsed};

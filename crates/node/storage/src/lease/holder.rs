@@ -1,9 +1,8 @@
 //! Identifies the instance and the operating system process that hold a lease.
 
-use std::fs;
+use std::io;
 
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use crate::processes;
 
 /// Identifies a running process, and distinguishes it from a later process with the same PID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,74 +18,42 @@ pub struct ProcessIdentity {
 impl ProcessIdentity {
     /// Returns the identity of the current process.
     pub fn current() -> Self {
-        Self::local(std::process::id())
+        Self::local(processes::table().own_id())
     }
 
     /// Returns the identity of the process that now has the PID `id` on this host.
     pub(super) fn local(id: u32) -> Self {
-        Self { id, started: start_time(id).unwrap_or(0), host: host_identity() }
+        let table = processes::table();
+        let started = table.status(id).map_or(0, |status| status.started);
+        Self { id, started, host: table.host() }
     }
 
     /// Returns whether the process is still running, or `None` if that cannot be determined, for
     /// example because it is on another host.
     pub(crate) fn is_alive(&self) -> Option<bool> {
-        if self.host.is_empty() || self.started == 0 || self.host != host_identity() {
+        let table = processes::table();
+        if self.host.is_empty() || self.started == 0 || self.host != table.host() {
             return None;
         }
-        Some(start_time(self.id) == Some(self.started))
+        Some(table.status(self.id).is_some_and(|status| status.started == self.started))
     }
 
     /// Returns whether a signal or a debugger has suspended this local process.
     pub(super) fn is_suspended(&self) -> bool {
-        status(self.id).is_some_and(|(state, _)| matches!(state, 'T' | 't'))
+        processes::table().status(self.id).is_some_and(|status| status.is_suspended)
     }
 
     /// Returns whether this local process runs the same executable as the current one.
     pub(super) fn runs_this_program(&self) -> bool {
-        let program = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
-        program(&self.id.to_string()).is_some_and(|theirs| Some(theirs) == program("self"))
+        processes::table().runs_this_program(self.id)
     }
 
-    /// Kills the process unless it has exited. It is addressed through a pidfd, so PID reuse cannot
-    /// cause another process to be killed.
-    pub(super) fn kill(&self) -> Result<(), Errno> {
-        let Some(pid) = i32::try_from(self.id).ok().and_then(Pid::from_raw) else {
-            return Ok(());
-        };
-        // Check after opening the pidfd, in case the PID was reused before.
-        let killed =
-            pidfd_open(pid, PidfdFlags::empty()).and_then(|handle| match self.is_alive() {
-                Some(true) => pidfd_send_signal(handle, Signal::KILL),
-                _ => Ok(()),
-            });
-        match killed {
-            Err(Errno::SRCH) => Ok(()),
-            other => other,
+    /// Kills the process if it is known to be running on this host.
+    pub(super) fn kill(&self) -> io::Result<()> {
+        match self.is_alive() {
+            Some(true) => processes::table().kill(self.id, self.started),
+            _ => Ok(()),
         }
-    }
-}
-
-/// Returns a process's state and start time, which are fields 3 and 22 of `/proc/PID/stat`. Field
-/// 2, the command name, is in parentheses and may contain any character.
-fn status(id: u32) -> Option<(char, u64)> {
-    let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    let mut fields = stat.get(stat.rfind(')')? + 1..)?.split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    Some((state, fields.nth(18)?.parse().ok()?))
-}
-
-fn start_time(id: u32) -> Option<u64> {
-    // A zombie process has exited, although its entry remains until its parent reaps it.
-    let (state, started) = status(id)?;
-    (state != 'Z').then_some(started)
-}
-
-fn host_identity() -> String {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
-    match (boot.trim(), namespace.to_str()) {
-        ("", _) | (_, None | Some("")) => String::new(),
-        (boot, Some(namespace)) => format!("{boot} {namespace}"),
     }
 }
 

@@ -1,6 +1,8 @@
 //! Takes the database locks that lease operations need, despite busy or stalled writers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::eviction::evicting;
 use super::rows::Lease;

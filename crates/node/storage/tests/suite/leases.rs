@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::{Checkpoint, FlowId, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -14,7 +14,7 @@ use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, tier};
 use rstest::rstest;
 use rustix::process::Signal;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::shared_leases::{SHARED, claiming, join};
 use crate::support::*;

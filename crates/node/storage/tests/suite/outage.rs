@@ -1,12 +1,13 @@
 //! Tests reporting of and recovery from database outages.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_storage::{CommitError, DatabaseUrl, Engine, ServerAddress, UnitOfWork, lease};
 use quorate_testkit::poll::until;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::support::*;
 

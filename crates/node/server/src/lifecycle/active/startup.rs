@@ -197,7 +197,8 @@ impl<'a> Startup<'a> {
             Arc::clone(&applications.registry),
             Arc::new(build_view(snapshot)),
             self.owner(),
-            Limits::default(),
+            // A simulator sets small limits, which its few flows can reach.
+            quorate_runtime::simulation::service::<Limits>().unwrap_or_default(),
             RetryPolicy {
                 signing: configuration.crypto_services.flow_retries,
                 ..RetryPolicy::default()

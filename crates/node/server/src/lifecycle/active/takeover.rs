@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::{Checkpoint, FlowId, PartitionSet, StoredHeader};
 use quorate_node_flow_runner::driver::DriverHandle;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Error, MAX_ROWS, Store};
+use tokio::time::Instant;
 
 use crate::error::NodeError;
 

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_flow::{
     Checkpoint, Envelope, FlowOutcome, FlowStatus, PartitionSet, SessionMessage, StepCommit,
@@ -24,6 +24,7 @@ use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
 use quorate_storage::{CommitError, Fence, Operation, Relevance, Store, UnitOfWork, Writer};
+use tokio::time::Instant;
 
 use super::departures::Departures;
 use super::findings::Findings;

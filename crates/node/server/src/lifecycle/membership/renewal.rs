@@ -66,7 +66,7 @@ pub(crate) async fn renew_until_lost(
     store: &Store,
     fence: &Fence,
     settings: &MutualExclusion,
-    last_commit: impl Fn() -> Option<std::time::Instant>,
+    last_commit: impl Fn() -> Option<Instant>,
 ) -> NodeError {
     // A lower bound on the time of the last renewal.
     let mut renewed = Instant::now();
@@ -75,7 +75,7 @@ pub(crate) async fn renew_until_lost(
     loop {
         let factor = lease::overload_factor(store);
         let timing = Timing::new(settings, factor);
-        renewed = renewed.max(last_commit().map_or(renewed, Instant::from_std));
+        renewed = renewed.max(last_commit().unwrap_or(renewed));
         let mut due = renewed + timing.update_interval;
         let now = Instant::now();
         // Commits neither write the factor nor show when it may fall.
@@ -110,7 +110,7 @@ pub(crate) async fn renew_until_lost(
                 renewed = started;
                 written_factor = factor;
             }
-            Ok(None) if last_commit().is_some_and(|at| Instant::from_std(at) > renewed) => {}
+            Ok(None) if last_commit().is_some_and(|at| at > renewed) => {}
             Ok(None) => {
                 let reason =
                     table_lock.or(failures.reason).unwrap_or_else(|| NO_RESPONSE.to_owned());

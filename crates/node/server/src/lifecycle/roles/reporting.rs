@@ -185,7 +185,7 @@ impl Reporter {
                 return result;
             }
             let last_commit = services.and_then(ServiceTasks::last_commit_at);
-            if last_commit.map_or(started, Instant::from_std).elapsed() >= HANG_TIMEOUT {
+            if last_commit.unwrap_or(started).elapsed() >= HANG_TIMEOUT {
                 self.publish_failure(role, &NodeError::DatabaseTimeout(HANG_TIMEOUT));
             } else if last_commit.is_some() {
                 self.publish_role(role);

@@ -8,12 +8,14 @@ use quorate_flow::standard::{
     finalise, notarise, receive_finality_if, send_transaction, sign_transaction_if,
 };
 use quorate_flow::{
-    App, Context, Finality, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord,
+    App, Context, Finality, Flow, FlowError, FlowRegistry, Responder, Session, SideEffect,
+    StatesToRecord,
 };
+use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, SignedTransaction, canonical};
 use serde::{Deserialize, Serialize};
 
-use crate::app::{Issue, Pay, Proposal, Relay, SimulatedApp, Submitter, Swap, offer_coins};
+use crate::app::{Issue, KEEP, Pay, Proposal, Relay, SimulatedApp, Submitter, Swap, offer_coins};
 
 async fn choose(ctx: &Context, options: u8) -> Result<u8, FlowError> {
     Ok(ctx.entropy().await?[0] % options)
@@ -21,7 +23,7 @@ async fn choose(ctx: &Context, options: u8) -> Result<u8, FlowError> {
 
 /// Keeps a transaction outside the node, for an attack after all flows have ended.
 async fn keep(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
-    ctx.side_effect("keep", transaction).await.map(|_: u64| ())
+    ctx.side_effect(KEEP, transaction).await.map(|_: u64| ())
 }
 
 /// Waits for no time, for long enough to race an operator, or beyond every timeout.
@@ -158,24 +160,54 @@ impl Responder for HostileSwap {
     }
 }
 
-pub(crate) struct HostileApp;
+/// Submits a transaction long after its flows have ended.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Submit {
+    pub(crate) transaction: SignedTransaction,
+}
+
+impl Flow for Submit {
+    const NAME: &'static str = "sim.Submit";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let mut transaction = self.transaction;
+        let me = ctx.me().owning_key;
+        if transaction.missing_signers().contains(&me) {
+            let signatures = ctx.sign(transaction.wire(), vec![me]).await?;
+            transaction = transaction.with_signatures(signatures).unwrap();
+        }
+        submit(&ctx, &transaction).await
+    }
+}
+
+pub(crate) struct HostileApp(pub(crate) SimulatedApp);
 
 impl App for HostileApp {
     fn name(&self) -> &str {
-        SimulatedApp.name()
+        self.0.name()
     }
 
     fn version(&self) -> u32 {
-        SimulatedApp.version()
+        self.0.version()
     }
 
     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
-        SimulatedApp.contracts()
+        self.0.contracts()
+    }
+
+    fn schemas(&self) -> Vec<MappedSchema> {
+        self.0.schemas()
+    }
+
+    fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
+        self.0.side_effects()
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
             .flow::<Issue>()
+            .flow::<Submit>()
             .flow::<HostilePay>()
             .responder::<HostilePay>()
             .flow::<HostileSwap>()

@@ -1,26 +1,32 @@
 //! The application that simulated nodes run: a small coin contract, and flows that use every kind
 //! of operation.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::standard::{
-    collect_signatures, finalise, receive_finality, receive_transaction, send_transaction,
-    sign_transaction,
+    collect_signatures, finalise, receive_finality, receive_finality_if, receive_transaction,
+    send_transaction, sign_transaction,
 };
 use quorate_flow::{
-    App, Context, Finality, Flow, FlowError, FlowRegistry, LockTarget, Responder, Session,
-    SignaturePolicy, StatesToRecord,
+    App, Consent, Context, Finality, Flow, FlowError, FlowId, FlowRegistry, HostError, LockTarget,
+    Recovered, Responder, Session, SideEffect, SignaturePolicy, StatesToRecord,
 };
 use quorate_identity::{PublicKey, SecureHash, X500Name};
+use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{
     AttachmentId, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
     SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId,
 };
+use quorate_runtime::tasks::lock;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::random;
 
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub(crate) struct Coin {
@@ -126,9 +132,10 @@ async fn build_and_sign(
     }
     let kind = if inputs.is_empty() { ISSUE } else { MOVE };
     let mut command = Command::new(kind, signers);
+    command.data = ctx.flow_id().as_bytes().to_vec();
     if inputs.is_empty() && total % 8 == 0 {
         // This is too large for an offer or a journal, so a receiver requests and stages it.
-        command.data = vec![0; 132 * 1024];
+        command.data.resize(132 * 1024, 0);
     }
     if submitter == Submitter::Initiator {
         builder = builder.submitter(me.clone());
@@ -137,6 +144,11 @@ async fn build_and_sign(
     let unsigned = SignedTransaction::unsigned(wire);
     let signatures = ctx.sign(unsigned.wire(), vec![me]).await?;
     unsigned.with_signatures(signatures).map_err(failed)
+}
+
+/// Returns the flow that built a transaction.
+pub(crate) fn flow_of(transaction: &SignedTransaction) -> FlowId {
+    FlowId::from_bytes(*transaction.wire().commands()[0].data.first_chunk().unwrap())
 }
 
 async fn lock_coins(ctx: &Context, at_least: i64) -> Result<Vec<StateAndRef>, FlowError> {
@@ -175,9 +187,7 @@ impl Flow for Issue {
         ctx.lock_states(Criteria::unconsumed(), target, 1).await?;
         // A state can be read as soon as it is recorded.
         let outputs = ctx.states(vec![StateRef::new(id, 0)]).await?;
-        if total_amount(&outputs)? != self.amount {
-            return Err(failed("the recorded coin has the wrong amount"));
-        }
+        assert_eq!(total_amount(&outputs)?, self.amount);
         Ok(id)
     }
 }
@@ -261,14 +271,44 @@ impl Pay {
     }
 }
 
+/// Whether a transaction is final, according to the responders of each member. A node does not store
+/// the results of responders.
+static VERDICTS: Mutex<Vec<(X500Name, TxId, bool)>> = Mutex::new(Vec::new());
+
+pub(crate) fn verdicts_of(member: &X500Name) -> Vec<(TxId, bool)> {
+    let verdicts = lock(&VERDICTS);
+    let own = verdicts.iter().filter(|(name, ..)| name == member);
+    own.map(|(_, id, is_final)| (*id, *is_final)).collect()
+}
+
+fn note_verdict(
+    ctx: &Context,
+    id: TxId,
+    result: Result<SignedTransaction, FlowError>,
+) -> Result<(), FlowError> {
+    if !matches!(result, Err(FlowError::InDoubt { .. })) {
+        lock(&VERDICTS).push((ctx.me().name, id, result.is_ok()));
+    }
+    result.map(drop)
+}
+
 struct PayResponder;
 
 impl Responder for PayResponder {
     const INITIATED_BY: &'static str = Pay::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        receive_finality(&ctx, &session, None, StatesToRecord::OnlyRelevant).await?;
-        Ok(())
+        let offered = OnceLock::new();
+        let accept = |tx: SignedTransaction| {
+            offered.get_or_init(|| tx.id());
+            std::future::ready(Ok(()))
+        };
+        let result =
+            receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, accept).await;
+        match offered.get() {
+            Some(id) => note_verdict(&ctx, *id, result),
+            None => result.map(drop),
+        }
     }
 }
 
@@ -356,9 +396,8 @@ impl Responder for SwapResponder {
             }
         })
         .await?;
-        let id = Some(tx.id());
-        receive_finality(&ctx, &session, id, StatesToRecord::OnlyRelevant).await?;
-        Ok(())
+        let states = StatesToRecord::OnlyRelevant;
+        note_verdict(&ctx, tx.id(), receive_finality(&ctx, &session, Some(tx.id()), states).await)
     }
 }
 
@@ -390,7 +429,7 @@ impl Flow for Cheat {
         let id = finalise(&ctx, &first, &[]).await?.id();
         match finalise(&ctx, &second, &[]).await {
             Err(FlowError::Notary { .. }) => Ok(id),
-            Ok(_) => Err(failed("the notary missed a double spend")),
+            Ok(_) => panic!("the notary has missed a double spend"),
             Err(other) => Err(other),
         }
     }
@@ -407,10 +446,53 @@ pub(crate) struct Chores {
 /// The argument and the result of a side effect.
 pub(crate) type EffectRecord = (String, u64);
 
+const RING: &str = "sim.Ring";
+
+/// The side effect with which a hostile member keeps a transaction outside its node.
+pub(crate) const KEEP: &str = "sim.Keep";
+
+/// The world outside the ledger. Holds the argument of each idempotency key, and its number of uses.
+#[derive(Default)]
+pub(crate) struct Effects(Mutex<BTreeMap<String, (Value, u64)>>);
+
+impl Effects {
+    pub(crate) fn has_returned(&self, (nonce, response): &EffectRecord) -> bool {
+        lock(&self.0).values().any(|(argument, uses)| argument == nonce && response <= uses)
+    }
+
+    /// Returns the most completely signed copy of each transaction that the hostile member has kept.
+    pub(crate) fn kept_transactions(&self) -> Vec<SignedTransaction> {
+        let effects = lock(&self.0);
+        let kept = effects.values().filter_map(|it| serde_json::from_value(it.0.clone()).ok());
+        let mut kept: Vec<SignedTransaction> = kept.collect();
+        kept.sort_by_key(|it| (it.id(), it.missing_signers().len()));
+        kept.dedup_by_key(|it| it.id());
+        kept
+    }
+}
+
+impl SideEffect for Effects {
+    fn perform(
+        &self,
+        key: String,
+        argument: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, HostError>> + Send>> {
+        let mut effects = lock(&self.0);
+        let (first, uses) = effects.entry(key.clone()).or_insert((argument.clone(), 0));
+        assert_eq!(*first, argument, "the side effect {key} ran with different arguments");
+        *uses += 1;
+        let result = match *uses == 1 && random::chance(200) {
+            true => Err(HostError::Transient("the simulated service is busy".to_owned())),
+            false => Ok(Value::from(*uses)),
+        };
+        Box::pin(std::future::ready(result))
+    }
+}
+
 async fn run_effect(ctx: &Context) -> Result<EffectRecord, FlowError> {
     // The nonce would differ on a retry if it were not durable before the side effect runs.
     let nonce = SecureHash::sha256(&ctx.entropy().await?).to_string();
-    let response: u64 = ctx.side_effect("ring", &nonce).await?;
+    let response: u64 = ctx.side_effect(RING, &nonce).await?;
     Ok((nonce, response))
 }
 
@@ -425,18 +507,14 @@ impl Flow for Chores {
             ctx.progress(&format!("nap {i}"));
             ctx.sleep(Duration::from_millis(*sleep_ms)).await?;
             let now = ctx.now().await?;
-            if now < before + Duration::from_millis(*sleep_ms) {
-                return Err(failed("a sleep ended early"));
-            }
+            assert!(now >= before + Duration::from_millis(*sleep_ms), "a sleep has ended early");
             before = now;
             effects.push(run_effect(&ctx).await?);
             effects.extend(ctx.sub_flow(Subchore {}).await?);
         }
         for _ in 0..self.clock_reads {
             let now = ctx.now().await?;
-            if now < before {
-                return Err(failed("time ran backwards"));
-            }
+            assert!(now >= before, "time has run backwards");
             before = now;
         }
         Ok(effects)
@@ -484,11 +562,10 @@ pub(crate) struct Chat {
     pub(crate) mode: ChatMode,
 }
 
-fn check_response(response: u64, question: u64) -> Result<(), FlowError> {
-    if response == question * 2 + 1 {
-        return Ok(());
-    }
-    Err(failed(format!("{response} is the wrong response to {question}")))
+/// A wrong response means that a message was lost, duplicated or reordered.
+#[track_caller]
+fn check_response(response: u64, question: u64) {
+    assert_eq!(response, question * 2 + 1, "the response to question {question}");
 }
 
 impl Flow for Chat {
@@ -509,7 +586,7 @@ impl Flow for Chat {
             }
             ctx.sleep(Duration::from_millis(20)).await?;
             for question in 0..self.questions {
-                check_response(session.receive().await?, question)?;
+                check_response(session.receive().await?, question);
             }
             return Ok("done".to_owned());
         }
@@ -527,16 +604,14 @@ impl Flow for Chat {
                 }
                 _ => session.receive().await?,
             };
-            check_response(response, question)?;
+            check_response(response, question);
         }
         if self.mode == ChatMode::TrailingSend {
             session.send(&self.questions).await?;
         }
         if self.mode == ChatMode::Close {
             session.close().await?;
-            if session.receive_bytes().await.is_ok() {
-                return Err(failed("received a message on a closed session"));
-            }
+            assert!(session.receive_bytes().await.is_err(), "a closed session has a message");
             ctx.sleep(Duration::from_millis(50)).await?;
         }
         Ok("done".to_owned())
@@ -566,7 +641,63 @@ impl Responder for ChatResponder {
     }
 }
 
-pub(crate) struct SimulatedApp;
+/// Asks a slow peer, and waits a limited time for the answer.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Ask {
+    pub(crate) with: X500Name,
+    /// Identifies the answer in the inbox, and the flow's result.
+    pub(crate) token: u64,
+    pub(crate) delay_ms: u64,
+    pub(crate) timeout_ms: u64,
+}
+
+const ANSWER: &str = "the answer to ";
+const TIMED_OUT: &str = "no answer to ";
+
+fn token_after(prefix: &str, bytes: &[u8]) -> Option<u64> {
+    let start = bytes.windows(prefix.len()).position(|it| it == prefix.as_bytes())? + prefix.len();
+    u64::from_str_radix(str::from_utf8(bytes.get(start..start + 16)?).ok()?, 16).ok()
+}
+
+/// Returns the token of the [`Ask`] that a message answers.
+pub(crate) fn answer_in(envelope: &[u8]) -> Option<u64> {
+    token_after(ANSWER, &envelope[..envelope.len().min(1_000)])
+}
+
+impl Ask {
+    /// Returns the flow's token if `result` says that it has timed out.
+    pub(crate) fn timed_out_token(result: &str) -> Option<u64> {
+        token_after(TIMED_OUT, result.as_bytes())
+    }
+}
+
+impl Flow for Ask {
+    const NAME: &'static str = "sim.Ask";
+    type Output = String;
+
+    async fn call(self, ctx: Context) -> Result<String, FlowError> {
+        let session = ctx.session(&self.with).await?;
+        session.send(&(self.token, self.delay_ms)).await?;
+        match session.receive_within::<String>(Duration::from_millis(self.timeout_ms)).await {
+            Err(FlowError::TimedOut { .. }) => Ok(format!("{TIMED_OUT}{:016x}", self.token)),
+            answer => answer.map(|_| "answered".to_owned()),
+        }
+    }
+}
+
+struct AskResponder;
+
+impl Responder for AskResponder {
+    const INITIATED_BY: &'static str = Ask::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let (token, delay_ms): (u64, u64) = session.receive().await?;
+        ctx.sleep(Duration::from_millis(delay_ms)).await?;
+        session.send(&format!("{ANSWER}{token:016x}")).await
+    }
+}
+
+pub(crate) struct SimulatedApp(pub(crate) Arc<Effects>);
 
 impl App for SimulatedApp {
     fn name(&self) -> &str {
@@ -581,6 +712,28 @@ impl App for SimulatedApp {
         vec![Arc::new(Coins)]
     }
 
+    fn schemas(&self) -> Vec<MappedSchema> {
+        let columns = vec![Column::required("amount", ColumnKind::BigInt)];
+        vec![MappedSchema {
+            name: "coins",
+            table: "coins",
+            versions: vec![SchemaChange::AddTable { columns }],
+            map: Mapper::new(|state: &TransactionState| {
+                Some(vec![state.read::<Coin>().ok()?.amount.into()])
+            }),
+            state_types: vec![Coin::TYPE],
+        }]
+    }
+
+    /// The responders accept every coin.
+    fn check_recovered(&self, _: Recovered<'_>) -> Result<Consent, FlowError> {
+        Ok(Consent::default())
+    }
+
+    fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
+        vec![(RING, self.0.clone()), (KEEP, self.0.clone())]
+    }
+
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
             .flow::<Issue>()
@@ -593,6 +746,8 @@ impl App for SimulatedApp {
             .flow::<Cheat>()
             .flow::<Chores>()
             .flow::<Subchore>()
+            .flow::<Ask>()
+            .responder::<AskResponder>()
             .flow::<Chat>()
             .responder::<ChatResponder>();
     }

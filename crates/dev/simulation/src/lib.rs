@@ -1,0 +1,1 @@
+//! The deterministic simulation of a network of nodes. All of its code is in `tests/network`.

@@ -1,0 +1,232 @@
+//! Sees every commit of every database, and checks the rules on which the guarantees rest. A broken
+//! rule often leaves the ledgers correct, so the final check would find it only in rare runs.
+//!
+//! It also remembers what a rollback erases, for the final check.
+
+pub(crate) mod changes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+
+use quorate_flow::FlowId;
+use quorate_flow::standard::dependencies_of;
+use quorate_ledger::{SignedTransaction, StateRef, TxId};
+use quorate_runtime::tasks::lock;
+use quorate_storage::simulation::read_mark;
+use rusqlite::Connection;
+
+use self::changes::{Change, FlowRow, MessageId};
+use crate::app::{Ask, answer_in};
+use crate::trace::event;
+
+/// The process that has committed.
+pub(crate) struct Writer<'a> {
+    pub(crate) name: &'a dyn Display,
+    pub(crate) id: u32,
+    pub(crate) is_command: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct History(Mutex<Record>);
+
+#[derive(Default)]
+pub(crate) struct Record {
+    nodes: BTreeMap<&'static str, NodeRecord>,
+    /// Every transaction that any node has ever recorded.
+    pub(crate) transactions: BTreeMap<TxId, SignedTransaction>,
+    /// The transactions that were ever final on any node.
+    pub(crate) finalised: BTreeSet<TxId>,
+    consumed: BTreeMap<StateRef, TxId>,
+    /// The node and the write turn that queued each message.
+    queued: BTreeMap<MessageId, (&'static str, u64)>,
+    /// The messages that their senders have lost in a rollback.
+    lost: BTreeSet<MessageId>,
+    /// The last message of each epoch that its recipient has ever committed.
+    received: BTreeMap<[u8; 16], i64>,
+}
+
+#[derive(Default)]
+pub(crate) struct NodeRecord {
+    is_hostile: bool,
+    /// The high-water mark files of the node's instances.
+    marks: Vec<PathBuf>,
+    /// A write turn that one of them is known to have covered.
+    covered: u64,
+    /// The last row of each flow, and the write turn that wrote it.
+    pub(crate) flows: BTreeMap<FlowId, (FlowRow, u64)>,
+    /// The transactions that the node has ever signed or accepted.
+    pub(crate) agreed: BTreeSet<TxId>,
+    /// The transactions that it has ever had with the signatures of all parties.
+    pub(crate) fully_signed: BTreeSet<TxId>,
+    /// The write turn in which each partition got its owner.
+    granted: BTreeMap<i64, u64>,
+    /// The write turn that put the answer to each [`Ask`] into the inbox.
+    answers: BTreeMap<u64, u64>,
+}
+
+/// Returns the write turn that a high-water mark file covers.
+pub(crate) fn marked_turn(mark: &Path) -> u64 {
+    read_mark(mark).map_or(0, |position| position.batch)
+}
+
+impl History {
+    pub(crate) fn add_node(&self, node: &'static str, is_hostile: bool, marks: Vec<PathBuf>) {
+        self.read().nodes.insert(node, NodeRecord { is_hostile, marks, ..NodeRecord::default() });
+    }
+
+    pub(crate) fn read(&self) -> MutexGuard<'_, Record> {
+        lock(&self.0)
+    }
+
+    /// Notes that a node has lost its commits after the write turn `turn`, whose numbers it will
+    /// use again. Call it before the node's marks are deleted.
+    pub(crate) fn roll_back(&self, node: &'static str, turn: u64) {
+        let mut record = self.read();
+        let lost = record.queued.extract_if(.., |_, (sender, at)| *sender == node && *at > turn);
+        let lost = Vec::from_iter(lost.map(|(message, _)| message));
+        record.lost.extend(lost);
+        let node = record.nodes.get_mut(node).unwrap();
+        node.is_covered(turn);
+        node.covered = node.covered.min(turn);
+        node.answers.retain(|_, stored| *stored <= turn);
+        node.granted.retain(|_, granted| *granted <= turn);
+    }
+
+    /// Checks a transaction that has just committed on `connection`.
+    pub(crate) fn commit(
+        &self,
+        node: &'static str,
+        writer: &Writer<'_>,
+        connection: &Connection,
+        changes: Vec<Change>,
+    ) {
+        let turn = changes.iter().find_map(|change| match change {
+            Change::Turn(turn) => Some(*turn),
+            _ => None,
+        });
+        if changes.iter().any(Change::is_fenced) {
+            event!(
+                "{} commits turn {} with {} changes",
+                writer.name,
+                turn.unwrap_or(0),
+                changes.len()
+            );
+            let sql = "SELECT 1 FROM leases JOIN write_turn USING (term)
+                       WHERE released = 0 AND process_id = ?";
+            let has_lease = connection.prepare_cached(sql).unwrap().exists([writer.id]).unwrap();
+            assert!(has_lease && turn.is_some(), "{} has written without a lease", writer.name);
+        }
+        // The hostile application submits transactions that it has kept without their backchains.
+        let is_honest = !self.read().node(node).is_hostile;
+        for change in changes.iter().filter(|_| is_honest) {
+            if let Change::Transaction { transaction, .. } = change {
+                check_dependencies(connection, transaction);
+            }
+        }
+        let turn = turn.unwrap_or(0);
+        let is_reset = writer.is_command || changes.iter().any(|it| matches!(it, Change::Reset));
+        // A node's messages to itself are received and settled in one transaction.
+        let (settled, others): (Vec<_>, _) =
+            changes.into_iter().partition(|change| matches!(change, Change::Settled(_)));
+        let mut record = self.read();
+        for change in others.into_iter().chain(settled.into_iter().filter(|_| !is_reset)) {
+            record.apply(node, turn, change);
+        }
+    }
+}
+
+/// Checks that the parents and attachments of a stored transaction are stored too.
+fn check_dependencies(connection: &Connection, transaction: &SignedTransaction) {
+    let exists = |sql, id: &[u8]| connection.prepare_cached(sql).unwrap().exists([id]).unwrap();
+    let id = transaction.id();
+    for parent in dependencies_of(transaction) {
+        let sql = "SELECT 1 FROM transactions WHERE tx_id = ? AND status = 1";
+        assert!(exists(sql, parent.as_bytes()), "{id} is stored before its parent {parent}");
+    }
+    for attachment in transaction.wire().attachments() {
+        let sql = "SELECT 1 FROM attachments WHERE id = ?";
+        assert!(exists(sql, attachment.as_bytes()), "{id} is stored before {attachment}");
+    }
+}
+
+impl Record {
+    pub(crate) fn node(&self, node: &str) -> &NodeRecord {
+        &self.nodes[node]
+    }
+
+    fn apply(&mut self, name: &'static str, turn: u64, change: Change) {
+        let node = self.nodes.get_mut(name).unwrap();
+        match change {
+            Change::Turn(_) | Change::Reset | Change::Other => {}
+            Change::Granted(partition) => drop(node.granted.insert(partition, turn)),
+            Change::Flow(row) => node.write_flow(name, row, turn),
+            Change::Stored(envelope) => {
+                node.answers.extend(answer_in(&envelope).map(|it| (it, turn)))
+            }
+            Change::Transaction { transaction, is_final, is_backchain } => {
+                let id = transaction.id();
+                node.agreed.extend((!is_backchain).then_some(id));
+                let notary = transaction.wire().notary().map(|it| &it.owning_key);
+                if transaction.missing_signers().iter().all(|key| Some(key) == notary) {
+                    node.fully_signed.insert(id);
+                }
+                if is_final && self.finalised.insert(id) {
+                    self.finalise(&transaction);
+                }
+                self.transactions.entry(id).or_insert(transaction);
+            }
+            Change::Queued(message) => drop(self.queued.insert(message, (name, turn))),
+            Change::Received((epoch, sequence)) => {
+                let last = self.received.entry(epoch).or_default();
+                *last = sequence.max(*last);
+                let queued = self.queued.get(&(epoch, sequence));
+                assert!(
+                    queued.is_some() || self.lost.contains(&(epoch, sequence)),
+                    "{name} has received message {sequence}, which no sender has committed"
+                );
+                if let Some(&(sender, turn)) = queued
+                    && sender != name
+                {
+                    let is_covered = self.nodes.get_mut(sender).unwrap().is_covered(turn);
+                    assert!(is_covered, "{sender} sent a message of turn {turn} before its mark");
+                }
+            }
+            Change::Settled((epoch, sequence)) => assert!(
+                self.received.get(&epoch).is_some_and(|last| *last >= sequence),
+                "{name} has deleted message {sequence}, which its recipient has not committed"
+            ),
+        }
+    }
+
+    fn finalise(&mut self, transaction: &SignedTransaction) {
+        let id = transaction.id();
+        transaction.verify_required_signatures().expect("a final transaction has all signatures");
+        for input in transaction.wire().inputs() {
+            let first = *self.consumed.entry(*input).or_insert(id);
+            assert_eq!(first, id, "{input} is spent twice");
+        }
+    }
+}
+
+impl NodeRecord {
+    fn is_covered(&mut self, turn: u64) -> bool {
+        if self.covered < turn {
+            self.covered = self.marks.iter().map(|it| marked_turn(it)).fold(self.covered, u64::max);
+        }
+        self.covered >= turn
+    }
+
+    fn write_flow(&mut self, name: &str, row: FlowRow, turn: u64) {
+        assert!(row.is_owned, "{name} has written a flow of another instance: {row:?}");
+        assert_eq!(row.hospital_reason, None, "{name} has hospitalised {row:?}");
+        if let Some(token) = row.outcome.as_deref().and_then(Ask::timed_out_token)
+            && let Some(stored) = self.answers.get(&token)
+        {
+            let was_adopted_later = self.granted.get(&row.partition) > Some(stored);
+            assert!(!was_adopted_later, "{row:?} timed out, but was adopted with its answer");
+        }
+        self.flows.insert(row.id, (row, turn));
+    }
+}

@@ -1,0 +1,96 @@
+//! The operator, who follows the runbook when a node reports a quarantine.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_node_admin::notary::{self, Acceptance};
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
+use quorate_runtime::tasks::error_chain;
+use tokio::time::sleep;
+
+use crate::nodes::{Node, Role};
+use crate::random;
+use crate::trace::event;
+
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Recovers the node whenever it is quarantined. A worker of a notary cluster recovers by itself.
+pub(crate) async fn watch(node: Rc<Node>) {
+    loop {
+        sleep(random::millis(100..=1_000)).await;
+        if node.role != Role::Worker && node.is_quarantined() && !node.is_recovering.replace(true) {
+            event!("quarantine" => "of {}", node.name);
+            recover(&node).await;
+            node.is_recovering.set(false);
+            // The instances report the quarantine until their next poll.
+            while node.is_quarantined() && !has_quarantine_flag(&node) {
+                sleep(random::millis(100..=200)).await;
+            }
+        }
+    }
+}
+
+pub(crate) fn has_quarantine_flag(node: &Node) -> bool {
+    node.database.column::<bool>("SELECT quarantine IS NOT NULL FROM database_state")[0]
+}
+
+/// Repeats the recovery command until nothing is missing.
+pub(crate) async fn recover(node: &Node) {
+    // A failover without synchronous replication quarantines a notary even if nothing is lost.
+    node.has_lost_flows.set(true);
+    match node.role {
+        Role::Member => recover_member(node).await,
+        Role::Notary => recover_notary(node).await,
+        Role::Worker => {}
+    }
+    node.is_stopped.set(false);
+    event!("recovery" => "of {} is complete", node.name);
+}
+
+async fn recover_member(node: &Node) {
+    let mut options = RecoveryOptions { member_timeout: MEMBER_TIMEOUT, ..Default::default() };
+    loop {
+        let command = async |_, node| recover_node(node, &options, &|_, _, _| {}).await;
+        match node.run_command(command).await {
+            Some(Ok(report)) if !report.can_fetch_more() => return,
+            Some(Ok(report)) => {
+                event!("partial recovery" => "of {}", node.name);
+                tracing::info!("{report:?}");
+                options.fetch_only = true;
+                // The node serves with what it has, until the operator tries again.
+                node.is_stopped.set(false);
+                sleep(random::millis(200..=3_000)).await;
+                node.stop().await;
+            }
+            Some(Err(error)) => {
+                tracing::warn!("the recovery failed: {}", error_chain(&error));
+                options.fetch_only &= !matches!(error, quorate_node::RecoveryError::NotReset);
+                node.stop().await;
+            }
+            None => {}
+        }
+        sleep(random::millis(100..=1_000)).await;
+    }
+}
+
+async fn recover_notary(node: &Node) {
+    let pending = Default::default();
+    loop {
+        let recover =
+            async |_, node| notary::recover(node, false, MEMBER_TIMEOUT, &|_| {}, &pending).await;
+        let resume = async |_, node| {
+            notary::resume(node, Acceptance::default(), MEMBER_TIMEOUT, &|_| {}).await
+        };
+        let mut result = node.run_command(recover).await;
+        if let Some(Ok(_)) = result {
+            result = node.run_command(resume).await;
+        }
+        match result {
+            Some(Ok(_)) => return,
+            Some(Err(error)) => tracing::warn!("the recovery failed: {}", error_chain(&error)),
+            None => {}
+        }
+        node.stop().await;
+        sleep(random::millis(100..=1_000)).await;
+    }
+}

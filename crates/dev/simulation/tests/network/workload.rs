@@ -1,0 +1,272 @@
+//! The clients. Each starts one flow under a client id, and retries until it has an outcome.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_flow::{Flow, FlowId};
+use quorate_ledger::SignedTransaction;
+use quorate_rpc::{ErrorCode, RpcError, api};
+use serde_json::Value;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use crate::app::{Ask, Chat, ChatMode, Cheat, Chores, Issue, Merge, Pay, Submitter, Swap};
+use crate::history::changes::FlowRow;
+use crate::history::marked_turn;
+use crate::hostile_app::Submit;
+use crate::nodes::{Instance, Node, POLL_INTERVAL, Role, World};
+use crate::random;
+use crate::template::legal_name;
+use crate::trace::event;
+
+/// The time for which one call waits for a flow to finish.
+const WAIT: api::WaitMillis = api::WaitMillis(1_000);
+
+pub(crate) struct Request {
+    pub(crate) node: Rc<Node>,
+    pub(crate) client_id: String,
+    pub(crate) class: &'static str,
+    pub(crate) arguments: Value,
+    /// What the client has learnt, in order. A restore can make it ask again.
+    pub(crate) outcomes: RefCell<Vec<Outcome>>,
+    /// The number of its clients that have no outcome yet.
+    pub(crate) waiting_clients: Cell<u32>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum Outcome {
+    /// The flow has finished, and had this row then. A recovery may replace the row.
+    Finished(FlowRow),
+    /// The node has refused the request, because a lost flow had or may have had its client id.
+    Unknown,
+}
+
+pub(crate) struct Workload {
+    world: Rc<World>,
+    pub(crate) requests: RefCell<Vec<Rc<Request>>>,
+    /// Whether some payments take no soft locks, so that they may conflict.
+    pub(crate) skips_locking: bool,
+}
+
+impl Workload {
+    pub(crate) fn new(world: &Rc<World>) -> Self {
+        let skips_locking = world.hostile_member().is_none() && random::chance(200);
+        Self { world: world.clone(), requests: RefCell::default(), skips_locking }
+    }
+
+    /// Schedules the requests of the next `period`.
+    pub(crate) fn schedule(&self, period: Duration) {
+        for node in self.world.members() {
+            for _ in 0..2 {
+                let issue = Issue { amount: random::between(80..=300) as i64 };
+                self.request(node, &issue, random::millis(0..=300));
+            }
+        }
+        let mut delay = Duration::ZERO;
+        for number in 0..random::between(8..=20) {
+            // Flows that run together share commits and compete for coins.
+            if number == 0 || random::chance(600) {
+                delay = random::millis(300..=period.as_millis() as u64);
+            }
+            self.request_any(delay + random::millis(0..=20));
+        }
+    }
+
+    fn request_any(&self, delay: Duration) {
+        let members = self.world.members();
+        let node = random::pick(members);
+        let amount = || random::between(1..=70) as i64;
+        let mut others = Vec::from_iter(members.iter().filter(|it| it.name != node.name));
+        others.rotate_left(random::pick(&[0, 1]));
+        let left_out = others[1];
+        others.truncate(random::pick(&[1, 1, 2]));
+        let observer = (others.len() == 1 && left_out.is_hostile && random::chance(400))
+            .then(|| legal_name(left_out.name));
+        let mut peers = Vec::from_iter(others.iter().map(|it| legal_name(it.name)));
+        let honest = Vec::from_iter(members.iter().filter(|it| !it.is_hostile));
+        let with = legal_name(random::pick(&honest).name);
+        match random::between(0..=if node.is_hostile { 8 } else { 19 }) {
+            0..6 => {
+                if !node.is_hostile && random::chance(100) {
+                    peers = vec![legal_name(node.name)];
+                }
+                let skip_locking = self.skips_locking && random::chance(500);
+                let submitter = random::pick(&[Submitter::Initiator, Submitter::Any]);
+                let pay = Pay { to: peers, observer, amount: amount(), skip_locking, submitter };
+                self.request(&node, &pay, delay);
+            }
+            6..9 => {
+                self.request(&node, &Swap { with: peers, give: amount(), take: amount() }, delay)
+            }
+            9 => self.request(&node, &Merge { at_least: random::between(100..=300) as i64 }, delay),
+            10 => self.request(&node, &Cheat {}, delay),
+            11 => self.request(&node, &Issue { amount: amount() }, delay),
+            12 => {
+                let sleeps_ms = (0..random::between(0..=3)).map(|_| random::between(0..=800));
+                let clock_reads = if random::chance(20) { 2_100 } else { 2 };
+                self.request(&node, &Chores { sleeps_ms: sleeps_ms.collect(), clock_reads }, delay);
+            }
+            13..17 => {
+                let delay_ms = random::between(50..=900);
+                let ask = Ask { with, token: random::number(), delay_ms, timeout_ms: 1_200 };
+                self.request(&node, &ask, delay);
+            }
+            _ => {
+                let questions = random::between(1..=5);
+                let at = random::between(0..=questions - 1);
+                let mode = random::pick(&[
+                    ChatMode::Alternating,
+                    ChatMode::Burst,
+                    ChatMode::ResponderFails(at),
+                    ChatMode::InitiatorFails(at),
+                    ChatMode::Close,
+                    ChatMode::TrailingSend,
+                    ChatMode::WithTimeout(random::between(0..=120)),
+                    ChatMode::NoResponder,
+                ]);
+                self.request(&node, &Chat { with, questions, mode }, delay);
+            }
+        }
+    }
+
+    /// Makes the hostile member submit every transaction that it has seen.
+    pub(crate) fn submit_everything(&self, hostile: &Rc<Node>, seen: Vec<SignedTransaction>) {
+        for transaction in seen {
+            self.request(hostile, &Submit { transaction }, Duration::ZERO);
+        }
+    }
+
+    /// Sends the finished requests to `node` again, as clients do that have lost the results.
+    pub(crate) fn repeat_requests(&self, node: &Node) {
+        for request in self.requests.borrow().iter() {
+            if request.node.name == node.name && random::chance(500) {
+                self.start_client(request, Duration::ZERO);
+            }
+        }
+    }
+
+    fn request<F: Flow>(&self, node: &Rc<Node>, flow: &F, delay: Duration) {
+        let mut requests = self.requests.borrow_mut();
+        let request = Rc::new(Request {
+            node: node.clone(),
+            client_id: format!("request {}", requests.len()),
+            class: F::NAME,
+            arguments: serde_json::to_value(flow).unwrap(),
+            outcomes: RefCell::default(),
+            waiting_clients: Cell::default(),
+        });
+        requests.push(request.clone());
+        self.start_client(&request, delay);
+        // An impatient client sends the request to a second instance.
+        if random::chance(200) {
+            self.start_client(&request, delay);
+        }
+    }
+
+    fn start_client(&self, request: &Rc<Request>, delay: Duration) {
+        let request = request.clone();
+        let world = self.world.clone();
+        request.waiting_clients.update(|count| count + 1);
+        spawn_local(async move {
+            sleep(delay).await;
+            event!("{} to {}: {}", request.client_id, request.node.name, request.class);
+            request.send(&world).await;
+            request.waiting_clients.update(|count| count - 1);
+        });
+    }
+}
+
+/// What a client remembers between its attempts.
+#[derive(Default)]
+struct Attempts {
+    /// The incarnation of the database that received the first one.
+    incarnation: Option<u64>,
+    /// The flow that the node has confirmed.
+    flow: Option<api::FlowId>,
+}
+
+impl Request {
+    /// Returns whether the flow runs on `node`, or opens a session with it.
+    pub(crate) fn involves(&self, node: &Node) -> bool {
+        node.name == self.node.name
+            || node.role != Role::Member
+            || self.arguments.to_string().contains(&legal_name(node.name).to_string())
+    }
+
+    async fn send(&self, world: &World) {
+        let mut attempts = Attempts::default();
+        let outcome = loop {
+            let Some(instance) = self.node.active_instance() else {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            match self.attempt(world, &instance, &mut attempts).await {
+                Some(Ok(Some(outcome))) => break outcome,
+                Some(Ok(None)) => {}
+                Some(Err(error)) if self.is_final_refusal(&error) => break Outcome::Unknown,
+                Some(Err(_)) | None => sleep(POLL_INTERVAL).await,
+            }
+        };
+        let name = match &outcome {
+            Outcome::Finished(row) => format!("result {}", row.status).to_lowercase(),
+            Outcome::Unknown => "result unknown".to_owned(),
+        };
+        event!(&name => "{} of {}", self.client_id, self.node.name);
+        self.outcomes.borrow_mut().push(outcome);
+    }
+
+    fn is_final_refusal(&self, error: &RpcError) -> bool {
+        match error.code {
+            ErrorCode::OutcomeUnknown | ErrorCode::Conflict => true,
+            ErrorCode::NotReady | ErrorCode::Overloaded | ErrorCode::Draining => false,
+            ErrorCode::TimedOut => false,
+            // The failure of the database, or a rollback, that an instance has yet to act on.
+            ErrorCode::NotFound | ErrorCode::Internal => false,
+            _ => panic!("{} is rejected: {error}", self.client_id),
+        }
+    }
+
+    /// Starts the flow or reattaches to it, and waits a while for its outcome.
+    async fn attempt(
+        &self,
+        world: &World,
+        instance: &Instance,
+        attempts: &mut Attempts,
+    ) -> Option<Result<Option<Outcome>, RpcError>> {
+        instance
+            .call(async |rpc, caller| {
+                let start = api::StartFlow {
+                    client_id: Some(api::ClientId::new(self.client_id.clone()).unwrap()),
+                    flow: self.class.to_owned(),
+                    arguments: self.arguments.clone(),
+                    incarnation: Some(*attempts.incarnation.get_or_insert(rpc.incarnation())),
+                };
+                let flow = rpc.start_flow(caller, start).await?.flow_id;
+                let confirmed = attempts.flow.get_or_insert(flow.clone());
+                assert_eq!(*confirmed, flow, "{} has started a second flow", self.client_id);
+                let status = rpc.flow_status(caller, flow.clone(), WAIT).await?;
+                if !status.state.is_finished() {
+                    return Ok(None);
+                }
+                let flow: FlowId = flow.to_string().parse().unwrap();
+                let history = world.history.read();
+                let (row, turn) = &history.node(self.node.name).flows[&flow];
+                assert!(row.is_finished, "{} got a result before its commit", self.client_id);
+                let is_covered = marked_turn(&instance.mark()) >= *turn;
+                assert!(
+                    is_covered,
+                    "{} returned a result of turn {turn} before its mark",
+                    instance.name
+                );
+                assert_eq!(row.status, format!("{:?}", status.state).to_uppercase());
+                if row.status == "COMPLETED" {
+                    let stored: Value =
+                        serde_json::from_str(row.outcome.as_ref().unwrap()).unwrap();
+                    assert_eq!(status.result.unwrap_or_default(), stored);
+                }
+                Ok(Some(Outcome::Finished(row.clone())))
+            })
+            .await
+    }
+}
