@@ -51,6 +51,9 @@ pub(crate) enum FenceCheck {
 
 impl Progress {
     pub(crate) fn new(store: &Store, fence: &Fence, is_recovery: bool) -> Self {
+        if let Some(guard) = store.guard().filter(|_| !is_recovery) {
+            guard.begin_serving();
+        }
         let acquisition = Commit {
             turn: fence.turn,
             partitions: match fence.is_shared() {
@@ -74,7 +77,7 @@ impl Progress {
     /// shared lease, that includes what other instances have committed.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Position>> {
         match self.store.guard() {
-            Some(guard) if self.fence.is_shared() && !self.is_recovery => guard.share(),
+            Some(guard) if self.fence.is_shared() && !self.is_recovery => guard.subscribe(),
             _ => self.position.subscribe(),
         }
     }

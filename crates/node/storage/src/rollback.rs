@@ -69,16 +69,19 @@ pub(crate) struct Guard {
     had_mark: bool,
     /// Set from the start of a commit until the mark covers it, to the durability that it needs.
     uncovered: Mutex<Option<Durability>>,
-    /// Whether other instances commit while this one serves. It stays set, because the reads of a
-    /// term can outlast its writer.
-    is_shared: AtomicBool,
+    /// Whether the instance has had a lease. Its reads can then see commits that it has not made:
+    /// another instance shares the lease, or has taken it unnoticed. It stays set, because the reads
+    /// of a term can outlast its writer.
+    has_served: AtomicBool,
 }
 
 impl Guard {
-    /// Notes that reads can see the commits of other instances. Returns a channel with the mark's
-    /// position, which covers them.
-    pub(crate) fn share(&self) -> watch::Receiver<Option<Position>> {
-        self.is_shared.store(true, Ordering::SeqCst);
+    pub(crate) fn begin_serving(&self) {
+        self.has_served.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns a channel with the mark's position.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Position>> {
         self.mark.subscribe()
     }
 
@@ -90,7 +93,7 @@ impl Guard {
             true => Durability::Synced,
             false => Durability::Deferred,
         };
-        let foreign = self.is_shared.load(Ordering::SeqCst).then_some(foreign);
+        let foreign = self.has_served.load(Ordering::SeqCst).then_some(foreign);
         foreign.max(*lock(&self.uncovered))
     }
 
@@ -118,8 +121,7 @@ impl Guard {
 /// every commit that it can have seen, so a client or peer never sees a commit whose loss the node
 /// could not detect.
 ///
-/// That costs a query per read under a shared lease. Under an exclusive one, it costs a query only
-/// while a commit is in progress. A read also fails if that query finds a rollback.
+/// That costs a query per read. A read also fails if that query finds a rollback.
 #[derive(Debug, Clone)]
 pub struct CoveredStore(Store);
 
@@ -177,7 +179,7 @@ impl Store {
             mark,
             protection,
             uncovered: Mutex::new(None),
-            is_shared: AtomicBool::new(false),
+            has_served: AtomicBool::new(false),
         }));
         Ok(self)
     }

@@ -443,3 +443,19 @@ async fn each_kind_of_covered_read_raises_the_mark(#[values(Sqlite, Postgres)] e
         }
     }
 }
+
+/// The former holder has not noticed the takeover, and returns its successor's commit to a client.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn read_after_a_takeover_raises_the_mark(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
+    let former = start_writer(protected(&db, marks.path(), "a").await, "a").await;
+    former.set("name", "kept").await;
+    back_up(&db).await;
+    let successor = start_writer(db.store().await, "b").await;
+    successor.set("name", "lost").await;
+    assert_eq!(former.store.covered().setting("name").await.unwrap().as_deref(), Some("lost"));
+    restore(&db).await;
+    quarantine_reason(former.store.verify().await);
+}
