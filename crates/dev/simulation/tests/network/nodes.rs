@@ -17,7 +17,7 @@ use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use tokio::task::spawn_local;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::app::{Effects, SimulatedApp};
 use crate::history::History;
@@ -116,6 +116,8 @@ pub(crate) struct Node {
     pub(crate) has_lost_flows: Cell<bool>,
     /// Whether the node has fetched its transactions from a validating notary after all attacks.
     pub(crate) has_fetched_withheld: Cell<bool>,
+    /// No process starts before this time.
+    paused_until: Cell<Option<Instant>>,
     app: Arc<dyn App>,
     network: Arc<Network>,
     channel: Arc<Channel>,
@@ -232,6 +234,7 @@ impl Node {
             is_recovering: false.into(),
             has_lost_flows: false.into(),
             has_fetched_withheld: false.into(),
+            paused_until: Cell::default(),
             app: if is_hostile { Arc::new(HostileApp(honest)) } else { Arc::new(honest) },
             network,
             channel: world.channel.clone(),
@@ -283,6 +286,9 @@ impl Node {
         is_command: bool,
         main: impl AsyncFnOnce(Arc<Os>, NodeOptions) -> T,
     ) -> Option<T> {
+        while let Some(end) = self.paused_until.get().filter(|end| *end > Instant::now()) {
+            sleep_until(end).await;
+        }
         let name =
             if is_command { format!("{}-command", self.name) } else { instance.name.clone() };
         let os = Arc::new(Os {
@@ -335,6 +341,14 @@ impl Node {
             while self.is_stopped.get() {
                 sleep(POLL_INTERVAL).await;
             }
+        }
+    }
+
+    /// Pauses all processes, and delays those that a supervisor or the operator starts meanwhile.
+    pub(crate) fn pause(&self, duration: Duration) {
+        self.paused_until.set(Some(Instant::now() + duration));
+        for instance in &self.instances {
+            instance.machine.processes().iter().for_each(|process| process.pause(duration));
         }
     }
 

@@ -24,8 +24,9 @@ use crate::{os, random, scenario, template};
 const TEMPLATES_VARIABLE: &str = "TEST_SIMULATION_TEMPLATES";
 const DIRECTORY_VARIABLE: &str = "TEST_SIMULATION_DIRECTORY";
 
-/// The real time after which a run counts as hung.
-const RUN_TIMEOUT: Duration = Duration::from_secs(200);
+/// The real time without an event after which a run counts as hung. The length of a whole run
+/// depends on its seed and on the machine, so only simulated time limits it.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// The number of lines that are shown from the end of a failed run.
 const SHOWN_LINES: usize = 8;
@@ -113,9 +114,14 @@ impl Runner {
             .stdout(output)
             .spawn()
             .unwrap();
-        let deadline = Instant::now() + RUN_TIMEOUT;
-        while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
+        let mut length = 0;
+        let mut last_output = Instant::now();
+        while child.try_wait().unwrap().is_none() && last_output.elapsed() < SILENCE_TIMEOUT {
             thread::sleep(Duration::from_millis(5));
+            let previous = std::mem::replace(&mut length, path.metadata().unwrap().len());
+            if length > previous {
+                last_output = Instant::now();
+            }
         }
         child.kill().unwrap();
         let status = child.wait().unwrap();

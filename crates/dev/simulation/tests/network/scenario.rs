@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::{self, Faults};
 use crate::nodes::{Node, World};
@@ -113,9 +113,7 @@ impl Scenario {
 
     async fn skip_time(&self) {
         event!("skipped hour" => "all processes pause");
-        for instance in self.world.instances() {
-            instance.machine.processes().iter().for_each(|process| process.pause(SKIPPED_TIME));
-        }
+        self.world.nodes.iter().for_each(|node| node.pause(SKIPPED_TIME));
         sleep(SKIPPED_TIME).await;
         self.skipped.set(self.skipped.get() + SKIPPED_TIME);
     }
@@ -125,8 +123,7 @@ impl Scenario {
         event!("fetch of withheld transactions" => "by {}", node.name);
         node.is_recovering.set(true);
         node.stop().await;
-        operator::recover(node).await;
-        node.is_recovering.set(false);
+        recover(node).await;
         node.has_fetched_withheld.set(true);
         self.settle().await;
     }
@@ -139,8 +136,14 @@ impl Scenario {
         let is_noticed = async || node.is_quarantined().then_some(()).ok_or("it serves".to_owned());
         self.wait_until("the restored node is quarantined", is_noticed).await;
         event!("silent restore" => "of {} is noticed", node.name);
-        operator::recover(node).await;
-        node.is_recovering.set(false);
+        recover(node).await;
         self.settle().await;
     }
+}
+
+/// Recovers a node in a network without faults.
+async fn recover(node: &Node) {
+    let recovery = timeout(SETTLE_TIMEOUT, operator::recover(node));
+    recovery.await.unwrap_or_else(|_| panic!("the recovery of {} does not finish", node.name));
+    node.is_recovering.set(false);
 }
