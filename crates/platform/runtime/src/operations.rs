@@ -44,7 +44,7 @@ pub use crate::health::{CheckError, CheckResult, Health, describe_check};
 use crate::http::ClientAddress;
 use crate::listener::{BindError, Listener};
 use crate::tasks::lock;
-use crate::telemetry::{AUDIT_TARGET, LogControl, MIN_TOKEN_BYTES};
+use crate::telemetry::{AUDIT_TARGET, LogControl, MAX_CHANGES_PER_MINUTE, MIN_TOKEN_BYTES};
 use crate::{Clock, Metrics, Tasks, go_json};
 
 /// The maximum size of a request body, in bytes. The only body is the logging specification sent to
@@ -335,6 +335,13 @@ async fn write_logspec(State(operations): Shared, request: Request) -> Response 
         }
     };
     match request.spec.parse() {
+        Ok(_) if !operations.logs.admit_change() => {
+            let reason = format!(
+                "the limit of {MAX_CHANGES_PER_MINUTE} changes of the log levels per minute, which \
+                 protects the audit log, is reached; try again in a minute"
+            );
+            go_json::error_response(StatusCode::TOO_MANY_REQUESTS, reason)
+        }
         Ok(spec) => {
             tracing::info!(target: AUDIT_TARGET, %spec, origin, "log levels changed with logspec.token");
             operations.logs.set(spec);

@@ -21,12 +21,15 @@ mod limiter;
 mod rolling_file;
 mod spec;
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Subscriber, span};
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -46,6 +49,8 @@ pub use spec::{Level, LogSpec, SpecError};
 /// The `tracing` target of audit records. No log level disables them.
 pub const AUDIT_TARGET: &str = "quorate::audit";
 
+/// The limit on `PUT /logspec`. Each change writes an audit record of up to the size of a request.
+pub(crate) const MAX_CHANGES_PER_MINUTE: usize = 30;
 /// The minimum length of the token for `PUT /logspec`. Guesses are not rate-limited.
 pub(crate) const MIN_TOKEN_BYTES: usize = 32;
 
@@ -149,12 +154,20 @@ pub struct LogControl {
     filter: Option<reload::Handle<LevelFilterLayer, Registry>>,
     token_file: Option<PathBuf>,
     audit_file: Option<Arc<RollingFile>>,
+    /// The times of the last minute's changes, oldest first.
+    changes: Arc<Mutex<VecDeque<Instant>>>,
 }
 
 impl LogControl {
     /// Creates a handle that is not attached to any logger, for tests.
     pub fn detached() -> Self {
-        Self { spec: Arc::default(), filter: None, token_file: None, audit_file: None }
+        Self {
+            spec: Arc::default(),
+            filter: None,
+            token_file: None,
+            audit_file: None,
+            changes: Arc::default(),
+        }
     }
 
     /// Adds the check `audit-log` to `health`, if there is an audit file.
@@ -179,6 +192,17 @@ impl LogControl {
             && tokio::fs::read(path)
                 .await
                 .is_ok_and(|expected| verify_slices_are_equal(expected.trim_ascii(), token).is_ok())
+    }
+
+    /// Counts a client's change of the levels, unless it would exceed [`MAX_CHANGES_PER_MINUTE`].
+    pub(crate) fn admit_change(&self) -> bool {
+        let mut changes = lock(&self.changes);
+        changes.retain(|change| change.elapsed() < Duration::from_secs(60));
+        let is_admitted = changes.len() < MAX_CHANGES_PER_MINUTE;
+        if is_admitted {
+            changes.push_back(Instant::now());
+        }
+        is_admitted
     }
 
     /// Returns the log levels currently in effect, as a logging specification.
@@ -270,6 +294,7 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
         filter: Some(handle),
         token_file: None,
         audit_file,
+        changes: Arc::default(),
     };
     Ok((Dispatch::new(subscriber), control))
 }

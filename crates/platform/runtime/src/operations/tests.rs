@@ -193,6 +193,26 @@ async fn log_levels_are_read_and_changed() {
     assert_eq!(endpoint.get("/logspec").await.1["spec"], "messaging=debug:warn");
 }
 
+#[tokio::test(start_paused = true)]
+async fn changes_of_log_levels_cannot_flood_the_audit_log() {
+    let endpoint = endpoint().await;
+    std::fs::write(endpoint.directory.path().join("logspec.token"), TOKEN).unwrap();
+    let put = async |token: &str, spec: &str| {
+        let request = Request::builder().header(header::AUTHORIZATION, format!("Bearer {token}"));
+        let request = request.body(json!({ "spec": spec }).to_string().into()).unwrap();
+        write_logspec(State(Arc::new(endpoint.operations.clone())), request).await.status()
+    };
+    for _ in 0..MAX_CHANGES_PER_MINUTE {
+        // Clients without the token do not use up the operator's changes.
+        assert_eq!(put("guess", "off").await, StatusCode::UNAUTHORIZED);
+        assert_eq!(put(TOKEN, "warn").await, StatusCode::NO_CONTENT);
+    }
+    assert_eq!(put(TOKEN, "debug").await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(endpoint.operations.logs.spec().to_string(), "warn");
+    tokio::time::advance(Duration::from_secs(60)).await;
+    assert_eq!(put(TOKEN, "debug").await, StatusCode::NO_CONTENT);
+}
+
 #[tokio::test]
 async fn metrics_distinguish_a_standby_from_a_failure() {
     let endpoint = endpoint().await;
