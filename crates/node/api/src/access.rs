@@ -49,8 +49,8 @@ pub const MAX_CREDENTIAL_BYTES: usize = 1024;
 /// How long a login above a rate limit waits before its password is verified. It is well below the
 /// connect timeout of clients.
 const THROTTLE_DELAY: Duration = Duration::from_secs(2);
-/// The minimum interval between the delayed logins of one [`Queue`]. A user behind 250 guessers
-/// still logs in within the connect timeout. Guessing a strong password takes too long anyway.
+/// The minimum interval between the delayed logins of one [`Queue`]. A port full of guessers
+/// delays a user by ten seconds. Guessing a strong password takes too long anyway.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum duration of a failed login if any password is hashed. It hides whether the user
 /// exists only if the hash, including its time in the queue, takes less than this.
@@ -457,6 +457,8 @@ pub(crate) struct Connection {
     holder: Arc<Mutex<Client>>,
     /// Held during a login. HTTP/2 would otherwise allow thousands of concurrent guesses.
     login_turn: Arc<tokio::sync::Mutex<()>>,
+    /// Each login in progress holds a read lock.
+    pending_logins: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Connection {
@@ -470,6 +472,7 @@ impl Connection {
             source,
             holder,
             login_turn: Arc::default(),
+            pending_logins: Arc::default(),
         }
     }
 
@@ -508,6 +511,12 @@ impl Connection {
     /// Returns the client whose share of the connection limit this connection uses.
     pub(crate) fn holder(&self) -> Client {
         lock(&self.holder).clone()
+    }
+
+    /// Waits for the logins that are now in progress, which may be queued behind the guesses of other
+    /// clients. Cancellation-safe.
+    pub(crate) async fn finish_logins(&self) {
+        drop(self.pending_logins.write().await);
     }
 
     pub(crate) fn has_logged_in(&self) -> bool {
@@ -596,6 +605,7 @@ impl Authenticator {
         interface: &'static str,
         now: Instant,
     ) -> Result<Caller, RpcError> {
+        let _pending = connection.pending_logins.read().await;
         let mut attempt = Attempt {
             user: user.to_owned(),
             password: Password::from(password),
@@ -617,12 +627,11 @@ impl Authenticator {
     async fn delay(&self, attempt: &Attempt) {
         tokio::time::sleep(THROTTLE_DELAY).await;
         let queues = lock(&self.logins).queues_for(&attempt.user, &attempt.source);
-        let mut turns = Vec::new();
+        // A login that kept its turn while it waits for the next one would multiply the delays.
         for queue in &queues {
-            turns.push(queue.lock().await);
+            let _turn = queue.lock().await;
+            tokio::time::sleep(THROTTLE_INTERVAL).await;
         }
-        tokio::time::sleep(THROTTLE_INTERVAL).await;
-        drop(turns);
     }
 
     async fn verify(&self, attempt: &Attempt) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
@@ -782,8 +791,8 @@ impl LoginLimiter {
         limits
     }
 
-    /// Returns the queues of a delayed login, in locking order. The source's is first, so that a
-    /// source has only one place in the user's.
+    /// Returns the queues that a delayed login passes in turn. The source's is first, so that one
+    /// source cannot fill the user's.
     fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
         self.queues.retain(|_, queue| queue.strong_count() > 0);
         let mut keys = vec![Queue::Source(source.clone())];
@@ -1209,6 +1218,33 @@ mod tests {
                 _ = futures::future::join_all(guessers) => panic!("a guess was right"),
                 login = user => drop(login.unwrap().unwrap()),
             }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_is_linear_in_the_number_of_guessers() {
+        let authenticator = &authenticator_for(&["ops"]);
+        let now = Instant::now();
+        let log_in = async |address: &str, user, password| {
+            let connection = connection_from(address);
+            authenticator.log_in(&connection, user, password, GRPC_INTERFACE, now).await
+        };
+        for _ in 0..NEW_ADDRESS_LIMIT.burst {
+            log_in("10.0.0.1:1", "ops", "guess").await.unwrap_err();
+        }
+        // The guessers at the user's address share a second queue with those at other addresses.
+        let addresses = (0..100).map(|n| format!("[2001:db8:{n}::1]:1"));
+        let addresses = addresses.chain(vec!["10.0.0.1:1".to_owned(); 500]);
+        let guessers =
+            addresses.map(async |address| while log_in(&address, "x", "guess").await.is_err() {});
+        let user = async {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            let limit = THROTTLE_DELAY + THROTTLE_INTERVAL * 600;
+            tokio::time::timeout(limit, log_in("10.0.0.1:2", "ops", "pa:ss")).await
+        };
+        tokio::select! {
+            _ = futures::future::join_all(guessers) => panic!("a guess was right"),
+            login = user => drop(login.unwrap().unwrap()),
         }
     }
 

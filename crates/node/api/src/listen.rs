@@ -52,7 +52,8 @@ pub struct ListenOptions {
     pub max_connections: usize,
     /// How long a client may leave sent data unread before its connection is closed.
     pub unread_timeout: Duration,
-    /// How long a connection may stay unauthenticated after its handshake before it is closed.
+    /// How long a connection may stay unauthenticated after its handshake before it is closed. A
+    /// login that is in progress by then is completed first.
     pub login_timeout: Duration,
 }
 
@@ -179,22 +180,26 @@ where
         established = handshake(stream, is_proxy, tls.as_ref(), &mut connection) => established?,
     };
     let mut serving = pin!(serve_http(stream, connection.clone()));
+    let login_period = async {
+        sleep(login_timeout).await;
+        connection.finish_logins().await;
+    };
     tokio::select! {
         result = serving.as_mut() => return Ok(result?),
         () = shutdown.requested() => {}
-        () = unauthenticated_after(login_timeout, &connection) => {}
+        () = unauthenticated_after(login_period, &connection) => {}
     }
     // HTTP/2's GOAWAY frame identifies the requests that were not accepted, so none is lost.
     serving.as_mut().graceful_shutdown();
     tokio::select! {
         result = serving.as_mut() => Ok(result?),
-        () = unauthenticated_after(UNAUTHENTICATED_CLOSE_TIMEOUT, &connection) => Ok(()),
+        () = unauthenticated_after(sleep(UNAUTHENTICATED_CLOSE_TIMEOUT), &connection) => Ok(()),
     }
 }
 
 /// Completes after `delay` if no user has logged in on the connection by then, and otherwise never.
-async fn unauthenticated_after(delay: Duration, connection: &access::Connection) {
-    sleep(delay).await;
+async fn unauthenticated_after(delay: impl Future<Output = ()>, connection: &access::Connection) {
+    delay.await;
     if connection.has_logged_in() {
         std::future::pending::<()>().await;
     }

@@ -231,8 +231,28 @@ struct Transport {
     /// Resolves when the connection closes.
     driver: BoxFuture<'static, Result<(), hyper::Error>>,
     liveness: Arc<Liveness>,
-    /// The deadline for the login.
-    deadline: Instant,
+}
+
+/// The time that a login may take. It grows after each timeout, because a node queues a login
+/// behind other clients' password guesses, and a retry starts at the end of that queue. Keep-alive
+/// pings detect a frozen instance meanwhile, unless a proxy answers them.
+struct LoginTimeout {
+    current: Duration,
+    max: Duration,
+}
+
+impl LoginTimeout {
+    const GROWTH: u32 = 4;
+    const MAX_CONNECT_TIMEOUTS: u32 = 64;
+
+    fn new(options: &Options) -> Self {
+        let current = options.connect_timeout;
+        Self { current, max: current.saturating_mul(Self::MAX_CONNECT_TIMEOUTS) }
+    }
+
+    fn extend(&mut self) {
+        self.current = self.current.saturating_mul(Self::GROWTH).min(self.max);
+    }
 }
 
 /// A connection on which the client has logged in.
@@ -303,6 +323,7 @@ impl Reconnector {
         let mut attempts = FuturesUnordered::new();
         let mut hanging = Vec::new();
         let mut next_attempt = Instant::now();
+        let mut login_timeout = LoginTimeout::new(&self.options);
         loop {
             let (index, opened) = tokio::select! {
                 biased;
@@ -328,7 +349,7 @@ impl Reconnector {
             let target = &self.targets[index];
             let address = &self.targets[index].address;
             let logged_in = match opened {
-                Ok(transport) => start_session(transport, target).await,
+                Ok(transport) => start_session(transport, target, &mut login_timeout).await,
                 Err(error) => Err(error),
             };
             next_attempt = match logged_in {
@@ -458,7 +479,7 @@ impl Reconnector {
             liveness: Arc::clone(&liveness),
         };
         let stub = Stub { connection, origin: target.origin.clone() };
-        Ok(Transport { stub, driver, liveness, deadline })
+        Ok(Transport { stub, driver, liveness })
     }
 
     async fn open(&self, target: &Target) -> Result<Box<dyn ByteStream>, ConnectError> {
@@ -486,14 +507,22 @@ trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// Logs in on a new connection.
-async fn start_session(mut transport: Transport, target: &Target) -> Result<Session, ConnectError> {
-    let login = timeout_at(transport.deadline, log_in(transport.stub.clone(), target));
+async fn start_session(
+    mut transport: Transport,
+    target: &Target,
+    timeout: &mut LoginTimeout,
+) -> Result<Session, ConnectError> {
+    let login = tokio::time::timeout(timeout.current, log_in(transport.stub.clone(), target));
     let (legal_name, incarnation) = tokio::select! {
         close_result = &mut transport.driver => {
             return Err(target.closed_before_login(disconnect_reason(close_result)));
         }
         response = login => {
-            response.map_err(|_| ConnectError::Transient("the login timed out".to_owned()))??
+            let Ok(response) = response else {
+                timeout.extend();
+                return Err(ConnectError::Transient("the login timed out".to_owned()));
+            };
+            response?
         }
     };
     Ok(Session { transport, address: target.address.clone(), legal_name, incarnation })

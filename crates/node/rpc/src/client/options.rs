@@ -59,7 +59,9 @@ pub struct Options {
     pub password: Password,
     /// The TLS settings, or `None` to connect without TLS.
     pub tls: Option<Tls>,
-    /// The timeout for connecting to one address, including the TLS handshake and the login.
+    /// The timeout for connecting to one address, including the TLS handshake, and then for the
+    /// login. After a login has timed out, the next may take four times as long, up to 64 times
+    /// this value.
     pub connect_timeout: Duration,
     /// The timeout for one call, including the time spent waiting for a connection.
     pub call_timeout: Duration,

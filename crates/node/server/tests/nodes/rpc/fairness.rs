@@ -1,6 +1,8 @@
 //! Tests that one client cannot deny service to another.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -38,6 +40,35 @@ async fn guesses_from_the_same_address_do_not_lock_a_user_out() {
         assert_eq!(send(&instance, &hello("ops:guess")).await.0, status);
     }
     assert_eq!(send(&instance, &hello("ops:secret")).await.0, 200);
+}
+
+#[tokio::test]
+async fn login_behind_many_guesses_outlasts_the_timeouts() {
+    let mut listen = ListenOptions::new("127.0.0.1:0", None);
+    listen.login_timeout = Duration::from_millis(200);
+    let instance = Instance::with_listen_options(&FakeDatabase::new(), listen);
+    for _ in 0..3 {
+        send(&instance, &hello("ops:guess")).await;
+    }
+    let answered = Cell::new(0);
+    let guess_forever = async |_| loop {
+        let mut stream = TcpStream::connect(instance.web).await.unwrap();
+        let _ = stream.write_all(&hello("ops:guess")).await;
+        if stream.read_u8().await.is_ok() {
+            answered.update(|count| count + 1);
+        }
+    };
+    // The guessers keep the queue full, so each login takes about 3 s.
+    let guessers = futures::future::join_all((0..300).map(guess_forever));
+    let mut options = options(&[instance.rpc], "ops");
+    options.connect_timeout = Duration::from_millis(1_500);
+    options.call_timeout = Duration::from_secs(60);
+    tokio::select! {
+        _ = guessers => unreachable!(),
+        client = Client::connect(options) => drop(client.unwrap()),
+    }
+    // The user has not merely outlasted logins whose connections the node closed.
+    assert!(answered.get() >= 150, "{}", answered.get());
 }
 
 #[tokio::test]
