@@ -24,7 +24,7 @@ pub const SECRET_MODE: u32 = 0o600;
 /// # Errors
 /// Returns the first I/O error. The file may have been replaced, but not durably.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    write(path, bytes, mode, |file| Ok(file.persist(path)?))
+    write(path, bytes, mode, None, |file| Ok(file.persist(path)?))
 }
 
 /// Like [`replace`], but the file gets exactly `permissions`, whatever the umask.
@@ -36,12 +36,7 @@ pub fn replace_with_permissions(
     bytes: &[u8],
     permissions: Permissions,
 ) -> io::Result<()> {
-    write(path, bytes, SECRET_MODE, |file| {
-        // Through the descriptor, because another user could replace the path with a symbolic link.
-        file.as_file().set_permissions(permissions)?;
-        file.as_file().sync_all()?;
-        Ok(file.persist(path)?)
-    })
+    write(path, bytes, SECRET_MODE, Some(permissions), |file| Ok(file.persist(path)?))
 }
 
 /// Like [`replace`], but never overwrites a file.
@@ -49,7 +44,7 @@ pub fn replace_with_permissions(
 /// # Errors
 /// Returns [`io::ErrorKind::AlreadyExists`] if `path` exists, or the first I/O error.
 pub fn create_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    write(path, bytes, mode, |file| Ok(file.persist_noclobber(path)?))
+    write(path, bytes, mode, None, |file| Ok(file.persist_noclobber(path)?))
 }
 
 /// Creates a directory and its missing ancestors, and makes their names durable.
@@ -71,6 +66,7 @@ fn write(
     path: &Path,
     bytes: &[u8],
     mode: u32,
+    permissions: Option<Permissions>,
     rename: impl FnOnce(NamedTempFile) -> io::Result<File>,
 ) -> io::Result<()> {
     let dir = parent(path);
@@ -83,6 +79,10 @@ fn write(
         .suffix(TEMPORARY_SUFFIX)
         .make_in(dir, |temporary| options.open(temporary))?;
     file.as_file_mut().write_all(bytes)?;
+    if let Some(permissions) = permissions {
+        // Through the descriptor, because another user could replace the path with a symbolic link.
+        file.as_file().set_permissions(permissions)?;
+    }
     file.as_file().sync_all()?;
     rename(file)?;
     File::open(dir)?.sync_all()
