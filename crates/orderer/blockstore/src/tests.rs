@@ -1056,6 +1056,21 @@ fn synced_blocks_survive_power_failures() {
     }
 }
 
+/// Otherwise the next start would have to read all block files to rebuild the index.
+#[test]
+#[ignore = "full tier: needs permission to mount"]
+fn index_of_full_files_survives_a_power_failure() {
+    let disk = VolatileDisk::mount();
+    let chain = disk.path().join("chains").join(CHANNEL);
+    let read_index = || index::BlockIndex::open(&chain).unwrap();
+    let indexed = then_cut_power(&disk, |ledgers| {
+        append_all(&ledgers.get_or_create(CHANNEL).unwrap(), &small_blocks(30));
+        read_index().1.unwrap().indexed
+    });
+    assert!(indexed > 0);
+    assert!(read_index().0.are_valid(0, indexed).unwrap());
+}
+
 /// A restarted process reports all blocks as synced, so it must sync those that it finds.
 #[test]
 #[ignore = "full tier: needs permission to mount"]
