@@ -6,10 +6,12 @@ use quorate_identity::SecureHash;
 use quorate_ledger::{
     Attachment, AttachmentId, BuildError, Command, Contract, ContractRegistry, ContractViolation,
     LedgerTransaction, ResolutionError, StateAndRef, StateRef, TransactionBuilder,
-    TransactionState, VerificationError, WireTransaction, notary_change,
+    TransactionState, VerificationError, WireTransaction, limits::MAX_ATTACHMENT_BYTES,
+    notary_change,
 };
 
-use crate::sample::{CoinContract, coin, command, full, issue, party, payment, public};
+use crate::host::Stub;
+use crate::sample::{Coin, CoinContract, code, coin, command, full, issue, party, payment, public};
 
 fn contracts() -> ContractRegistry {
     let mut contracts = ContractRegistry::new();
@@ -203,4 +205,60 @@ fn notary_change_alters_only_the_notary() {
         .add_command(command(Command::NOTARY_CHANGE, "Alice").with_data(&party("Other")))
         .build([6; 32]);
     assert!(matches!(smuggled, Err(BuildError::NotaryChange(_))));
+}
+
+#[test]
+fn contract_sees_every_part_of_the_transaction() {
+    let wire = full();
+    let paper = Attachment::new(b"the contract on paper".as_slice()).unwrap();
+    let state = |reference: &StateRef| Some(coin(reference.index.into(), "Bob"));
+    let tx = LedgerTransaction::resolve(wire.clone(), state, |_| Some(paper.clone())).unwrap();
+    assert_eq!(
+        (tx.id(), tx.notary(), tx.time_window()),
+        (wire.id(), wire.notary(), wire.time_window())
+    );
+    assert!(tx.references().iter().map(|state| &state.reference).eq(wire.references()));
+    let amounts = |coins: Vec<Coin>| Vec::from_iter(coins.iter().map(|coin| coin.amount));
+    assert_eq!(amounts(tx.inputs_of().unwrap()), [1, 2, 3]);
+    assert_eq!(amounts(tx.references_of().unwrap()), [4, 5]);
+    assert_eq!(amounts(tx.outputs_of().unwrap()), [30, 70]);
+    assert_eq!(tx.commands_starting_with("coin.").len(), 2);
+    assert_eq!(tx.commands_starting_with("coin.N"), [&wire.commands()[1]]);
+    assert_eq!(tx.signers_of("coin.Note"), [&public("Carol")].into());
+}
+
+#[test]
+fn single_command_must_occur_exactly_once() {
+    let mut builder = TransactionBuilder::new(party("Notary")).add_output(coin(1, "Bob"));
+    for (kind, signer) in [("coin.Issue", "Bank"), ("coin.Note", "Alice"), ("coin.Note", "Bob")] {
+        builder = builder.add_command(command(kind, signer));
+    }
+    let tx = resolve(builder.build([1; 32]).unwrap());
+    assert_eq!(tx.single_command("coin.Issue"), Ok(&command("coin.Issue", "Bank")));
+    assert!(tx.single_command("coin.Move").is_err());
+    assert!(tx.single_command("coin.Note").is_err());
+}
+
+#[test]
+fn registry_keeps_versions_apart() {
+    let version_2 = Stub("coin.Coin", || Ok(()));
+    // Recorded states contain the default code, so it must never change.
+    assert_eq!(version_2.code(), SecureHash::sha256(b"quorate contract coin.Coin"));
+    assert_eq!(CoinContract.predecessors(), []);
+    let mut contracts = contracts();
+    contracts.register(Arc::new(version_2)).unwrap();
+    let mut codes = [code(), version_2.code()];
+    codes.sort();
+    assert_eq!(Vec::from_iter(contracts.iter().map(|contract| contract.code())), codes);
+
+    let mut unknown = version_2.state().contract;
+    unknown.code = SecureHash::ZERO;
+    let text = contracts.convert(&coin(1, "Bob"), &unknown).unwrap_err().to_string();
+    assert!(text.contains(&format!("installed: {}, {}", codes[0], codes[1])), "{text}");
+}
+
+#[test]
+fn attachment_size_is_limited() {
+    assert!(Attachment::new(vec![0; MAX_ATTACHMENT_BYTES]).is_ok());
+    assert!(Attachment::new(vec![0; MAX_ATTACHMENT_BYTES + 1]).is_err());
 }

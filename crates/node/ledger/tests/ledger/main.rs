@@ -7,6 +7,7 @@
 mod confidentiality;
 mod contracts;
 mod golden;
+mod host;
 mod network;
 mod notarisation;
 mod properties;
@@ -14,3 +15,4 @@ mod sample;
 mod tampering;
 mod transactions;
 mod upgrades;
+mod verifier;

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use quorate_ledger::{
     Component, ComponentGroup, ConsumingTx, FilteredTransaction, NotarisationMessage,
     NotarisationPayload, NotarisationRequest, NotarisationResponse, NotaryError, NotaryStatus,
-    NotaryStatusRequest, SignedNotaryStatus, StateRef, TearOffError, Timestamp,
-    limits::MAX_REASON_BYTES, sign_transaction,
+    NotaryStatusRequest, SignedNotaryStatus, StateRef, TearOffError, Timestamp, TransactionBuilder,
+    canonical,
+    limits::{MAX_INPUTS, MAX_REASON_BYTES, MAX_REFERENCES, MAX_SIGNATURES},
+    sign_transaction,
 };
 
 use crate::sample::{
-    assert_json_round_trip, full, issue, key, party, payment, public, signed, tx_id, window,
+    assert_json_round_trip, coin, command, full, issue, key, party, payment, public, signed, tx_id,
+    violated_rule, window,
 };
 
 #[test]
@@ -199,4 +202,139 @@ fn status_is_valid_only_from_the_notary_and_for_its_request() {
     assert!(!is_valid("Alice", 1, id));
     assert!(!is_valid("Notary", 2, id));
     assert!(!is_valid("Notary", 1, tx_id(b"another")));
+}
+
+#[test]
+fn tear_off_returns_its_visible_commands() {
+    let keep = |it: &Component| matches!(it, Component::Command(it) if it.kind == "coin.Note");
+    let filtered = FilteredTransaction::build(&full(), keep).unwrap();
+    let [(1, note)] = filtered.commands()[..] else { panic!("{filtered:?}") };
+    assert_eq!(note.data, canonical::encode("for tea"));
+}
+
+/// Starts a transaction that needs no notary.
+fn issuance() -> TransactionBuilder {
+    TransactionBuilder::new(party("Notary"))
+        .add_output(coin(1, "Alice"))
+        .add_command(command("coin.Issue", "Bank"))
+}
+
+#[test]
+fn notary_validates_tear_offs_and_full_transactions_alike() {
+    let state = StateRef::new(tx_id(b"parent"), 0);
+    let marker = StateRef::cancellation_marker(tx_id(b"victim"));
+    for (builder, refusal) in [
+        (issuance().add_input(state), None),
+        (issuance().add_reference(state), None),
+        (issuance().time_window(window(10, 20)), None),
+        (issuance().submitter(public("Alice")), None),
+        (issuance().submitter(public("Bob")), Some("is not the submitter")),
+        (issuance(), Some("needs no notary")),
+        (issuance().add_input(marker), Some("no transaction can produce")),
+        (issuance().add_reference(marker), Some("no transaction can produce")),
+    ] {
+        let wire = builder.build([1; 32]).unwrap();
+        let tx = signed(wire.clone(), &["Bank"]);
+        let whole = NotarisationPayload::Full { tx, reference_salts: Vec::new() };
+        for payload in [NotarisationPayload::filtered(&wire).unwrap(), whole] {
+            let message = NotarisationMessage::new(payload, &key("Alice"));
+            match (message.validate(&party("Notary"), &party("Alice")), refusal) {
+                (Ok(request), None) => {
+                    assert_eq!(request.tx(), wire.id());
+                    assert!(request.inputs().iter().eq(wire.inputs()));
+                    assert!(request.references().iter().eq(wire.references()));
+                }
+                (Err(error), Some(text)) => assert!(error.to_string().contains(text), "{error}"),
+                unexpected => panic!("{unexpected:?}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn notary_refuses_a_misdirected_forged_or_incomplete_request() {
+    let [notary, alice] = ["Notary", "Alice"].map(party);
+    let payload = NotarisationPayload::filtered(&payment()).unwrap();
+    let mut message = NotarisationMessage::new(payload, &key("Alice"));
+    let wrong = NotaryError::WrongNotary { wanted: Some(notary.clone()), asked: party("Other") };
+    assert_eq!(message.validate(&party("Other"), &alice), Err(wrong));
+    let replayed = message.validate(&notary, &party("Bob"));
+    assert!(matches!(replayed, Err(NotaryError::RequestSignatureInvalid(_))));
+    message.payload = NotarisationPayload::filtered(&full()).unwrap();
+    let substituted = message.validate(&notary, &alice);
+    assert!(matches!(substituted, Err(NotaryError::RequestSignatureInvalid(_))));
+
+    use ComponentGroup::*;
+    let submitted = issuance().submitter(public("Bob")).build([1; 32]).unwrap();
+    let groups = [Inputs, References, Notary, TimeWindow, Parameters].map(|it| (full(), it));
+    for (wire, hidden) in groups.into_iter().chain([(submitted, Submitter)]) {
+        let filtered = FilteredTransaction::build(&wire, |it| it.group() != hidden).unwrap();
+        let payload = NotarisationPayload::Filtered(filtered);
+        let validated = NotarisationMessage::new(payload, &key("Alice")).validate(&notary, &alice);
+        let reason = TearOffError::Hidden(hidden).to_string();
+        assert_eq!(validated, Err(NotaryError::TransactionInvalid(reason)));
+    }
+}
+
+#[test]
+fn cancellation_spends_only_the_marker() {
+    let tx = payment().id();
+    let payload = NotarisationPayload::Cancellation { tx, notary: party("Notary") };
+    assert_eq!(payload.id(), tx);
+    let message = NotarisationMessage::new(payload, &key("Bob"));
+    let request = message.validate(&party("Notary"), &party("Bob")).unwrap();
+    assert_eq!(
+        request,
+        NotarisationRequest::new([StateRef::cancellation_marker(tx)], [], request.tx())
+    );
+    assert_ne!(request.tx(), tx);
+    assert_eq!(request.try_sign(&key("Bob").into()).unwrap(), message.request_signature);
+}
+
+fn states(count: usize) -> impl Iterator<Item = StateRef> {
+    let tx = tx_id(b"parent");
+    (0..count as u32).map(move |index| StateRef::new(tx, index))
+}
+
+#[test]
+fn requests_are_decoded_up_to_their_limits() {
+    let is_decoded = |inputs, references| {
+        let request = NotarisationRequest::new(states(inputs), states(references), tx_id(b"tx"));
+        violated_rule(NotarisationRequest::decode(&request.encode())).is_none()
+    };
+    assert!(is_decoded(MAX_INPUTS, MAX_REFERENCES));
+    assert!(!is_decoded(MAX_INPUTS + 1, 0));
+    assert!(!is_decoded(0, MAX_REFERENCES + 1));
+
+    for (salts, is_valid) in [(MAX_REFERENCES, true), (MAX_REFERENCES + 1, false)] {
+        let tx = signed(payment(), &["Alice"]);
+        let payload = NotarisationPayload::Full { tx, reference_salts: vec![[7; 32]; salts] };
+        let bytes = NotarisationMessage::new(payload, &key("Alice")).encode();
+        assert_eq!(violated_rule(NotarisationMessage::decode(&bytes)).is_none(), is_valid);
+    }
+}
+
+#[test]
+fn responses_are_decoded_up_to_their_limits() {
+    use NotarisationResponse::{Refused, Signed};
+    let tx = payment().id();
+    let signature = sign_transaction(&key("Notary"), &tx);
+    for excess in [0, 1] {
+        let spent = states(MAX_INPUTS + MAX_REFERENCES + excess);
+        let consumed = spent.zip(std::iter::repeat(ConsumingTx::new(tx, false))).collect();
+        let text = "x".repeat(MAX_REASON_BYTES + excess);
+        let responses = [
+            Signed(vec![signature.clone(); MAX_SIGNATURES + excess]),
+            Refused(NotaryError::Conflict { tx, consumed }),
+            Refused(NotaryError::TransactionInvalid(text.clone())),
+            Refused(NotaryError::RequestSignatureInvalid(text.clone())),
+            Refused(NotaryError::General(text)),
+        ];
+        for (index, response) in responses.iter().enumerate() {
+            // The version tag is added here, because `encode` would truncate the text.
+            let bytes = canonical::encode(&(0_u8, response));
+            let rule = violated_rule(NotarisationResponse::decode(&bytes));
+            assert_eq!(rule.is_some(), excess > 0, "response {index}: {rule:?}");
+        }
+    }
 }

@@ -5,9 +5,9 @@ use std::fmt::Debug;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::{
-    AttachmentId, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
-    SignedTransaction, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState, TxId,
-    WireTransaction,
+    AttachmentId, Command, Contract, ContractState, ContractViolation, DecodeError,
+    LedgerTransaction, SignedTransaction, StateRef, TimeWindow, Timestamp, TransactionBuilder,
+    TransactionState, TxId, WireTransaction,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -38,6 +38,15 @@ pub(crate) fn assert_json_round_trip<T: Serialize + DeserializeOwned + PartialEq
 ) {
     let json = serde_json::to_string(value).unwrap();
     assert_eq!(&serde_json::from_str::<T>(&json).unwrap(), value, "{json}");
+}
+
+/// Returns the rule that a well-formed encoding violates, or `None` if it was decoded.
+#[track_caller]
+pub(crate) fn violated_rule<T>(decoded: Result<T, DecodeError>) -> Option<String> {
+    match decoded.err()? {
+        DecodeError::Invalid { reason, .. } => Some(reason),
+        other => panic!("{other}"),
+    }
 }
 
 /// Returns a command that the party `signer` must sign.

@@ -1,9 +1,12 @@
 //! Untrusted input: decoders never panic, and modified bytes never verify as the original.
 
 use proptest::prelude::*;
+use quorate_identity::SecureHash;
 use quorate_ledger::{
-    Component, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotarisationResponse,
-    SignedTransaction, TransactionState, WireTransaction,
+    Component, ComponentGroup, FilteredTransaction, MerkleProof, NotarisationMessage,
+    NotarisationPayload, NotarisationResponse, SignedTransaction, TearOffError, TransactionState,
+    TxId, WireTransaction, canonical,
+    component::GROUP_COUNT,
     network::{
         NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo,
         SignedParametersUpdate,
@@ -11,7 +14,7 @@ use quorate_ledger::{
     sign_batch,
 };
 
-use crate::sample::{coin, full, issue, key, overwrite, payment, signed};
+use crate::sample::{coin, full, issue, key, overwrite, payment, signed, violated_rule};
 
 /// Calls `check` with every single-bit change of `bytes`.
 fn each_flip(bytes: &[u8], mut check: impl FnMut(&[u8], usize)) {
@@ -78,6 +81,31 @@ fn substituted_component_is_rejected() {
     let replacement = &other.outputs()[0].data;
     overwrite(&mut bytes, data, replacement);
     assert!(FilteredTransaction::decode(&bytes).is_err());
+}
+
+#[test]
+fn tear_off_with_rearranged_groups_is_rejected() {
+    /// A revealed group, with its proof and the nonce and encoding of each component.
+    type Group = (ComponentGroup, MerkleProof, Vec<(SecureHash, Vec<u8>)>);
+    let bytes = FilteredTransaction::build(&full(), |_| true).unwrap().encode();
+    let (version, id, hashes, groups): (u8, TxId, [SecureHash; GROUP_COUNT], Vec<Group>) =
+        borsh::from_slice(&bytes).unwrap();
+    let assert_rejected = |change: fn(&mut Vec<Group>), expected: TearOffError| {
+        let mut groups = groups.clone();
+        change(&mut groups);
+        let forged = canonical::encode(&(version, id, hashes, groups));
+        assert_eq!(violated_rule(FilteredTransaction::decode(&forged)), Some(expected.to_string()));
+    };
+    assert_rejected(Vec::clear, TearOffError::Empty(id));
+    assert_rejected(|groups| groups.swap(0, 1), TearOffError::GroupOrder);
+    assert_rejected(|groups| groups[1] = groups[0].clone(), TearOffError::GroupOrder);
+    let mismatch = TearOffError::GroupHashMismatch;
+    // The first group has three inputs, but a transaction has at most one notary.
+    assert_rejected(|groups| groups[0].2.truncate(2), mismatch(ComponentGroup::Inputs));
+    assert_rejected(
+        |groups| groups[0].0 = ComponentGroup::Notary,
+        mismatch(ComponentGroup::Notary),
+    );
 }
 
 #[test]

@@ -3,15 +3,15 @@
 use quorate_identity::{KeyPair, SecureHash, SignatureScheme};
 use quorate_ledger::{
     AttachmentId, BuildError, Command, DecodeError, SignaturesError, SignedTransaction, StateError,
-    StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState, TxId, UniqueId,
-    WireTransaction, canonical,
-    limits::{MAX_BATCH, MAX_INPUTS, MAX_SIGNATURE_BYTES, MAX_WIRE_BYTES},
+    StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionSignature, TransactionState,
+    TxId, UniqueId, WireTransaction, canonical,
+    limits::{MAX_BATCH, MAX_INPUTS, MAX_SIGNATURE_BYTES, MAX_SIGNATURES, MAX_WIRE_BYTES},
     notary_change, sign_batch, sign_transaction,
 };
 
 use crate::sample::{
     Coin, assert_json_round_trip, coin, command, full, issue, key, overwrite, party, payment,
-    public, signed, tx_id,
+    public, signed, tx_id, violated_rule,
 };
 
 fn state(n: u32) -> StateRef {
@@ -278,4 +278,66 @@ fn a_linear_id_is_an_ordinary_value() {
     let id = UniqueId::from([9; 16]);
     let decoded = canonical::decode::<UniqueId>("id", &canonical::encode(&id), 16);
     assert_eq!(decoded.unwrap(), id);
+}
+
+/// Decodes a payment with exactly these signatures, in this order.
+fn decode_with(signatures: &[TransactionSignature]) -> Result<SignedTransaction, DecodeError> {
+    SignedTransaction::decode(&canonical::encode(&(0_u8, payment(), signatures)))
+}
+
+#[test]
+fn number_of_signatures_is_limited() {
+    let tx = payment().id();
+    let sign = |n: usize| sign_transaction(&key(&n.to_string()), &tx);
+    let mut signatures = Vec::from_iter((0..=MAX_SIGNATURES).map(sign));
+    signatures.sort_by_key(|signature| signature.by.clone());
+    let allowed = &signatures[..MAX_SIGNATURES];
+    let largest = SignedTransaction::new(payment(), allowed.to_vec()).unwrap();
+    assert_eq!(decode_with(allowed).unwrap(), largest);
+
+    let count = MAX_SIGNATURES + 1;
+    assert_eq!(largest.sign(&key("Alice")), Err(SignaturesError::TooMany { tx, count }));
+    assert!(violated_rule(decode_with(&signatures)).unwrap().contains("exceed the limit"));
+}
+
+#[test]
+fn decoded_signatures_must_be_sorted_distinct_and_well_formed() {
+    let tx = signed(payment(), &["Alice", "Bob"]);
+    let [first, second] = tx.signatures() else { panic!("{tx:?}") };
+    let mut malformed = second.clone();
+    malformed.metadata.scheme = SignatureScheme::EcdsaP256.code();
+    for (signatures, expected) in [
+        ([second, first], "not sorted"),
+        ([first, first], "signed twice"),
+        ([first, &malformed], "declares scheme"),
+    ] {
+        let rule = violated_rule(decode_with(&signatures.map(Clone::clone))).unwrap();
+        assert!(rule.contains(expected), "{rule}");
+    }
+    assert!(matches!(tx.with_signatures([malformed]), Err(SignaturesError::Invalid { .. })));
+}
+
+#[test]
+fn unrequired_signatures_can_be_removed() {
+    let padded = signed(payment(), &["Alice", "Mallory", "Notary"]);
+    assert_eq!(padded.without_unrequired_signatures(), signed(payment(), &["Alice", "Notary"]));
+}
+
+#[test]
+fn error_names_every_missing_signer() {
+    let text = signed(payment(), &[]).verify_required_signatures().unwrap_err().to_string();
+    for name in ["Alice", "Notary"] {
+        assert!(text.contains(&public(name).to_string_short()), "{text}");
+    }
+}
+
+#[test]
+fn length_and_first_input_are_known_without_decoding() {
+    for wire in [payment(), full()] {
+        let parent = wire.inputs()[0].tx;
+        let tx = signed(wire, &["Alice"]);
+        let bytes = tx.encode();
+        assert_eq!(tx.encoded_len(), bytes.len());
+        assert!(bytes[SignedTransaction::FIRST_INPUT_OFFSET..].starts_with(parent.as_bytes()));
+    }
 }
