@@ -9,13 +9,18 @@
 
 mod copies;
 mod decoders;
+mod finality;
 mod golden;
 mod harness;
 mod identities;
 mod machine;
 mod memory;
+mod node;
 mod notaries;
+mod notarisation;
 mod partitions;
+mod recovery;
 mod reset;
+mod signatures;
 mod takeover;
 mod uncommitted;
