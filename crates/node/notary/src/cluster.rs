@@ -23,6 +23,8 @@
 //! reasons for the rules.
 
 mod clock_check;
+#[cfg(test)]
+mod fixture;
 mod follower;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -403,6 +403,11 @@ impl RateEstimator {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+    use quorate_flow::Owner;
+
     use super::*;
 
     fn test_queue() -> (NotaryHandle, Queue) {
@@ -434,5 +439,55 @@ mod tests {
         // An empty batch does not affect the estimate.
         queue.observe(0, false, Duration::from_secs(100));
         assert!(handle.shared.estimator().eta(0) < Duration::from_secs(1));
+    }
+
+    /// Submits an empty request of one member.
+    async fn submit(handle: &NotaryHandle, jitter: u8) {
+        let peer = X500Name::new("Alpha", "Oslo", "NO").unwrap();
+        let session = (SessionId::from_bytes([jitter; 16]), true);
+        let owner = Owner { instance: String::new(), generation: 1 };
+        let body = SessionMessage::Data { payload: Vec::new(), last: true };
+        let envelope = Envelope::new(peer.clone(), peer.clone(), session, 0, owner, body);
+        handle.submit(InboxId { peer, sequence: 1 }, envelope).await;
+    }
+
+    #[test]
+    fn newest_batch_has_a_fifth_of_the_weight() {
+        let (handle, queue) = test_queue();
+        queue.observe(10, true, Duration::from_secs(1));
+        queue.observe(5, true, Duration::from_secs(6));
+        // A batch now takes two seconds and has nine requests.
+        let eta = |queued| handle.shared.estimator().eta(queued).as_millis();
+        assert_eq!([89, 90].map(eta), [20_000, 22_000]);
+        assert_eq!(handle.shared.metrics.eta.get(), 2);
+    }
+
+    #[tokio::test]
+    async fn request_beyond_the_longest_wait_gets_that_wait_plus_jitter_as_its_delay() {
+        let (handle, mut queue) = test_queue();
+        queue.observe(10, true, Duration::from_secs(1));
+        for _ in 0..20 {
+            submit(&handle, 0).await;
+        }
+        assert!(queue.declined.is_empty());
+        for (jitter, retry_after_millis) in [(0, 3_000), (255, 4_500)] {
+            submit(&handle, jitter).await;
+            let declined = queue.declined.try_recv().unwrap();
+            assert_eq!(declined.error, NotaryError::Overloaded { retry_after_millis });
+        }
+    }
+
+    #[tokio::test]
+    async fn flush_ignores_later_requests_and_ends_when_the_service_stops() {
+        let (handle, queue) = test_queue();
+        submit(&handle, 0).await;
+        let mut flush = pin!(handle.flush());
+        assert_eq!(flush.as_mut().now_or_never(), None);
+        submit(&handle, 0).await;
+        drop(queue.jobs.pop());
+        assert_eq!(flush.now_or_never(), Some(()));
+        assert_eq!(handle.flush().now_or_never(), None);
+        drop(queue);
+        assert_eq!(handle.flush().now_or_never(), Some(()));
     }
 }

@@ -251,4 +251,57 @@ mod tests {
         let later = start + Duration::from_secs(3_600);
         assert_eq!((0..100).filter(|_| shares.charge(&a, 0, later)).count(), 21);
     }
+
+    #[test]
+    fn wait_depends_on_the_members_own_queue() {
+        let (mut shares, [a, b], now) = fixture(1);
+        for _ in 0..10 {
+            shares.push(&a, 1, 0, now).unwrap();
+        }
+        assert_eq!(shares.ahead_of(&b), 0);
+        for _ in 0..3 {
+            shares.push(&b, 1, 0, now).unwrap();
+        }
+        assert_eq!([shares.ahead_of(&a), shares.ahead_of(&b)], [13, 6]);
+    }
+
+    #[test]
+    fn bytes_count_in_the_order_of_service() {
+        let (mut shares, [a, b], now) = fixture(1_000);
+        for _ in 0..10 {
+            shares.push(&a, 1, 2 * BYTES_PER_STATE, now).unwrap();
+            shares.push(&b, 1, 0, now).unwrap();
+        }
+        let order = std::array::from_fn(|_| {
+            let (name, states) = shares.pop().unwrap();
+            shares.charge(&name, states, now);
+            name
+        });
+        assert_eq!(order.each_ref(), [&a, &b, &b, &b, &a, &b, &b, &b]);
+    }
+
+    #[test]
+    fn queue_releases_memory_once_it_is_mostly_empty() {
+        let (mut shares, [a, _], now) = fixture(1);
+        for _ in 0..100 {
+            shares.push(&a, 1, 0, now).unwrap();
+        }
+        let full = shares.members[&a].queue.capacity();
+        while shares.pop().is_some() && shares.members[&a].queue.capacity() == full {}
+        assert_eq!(shares.queued(), full / 4 - 1);
+    }
+
+    #[test]
+    fn idle_members_are_removed_when_one_too_many_appears() {
+        let (mut shares, [queued, charged], now) = fixture(1);
+        let name = |number| X500Name::new(&format!("Member{number}"), "Oslo", "NO").unwrap();
+        shares.push(&queued, 1, 0, now).unwrap();
+        shares.charge(&charged, 1, now);
+        for number in (2..MAX_IDLE_MEMBERS).chain([2]) {
+            shares.decline(&name(number), now);
+        }
+        assert_eq!(shares.members.len(), MAX_IDLE_MEMBERS);
+        shares.decline(&name(0), now);
+        assert!(shares.members.keys().eq(BTreeSet::from([&queued, &charged, &name(0)])));
+    }
 }

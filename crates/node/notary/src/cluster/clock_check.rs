@@ -112,4 +112,28 @@ mod tests {
         check.on_record("B", 3, later, now);
         assert!(check.is_confirmed(now));
     }
+
+    /// Returns a reading from times in milliseconds.
+    fn reading(wall: i64, monotonic: u64) -> Reading {
+        let wall = Timestamp::from_micros(wall * 1_000);
+        Reading { wall, monotonic: Duration::from_millis(monotonic) }
+    }
+
+    #[test]
+    fn reply_confirms_the_clock_only_within_the_tolerance() {
+        for (case, base, stamp, received, is_confirmed) in [
+            ("fast by the tolerance", 5, 1_000, reading(400, 400), true),
+            ("may be too fast", 5, 1_001, reading(400, 400), false),
+            ("slow by the tolerance", 5, -600, reading(400, 400), true),
+            ("may be too slow", 5, -601, reading(400, 400), false),
+            ("written before the probe", 4, 200, reading(400, 400), false),
+            ("own clock has drifted", 5, 200, reading(500, 400), true),
+            ("own clock was set", 5, 200, reading(501, 400), false),
+        ] {
+            let mut check = ClockCheck::default();
+            check.on_probe(5, reading(0, 0));
+            check.on_record("B", base, reading(stamp, 0).wall, received);
+            assert_eq!(check.is_confirmed(received), is_confirmed, "{case}");
+        }
+    }
 }

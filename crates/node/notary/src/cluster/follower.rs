@@ -307,3 +307,46 @@ impl<'a> Follower<'a> {
         view.dispute = self.checkpoint.dispute(&self.shared.name);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+    use crate::cluster::fixture::{Fixture, record};
+
+    fn block(block: u64, records: Vec<Vec<u8>>) -> LogBlock {
+        let position = LogPosition { block, hash: [0; 32], configuration: Arc::from([7]) };
+        LogBlock { position, records }
+    }
+
+    #[tokio::test]
+    async fn ready_blocks_share_a_commit_up_to_its_limits() {
+        let fixture = Fixture::new().await;
+        let mut large = record();
+        large.entries[0].request_signature = vec![0; 400 * 1_024];
+        let large = large.seal(&fixture.shared.options.keys);
+        for (records, ready, expected) in
+            [(vec![], 5, 5), (vec![], 1_001, 1_000), (vec![large], 5, 3)]
+        {
+            let blocks = (1..=ready).map(move |number| Ok(block(number, records.clone())));
+            let mut stream = stream::iter(blocks).chain(stream::pending()).boxed();
+            let mut download = Download::default();
+            download.receive(&mut stream, &fixture.shared).await.unwrap();
+            assert_eq!(download.blocks.len(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn stopped_follower_still_reports_what_it_has_applied() {
+        let fixture = Fixture::new().await;
+        let shared = &fixture.shared;
+        let copies = vec![record().seal(&shared.options.keys); 3];
+        *lock(&fixture.log.blocks) = vec![block(0, Vec::new()), block(1, copies)];
+        run(shared).await;
+        let status = shared.status().borrow().clone();
+        assert_eq!(status.not_serving, Some(NotServing::Stopping));
+        assert_eq!((status.block, status.history.pages, status.has_notarised), (Some(1), 1, true));
+        assert_eq!(shared.metrics.stale.get(), 2);
+    }
+}

@@ -272,3 +272,227 @@ impl<'a> Proposer<'a> {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::Ordering;
+
+    use quorate_ledger::TimeWindow;
+
+    use super::*;
+    use crate::cluster::fixture::{Fixture, record};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A record that the proposer has submitted.
+    struct Sent {
+        /// How long the test waited for it.
+        after_millis: u128,
+        is_retry: bool,
+        record: Record,
+    }
+
+    /// A running proposer. The test acts as the follower and as the other worker.
+    struct Harness {
+        fixture: Fixture,
+        proposals: mpsc::Sender<Proposal>,
+        block: u64,
+    }
+
+    impl Harness {
+        /// Starts a proposer, and applies its first record.
+        async fn start() -> Self {
+            let fixture = Fixture::serving().await;
+            let shared = Arc::clone(&fixture.shared);
+            let (proposals, queue) = mpsc::channel(1);
+            fixture.tasks.spawn("proposer", async move {
+                Proposer::new(&shared).run(queue, mpsc::channel(1).1).await
+            });
+            let mut harness = Self { fixture, proposals, block: 0 };
+            assert!(harness.order().await.record.wants_reply, "a new worker asks for digests");
+            harness
+        }
+
+        /// Proposes one entry, whose time window, if any, ends after `ends_in`.
+        async fn propose(&self, ends_in: Option<Duration>) -> oneshot::Receiver<Vec<NotaryResult>> {
+            let Record { mut entries, time, .. } = record();
+            entries[0].window = ends_in.map(|it| TimeWindow::until_time(time + it));
+            let (reply, results) = oneshot::channel();
+            self.proposals.send((entries, reply)).await.unwrap();
+            results
+        }
+
+        async fn next(&mut self) -> Sent {
+            let started = Instant::now();
+            let next = timeout_at(started + 60 * SECOND, self.fixture.appended.recv());
+            let (sealed, is_retry) = next.await.unwrap().unwrap();
+            let (record, _) = Record::open(&sealed, &self.fixture.shared.options.keys).unwrap();
+            Sent { after_millis: started.elapsed().as_millis(), is_retry, record }
+        }
+
+        /// Returns the delay before each of the next `count` records, none of which is ordered.
+        async fn delays(&mut self, count: usize) -> Vec<u128> {
+            let mut delays = Vec::new();
+            for _ in 0..count {
+                delays.push(self.next().await.after_millis);
+            }
+            delays
+        }
+
+        /// Applies `record` as the next block, and commits its entries.
+        fn apply(&mut self, record: &Record) {
+            let shared = &self.fixture.shared;
+            let results = vec![NotaryResult::Committed; record.entries.len()];
+            let outcome = Outcome::Applied { agrees: true, results };
+            self.block += 1;
+            shared.update(|view| {
+                view.block = Some(self.block);
+                match record.worker == shared.name {
+                    true => view.on_own_record(self.block, record, outcome),
+                    false => view.on_other_record(self.block, record, &outcome, shared.now()),
+                }
+            });
+        }
+
+        async fn order(&mut self) -> Sent {
+            let sent = self.next().await;
+            self.apply(&sent.record);
+            sent
+        }
+
+        /// Orders the next record. Returns its delay, its number of entries and `wants_reply`.
+        async fn step(&mut self) -> (u128, usize, bool) {
+            let Sent { after_millis, record, .. } = self.order().await;
+            (after_millis, record.entries.len(), record.wants_reply)
+        }
+
+        /// Applies a record of the other worker, whose clock is slow by `lag`.
+        fn other_writes(&mut self, lag: Duration, wants_reply: bool) {
+            let mut record = Record { wants_reply, ..record() };
+            record.base.block = self.block;
+            record.time = record.time - lag;
+            self.apply(&record);
+        }
+
+        fn has_clock_problem(&self) -> bool {
+            self.fixture.shared.status().borrow().clock_problem.is_some()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_worker_writes_heartbeats_and_replies_at_once() {
+        let mut worker = Harness::start().await;
+        assert_eq!(worker.step().await, (10_000, 0, false));
+        worker.other_writes(Duration::ZERO, true);
+        assert_eq!(worker.step().await, (0, 0, false));
+        worker.other_writes(Duration::ZERO, false);
+        assert_eq!(worker.step().await, (10_000, 0, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn worker_asks_for_digests_once_per_dispute() {
+        let mut worker = Harness::start().await;
+        for dispute in ["first", "second"] {
+            worker.fixture.shared.update(|view| view.dispute = Some(dispute.to_owned()));
+            assert_eq!(worker.step().await, (0, 0, true));
+            assert_eq!(worker.step().await, (10_000, 0, false));
+        }
+        worker.fixture.shared.update(|view| view.dispute = None);
+        assert_eq!(worker.step().await, (10_000, 0, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_record_is_resent_to_another_orderer_and_stale_record_to_the_same() {
+        let mut worker = Harness::start().await;
+        let results = worker.propose(None).await;
+        let first = worker.next().await;
+        let second = worker.next().await;
+        worker.fixture.shared.update(|view| view.on_own_record(2, &first.record, Outcome::Stale));
+        let third = worker.next().await;
+        let fourth = worker.order().await;
+        let copies = [&first, &second, &third, &fourth];
+        let expected = [(0, false), (500, true), (0, false), (500, true)];
+        assert_eq!(copies.map(|it| (it.after_millis, it.is_retry)), expected);
+        assert!(copies.iter().all(|it| it.record == first.record));
+        assert_eq!(results.await.unwrap(), [NotaryResult::Committed]);
+        assert_eq!(worker.fixture.shared.metrics.resends.get(), 2);
+    }
+
+    #[rstest::rstest]
+    #[case::prompt_record_ends_it(Duration::ZERO, 500)]
+    #[case::slow_record_does_not(APPEND_TIMEOUT, 2_000)]
+    #[tokio::test(start_paused = true)]
+    async fn resends_back_off(#[case] delay: Duration, #[case] later_interval: u128) {
+        let mut worker = Harness::start().await;
+        let results = worker.propose(None).await;
+        let expected = [&[0][..], &[500; 6], &[1_000; 6], &[2_000; 11]].concat();
+        assert_eq!(worker.delays(expected.len()).await, expected);
+        assert_eq!(results.await.unwrap(), [NotaryResult::Undecided]);
+
+        let first_copy = worker.next().await;
+        sleep(delay).await;
+        while worker.fixture.appended.try_recv().is_ok() {}
+        worker.apply(&first_copy.record);
+        let _results = worker.propose(None).await;
+        assert_eq!(worker.delays(2).await, [0, later_interval]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rejected_record_is_resent_without_backoff() {
+        let mut worker = Harness::start().await;
+        worker.fixture.log.is_rejecting.store(true, Ordering::Relaxed);
+        let _results = worker.propose(None).await;
+        assert_eq!(worker.delays(31).await[1..], [100; 30]);
+        let reason = NotServing::NoQuorum("no leader".to_owned());
+        assert_eq!(worker.fixture.shared.check_serving(), Err(reason));
+        worker.fixture.log.is_rejecting.store(false, Ordering::Relaxed);
+        assert_eq!(worker.delays(2).await, [100, 500]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn confirmation_of_the_clock_is_reused_unless_a_window_ends_soon() {
+        let mut worker = Harness::start().await;
+        let late = Some(27 * SECOND);
+        for ends_in in [late, Some(26 * SECOND)] {
+            let _results = worker.propose(ends_in).await;
+            assert_eq!(worker.step().await, (0, 0, true));
+            sleep(SECOND / 2).await;
+            worker.other_writes(Duration::ZERO, false);
+            let sent = worker.order().await;
+            assert_eq!(sent.after_millis, 0);
+            assert_eq!(sent.record.confirmed_by, ["B"]);
+            assert!(!worker.has_clock_problem());
+        }
+        // A record with a time window doubles as a probe, once per interval.
+        sleep(PROBE_INTERVAL).await;
+        for (ends_in, is_probe) in [(None, false), (late, true), (late, false)] {
+            let _results = worker.propose(ends_in).await;
+            assert_eq!(worker.step().await, (0, 1, is_probe));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn worker_with_unconfirmed_clock_waits_once_and_keeps_probing() {
+        let mut worker = Harness::start().await;
+        let hour = 3_600 * SECOND;
+        let _results = worker.propose(Some(hour)).await;
+        assert_eq!(worker.step().await, (0, 0, true));
+        sleep(SECOND / 4).await;
+        worker.other_writes(hour, true);
+        assert_eq!(worker.step().await, (0, 0, false), "it replies while it waits");
+        assert_eq!(worker.step().await, (750, 1, true));
+        assert!(worker.has_clock_problem());
+        let _results = worker.propose(Some(hour)).await;
+        assert_eq!(worker.step().await, (0, 1, false));
+
+        for is_probe in [false, true] {
+            worker.other_writes(hour, true);
+            assert_eq!(worker.step().await, (0, 0, is_probe));
+            sleep(PROBE_INTERVAL).await;
+        }
+        assert!(worker.has_clock_problem());
+        worker.other_writes(Duration::ZERO, false);
+        assert!(!worker.has_clock_problem());
+    }
+}

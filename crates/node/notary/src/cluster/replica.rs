@@ -315,6 +315,7 @@ fn decide(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::fixture;
 
     /// Applies a heartbeat of `worker` in the next block.
     fn heartbeat(checkpoint: &mut Checkpoint, worker: &str, digest: SecureHash) {
@@ -344,6 +345,72 @@ mod tests {
                 heartbeat(&mut checkpoint, worker, SecureHash::ZERO);
             }
             assert_eq!(checkpoint.dispute("A").is_some(), is_disputed);
+        }
+    }
+
+    /// Returns a record without entries, whose time is in milliseconds.
+    fn record(worker: &str, base: u64, millis: i64) -> Record {
+        Record {
+            worker: worker.to_owned(),
+            base: Base { block: base, digest: SecureHash::ZERO },
+            time: Timestamp::from_micros(millis * 1_000),
+            confirmed_by: Vec::new(),
+            entries: Vec::new(),
+            ..fixture::record()
+        }
+    }
+
+    fn apply(checkpoint: &mut Checkpoint, number: u64, record: Record) -> Outcome {
+        let block = Block { number, hash: [0; 32], records: vec![record], last_key: None };
+        checkpoint.apply(&block, &mut SpentIndex::default()).0.remove(0)
+    }
+
+    /// Returns the state after "A" has written block 1 and "B" block 2, both at time 0.
+    fn two_workers() -> Checkpoint {
+        let mut checkpoint = Checkpoint::initial(HistoryHead::EMPTY);
+        heartbeat(&mut checkpoint, "A", SecureHash::ZERO);
+        heartbeat(&mut checkpoint, "B", SecureHash::ZERO);
+        checkpoint
+    }
+
+    #[test]
+    fn record_in_flight_is_stale_after_a_jump_in_time_or_too_many_blocks() {
+        for (case, other, block, is_stale) in [
+            ("same time", record("B", 2, 0), 4, false),
+            ("longest step", record("B", 2, 30_000), 4, false),
+            ("jump", record("B", 2, 30_001), 4, true),
+            ("step back", record("B", 2, -1), 4, true),
+            ("new worker", record("C", 2, 0), 4, true),
+            ("copy", record("A", 2, 0), 4, true),
+            ("maximum age", record("B", 2, 0), 102, false),
+            ("too old", record("B", 2, 0), 103, true),
+        ] {
+            let mut checkpoint = two_workers();
+            apply(&mut checkpoint, 3, other);
+            let outcome = apply(&mut checkpoint, block, record("A", 2, 0));
+            assert_eq!(outcome == Outcome::Stale, is_stale, "{case}");
+        }
+    }
+
+    /// Each letter is a heartbeat. The workers "X" and "Y" have another digest.
+    #[test]
+    fn dispute_ends_when_more_workers_have_shown_the_digest_since() {
+        for (writers, is_disputed) in [
+            ("AB", false),
+            ("AX", true),
+            ("AXA", true),
+            ("ABX", true),
+            ("AXB", false),
+            ("AXBX", false),
+            ("AXYB", true),
+            ("AXYBC", false),
+        ] {
+            let mut checkpoint = Checkpoint::initial(HistoryHead::EMPTY);
+            for worker in writers.chars() {
+                let digest = if worker < 'X' { SecureHash::ZERO } else { SecureHash::ALL_ONES };
+                heartbeat(&mut checkpoint, &worker.to_string(), digest);
+            }
+            assert_eq!(checkpoint.dispute("A").is_some(), is_disputed, "{writers}");
         }
     }
 }

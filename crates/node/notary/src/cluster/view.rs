@@ -450,7 +450,13 @@ fn log_change(status: &WorkerStatus) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
+    use quorate_testkit::assert_contains;
+    use quorate_testkit::log_capture::LogCapture;
+
     use super::*;
+    use crate::cluster::fixture::{Fixture, record};
 
     #[test]
     fn lagging_worker_does_not_report_lost_spends() {
@@ -470,5 +476,72 @@ mod tests {
         let required = 1;
         let found = 0;
         assert_eq!(reason(9), Some(NotServing::LostSpends { required, found }));
+    }
+
+    #[test]
+    fn worker_writes_only_near_the_end_of_the_log() {
+        for (start_height, height, first_block) in [(10, 10, 9), (10, 60, 9), (10, 200, 149)] {
+            let history = Some(HistoryHead::EMPTY);
+            let base = |block| {
+                let view = View { block: Some(block), history, start_height, ..View::default() };
+                view.base(height).map(|base| base.block)
+            };
+            assert_eq!(base(first_block - 1), Err(NotServing::CatchingUp));
+            assert_eq!(base(first_block), Ok(first_block));
+        }
+    }
+
+    #[test]
+    fn only_an_equal_digest_after_the_first_own_record_confirms_the_worker() {
+        let applied = |agrees| Outcome::Applied { agrees, results: Vec::new() };
+        for (first_own_block, outcome, is_confirmed) in [
+            (Some(0), applied(true), true),
+            (Some(0), applied(false), false),
+            (Some(0), Outcome::Stale, false),
+            (Some(1), applied(true), false),
+            (None, applied(true), false),
+        ] {
+            let mut view = View { first_own_block, ..View::default() };
+            view.on_other_record(2, &record(), &outcome, Reading::now(&Clock::manual(0).0));
+            assert_eq!(view.is_digest_confirmed, is_confirmed, "{first_own_block:?} {outcome:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_larger_requirement_replaces_the_required_pages() {
+        let fixture = Fixture::serving().await;
+        let shared = &fixture.shared;
+        shared.require_pages(2);
+        fixture.log.height.store(5, Ordering::Relaxed);
+        for pages in [2, 1] {
+            shared.require_pages(pages);
+            let lost = NotServing::LostSpends { required: 2, found: 0 };
+            assert_eq!(shared.check_serving(), Err(lost));
+        }
+        shared.require_pages(3);
+        assert_eq!(shared.check_serving(), Err(NotServing::CatchingUp));
+        shared.update(|view| view.history = Some(HistoryHead { pages: 3, ..HistoryHead::EMPTY }));
+        assert_eq!(shared.check_serving(), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn only_changes_of_status_are_published_and_logged() {
+        let fixture = Fixture::serving().await;
+        let logs = LogCapture::start(|event| event.target().starts_with("quorate_notary"));
+        let mut status = fixture.shared.status();
+        for (failure, line) in [
+            (Some(NotServing::CatchingUp), "INFO the notary worker is not signing"),
+            (Some(NotServing::NoResponse), "WARN the notary worker is not signing"),
+            (Some(NotServing::Halted(String::new())), "ERROR the notary worker is not signing"),
+            (None, "INFO the notary worker is signing"),
+        ] {
+            fixture.shared.update(|view| view.failure = failure);
+            assert!(status.has_changed().unwrap());
+            assert_contains(&logs.take().concat(), line);
+            status.mark_unchanged();
+            fixture.shared.update(|_| {});
+            assert!(!status.has_changed().unwrap());
+            assert!(logs.take().is_empty());
+        }
     }
 }

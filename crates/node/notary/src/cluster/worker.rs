@@ -132,3 +132,46 @@ impl UniquenessProvider for Worker {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixture::{Fixture, record};
+
+    /// Decides entries of the given sizes in bytes, with a proposer that commits everything. Returns
+    /// the number of entries in each record, and the results.
+    async fn decide(fixture: &Fixture, sizes: &[usize]) -> (Vec<usize>, Vec<NotaryResult>) {
+        let template = Entry { request_signature: Vec::new(), ..record().entries.remove(0) };
+        let overhead = borsh::object_length(&template).unwrap();
+        let entry =
+            |size| Entry { request_signature: vec![0; size - overhead], ..template.clone() };
+        let entries = sizes.iter().copied().map(entry).collect();
+        let (proposals, mut queue) = mpsc::channel(1);
+        let shared = Arc::clone(&fixture.shared);
+        let worker = Worker { shared, proposals, barriers: mpsc::channel(1).0 };
+        let proposer = async {
+            let mut records = Vec::new();
+            while let Some((entries, reply)) = queue.recv().await {
+                records.push(entries.len());
+                reply.send(vec![NotaryResult::Committed; entries.len()]).unwrap();
+            }
+            records
+        };
+        tokio::join!(proposer, async move { worker.decide(entries).await })
+    }
+
+    #[tokio::test]
+    async fn batch_is_split_into_records_that_the_log_accepts() {
+        let fixture = Fixture::serving().await;
+        let half = (4_096 - 64) * 1_024 / 2;
+        for (sizes, records) in [
+            (vec![], vec![]),
+            (vec![half, half], vec![2]),
+            (vec![half, half + 1], vec![1, 1]),
+            (vec![half, half, half, 1_000, half], vec![2, 2, 1]),
+        ] {
+            let results = vec![NotaryResult::Committed; sizes.len()];
+            assert_eq!(decide(&fixture, &sizes).await, (records, results), "{sizes:?}");
+        }
+    }
+}

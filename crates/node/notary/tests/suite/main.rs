@@ -16,5 +16,6 @@ mod instances;
 mod model;
 mod overload;
 mod requests;
+mod service;
 mod support;
 mod workers;

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use quorate_identity::SecureHash;
+use quorate_flow::InboxId;
+use quorate_identity::{SecureHash, SigningError};
 use quorate_ledger::{StateRef, TxId};
-use quorate_notary::{Batch, SharedDatabaseProvider, UniquenessProvider};
+use quorate_notary::{Batch, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessProvider};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
     Engine, NotaryEntry, NotaryResult, Operation, Relevance, UnitOfWork, Writer,
@@ -183,4 +184,23 @@ async fn seal_stops_the_worker_instead_of_rejecting_the_batch() {
     let entries = vec![entry(tx(0, 0, "a"), vec![state("a")], Vec::new())];
     let error = provider.commit(batch(entries)).await.unwrap_err();
     assert!(!error.transient && !error.is_rejection(), "{error:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signing_failure_is_transient_and_unknown_request_is_rejected() {
+    let db = database(Sqlite).await;
+    let writer = writer(&db, "node").await;
+    let local = LocalDatabaseProvider::new(writer.clone());
+    let shared = SharedDatabaseProvider::new(writer.clone(), writer);
+    let valid = || batch(vec![entry(tx(0, 0, "a"), vec![state("a")], Vec::new())]);
+    for provider in [&local as &dyn UniquenessProvider, &shared] {
+        let failure = || SigningError::Unavailable { key: "k".into(), reason: "busy".into() };
+        let unsigned = Batch { respond: Arc::new(move |_| Err(failure())), ..valid() };
+        let error = provider.commit(unsigned).await.unwrap_err();
+        assert!(error.transient && !error.is_rejection(), "{error:?}");
+
+        let consumed = vec![InboxId { peer: party("PartyA").name, sequence: 1 }];
+        let error = provider.commit(Batch { consumed, ..valid() }).await.unwrap_err();
+        assert!(!error.transient && error.is_rejection(), "{error:?}");
+    }
 }

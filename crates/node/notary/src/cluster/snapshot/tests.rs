@@ -78,3 +78,29 @@ fn false_lengths_allocate_nothing() {
         check_false_lengths(&samples, |it| drop(borsh::from_slice::<Frame<'static>>(it)));
     });
 }
+
+#[test]
+fn frame_may_have_256_mib() {
+    let keys = keys();
+    let limit: u32 = 256 << 20;
+    for (length, reason) in [(limit, "truncated"), (limit + 1, "too large")] {
+        let start = encode_file(&[], &keys);
+        let error = decode_file(&[&start[..], &length.to_le_bytes()].concat(), &keys).unwrap_err();
+        assert_contains(&error, reason);
+        assert_contains(&error, &format!("at byte {}:", start.len()));
+    }
+}
+
+#[test]
+fn pages_beyond_the_checkpoint_are_an_unfinished_restore() {
+    let stored = StoredReplica {
+        version: 2,
+        head: history().0.history(),
+        checkpoint: Some(Checkpoint::initial(HistoryHead::EMPTY).encode()),
+        configuration: None,
+        has_spent_states: true,
+    };
+    let worker = X500Name::new("Worker", "Osaka", "JP").unwrap();
+    let refused = complete_checkpoint(&stored, &worker);
+    assert!(matches!(refused, Err(SnapshotError::UnfinishedRestore)), "{refused:?}");
+}

@@ -12,7 +12,7 @@ use quorate_testkit::poll;
 
 use super::fixture::Cluster;
 use crate::history::Decision;
-use crate::support::{assert_signs, cancellation, database, rejection, request, spend};
+use crate::support::{assert_signs, cancellation, database, party, rejection, request, spend};
 
 #[tokio::test]
 async fn closed_worker_signs_only_committed_transactions() {
@@ -133,4 +133,18 @@ async fn history_with_only_cancellations_counts_as_empty() {
     assert!(cluster.status(0).has_notarised);
     cluster.restart(0).await;
     cluster.wait_for(0, |it| it.has_notarised).await;
+}
+
+#[tokio::test]
+async fn worker_stops_signing_on_evidence_of_lost_spends() {
+    let cluster = Cluster::serving(2).await;
+    cluster.worker(0).require_pages(1);
+    let lost = Some(NotServing::LostSpends { required: 1, found: 0 });
+    cluster.wait_for(0, |it| it.not_serving == lost).await;
+    assert_eq!(cluster.send(0, &spend(&["a"]).build()).await, None);
+
+    let signed_before = NotServing::SignedBefore(party("PartyA").name);
+    cluster.worker(1).refuse(signed_before.clone());
+    cluster.wait_for(1, |it| it.not_serving.as_ref() == Some(&signed_before)).await;
+    assert_eq!(cluster.send(1, &spend(&["a"]).build()).await, None);
 }

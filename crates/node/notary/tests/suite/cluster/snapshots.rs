@@ -352,3 +352,33 @@ async fn worker_that_is_behind_gets_the_missing_pages() {
     }
     cluster.converge().await;
 }
+
+#[tokio::test]
+async fn large_pages_are_restored_in_commits_of_about_one_mib() {
+    let directory = tempdir().unwrap();
+    let mut writer = SnapshotWriter::create(&directory.path().join("file"), &keys()).unwrap();
+    for number in 0..7 {
+        let mut page = page(number);
+        page.transactions[0].request_signature = vec![0; 400 * 1_024];
+        writer.append(&page).unwrap();
+    }
+    let checkpoint = Checkpoint::initial(writer.head());
+    let file = writer.finish(&checkpoint, None, &ignore_progress).await.unwrap();
+    let database = database(Sqlite).await;
+    let target = Target::open(&database).await;
+    target.apply(target.prepare(&file).await).await.unwrap();
+    assert_eq!(target.version().await, 3);
+}
+
+#[tokio::test]
+async fn migrated_worker_halts_without_its_initial_digest() {
+    let directory = tempdir().unwrap();
+    let file = write(&directory.path().join("file"), 0..1).await;
+    let mut cluster = Cluster::new(Sqlite).await;
+    let target = Target::open(&cluster.members[0].database).await;
+    target.apply(target.prepare(&file).await).await.unwrap();
+    drop(target);
+    cluster.start(0).await;
+    let digest = file.checkpoint.initial_digest();
+    cluster.wait_for_halt(0, &format!("set notary.ordering.initialDigest to {digest}")).await;
+}
