@@ -370,6 +370,43 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn next_process_does_not_overwrite_the_newest_slot() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("mark");
+        for batch in 1..=4 {
+            let mark = Mark::open(path.clone(), false).await.unwrap();
+            raise(&mark, batch, Deferred).await.unwrap();
+            assert_eq!(read(&path), Some(position(batch)));
+            let previous = Slot::V1((batch > 1).then(|| position(batch - 1)), batch - 1);
+            let previous = encode(&previous).unwrap();
+            let bytes = std::fs::read(&path).unwrap();
+            assert!(bytes.chunks(SLOT_BYTES).any(|slot| slot.starts_with(&previous)), "{batch}");
+        }
+    }
+
+    #[test]
+    fn position_must_fit_into_a_slot() {
+        let encode_name = |length| {
+            let position = Position { resource: "x".repeat(length), ..position(1) };
+            encode(&Slot::V1(Some(position), 1))
+        };
+        let room = SLOT_BYTES - encode_name(0).unwrap().len();
+        assert!(encode_name(room).is_ok());
+        assert!(encode_name(room + 1).is_err());
+    }
+
+    #[tokio::test]
+    async fn unreadable_file_is_neither_missing_nor_corrupt() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        for path in [directory.path(), &file.join("mark")] {
+            let error = stored(path).await.unwrap_err();
+            assert!(matches!(error, Error::Mark { .. }), "{error}");
+        }
+    }
+
+    #[tokio::test]
     async fn corrupt_file_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");

@@ -944,3 +944,25 @@ fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_limit_doubles_when_reached_and_halves_when_slow() {
+        let slow = SLOW_WRITE + Duration::from_nanos(1);
+        let mut sizer = BatchSizer::new(200);
+        for (units, elapsed, limit) in [
+            (31, Duration::ZERO, 32),
+            (32, Duration::ZERO, 64),
+            (64, SLOW_WRITE, 128),
+            (128, Duration::ZERO, 200),
+            (150, slow, 75),
+            (10, slow, 32),
+        ] {
+            sizer.record(units, elapsed);
+            assert_eq!(sizer.units, limit, "{units} units in {elapsed:?}");
+        }
+    }
+}

@@ -136,3 +136,97 @@ impl Expiry {
 pub(super) fn micros(interval: Duration) -> i64 {
     interval.as_micros().min(1 << 62) as i64
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_flow::PartitionSet;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+    const TICK: Duration = Duration::from_micros(1);
+
+    const SHARED: Policy = Policy::Shared {
+        update_interval: Duration::from_secs(4 * 3_600),
+        wait_interval: Duration::from_secs(20 * 3_600),
+    };
+
+    /// Returns an active shared lease of another host, which lapses after an hour.
+    fn lease(machine: &str, age: Duration) -> Lease {
+        let now = Timestamp::from_micros(1_700_000_000_000_000);
+        let mut holder = Holder::this_process(machine, "/opt/node");
+        holder.process.host = "elsewhere".into();
+        Lease {
+            resource: "node".into(),
+            holder,
+            generation: 1,
+            acquired_at: now - age,
+            renewed_at: now - age,
+            released: false,
+            shared: true,
+            profile: String::new(),
+            drained: false,
+            preferred: false,
+            present_since: now - age,
+            wait_interval: HOUR,
+            partitions: PartitionSet::EMPTY,
+            database_now: now,
+            renewals: 0,
+        }
+    }
+
+    #[test]
+    fn own_wait_interval_applies_to_takeovers_and_to_leases_without_one() {
+        let exclusive = Policy::Exclusive { update_interval: HOUR, wait_interval: HOUR * 3 };
+        for (policy, shared, released, wait_interval, expected) in [
+            (exclusive, false, false, HOUR, HOUR * 3),
+            (exclusive, true, false, HOUR, HOUR),
+            (exclusive, false, true, HOUR, HOUR),
+            (exclusive, false, true, Duration::ZERO, Duration::ZERO),
+            (SHARED, false, false, HOUR, HOUR),
+            (SHARED, false, false, Duration::ZERO, HOUR * 20),
+        ] {
+            let lease = Lease { shared, released, wait_interval, ..lease("a", Duration::ZERO) };
+            assert_eq!(Expiry::new(policy).expires_in(&lease), expected, "{policy:?} {lease:?}");
+        }
+    }
+
+    /// A renewal is late after one and a half update intervals, which is six hours here.
+    #[test]
+    fn late_observer_grants_grace_to_leases_that_were_on_time() {
+        for (own_age, is_active, other_age, has_grace) in [
+            (HOUR * 6, true, HOUR * 6, false),
+            (HOUR * 6 + TICK, true, HOUR * 6, true),
+            (HOUR * 7, false, HOUR * 6, false),
+            (HOUR * 7, true, HOUR * 13, true),
+            (HOUR * 7, true, HOUR * 13 + TICK, false),
+        ] {
+            let own = Lease { released: !is_active, ..lease("observer", own_age) };
+            let other = lease("other", other_age);
+            let mut expiry = Expiry::new(SHARED);
+            expiry.record(&[other.clone(), own.clone()], &own.holder);
+            let expected = match has_grace {
+                true => HOUR * 3..=HOUR * 4,
+                false => Duration::ZERO..=Duration::ZERO,
+            };
+            let left = expiry.expires_in(&other);
+            assert!(expected.contains(&left), "{own_age:?} {other_age:?}: {left:?}");
+        }
+    }
+
+    #[test]
+    fn lease_ages_by_the_observers_clock_until_its_heartbeat_changes() {
+        let pause = Duration::from_millis(20);
+        let observer = lease("observer", Duration::ZERO).holder;
+        let mut expiry = Expiry::new(SHARED);
+        for (generation, renewals) in [(1, 0), (1, 1), (2, 1)] {
+            let leases = [Lease { generation, renewals, ..lease("a", Duration::ZERO) }];
+            let changed = Instant::now();
+            expiry.record(&leases, &observer);
+            std::thread::sleep(pause);
+            expiry.record(&leases, &observer);
+            let age = HOUR - expiry.expires_in(&leases[0]);
+            assert!(pause <= age && age <= changed.elapsed(), "{age:?}");
+        }
+    }
+}

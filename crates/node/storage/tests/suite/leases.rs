@@ -1,7 +1,8 @@
 //! Tests that the lease allows only one writer, even if holders are slow, suspended or killed.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,14 +10,16 @@ use std::time::Duration;
 use quorate_flow::{Checkpoint, FlowId, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
-use quorate_storage::{Engine, Error, Options, Store, UnitOfWork, WriterExit, migrate};
+use quorate_storage::{
+    DatabaseUrl, Engine, Error, Options, Store, UnitOfWork, WriterExit, migrate,
+};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, tier};
 use rstest::rstest;
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout};
 
-use crate::shared_leases::{SHARED, claiming, join};
+use crate::shared_leases::{HOUR, SHARED, age, claiming, join};
 use crate::support::*;
 
 /// Limits a takeover that a defect would delay for an hour.
@@ -215,7 +218,8 @@ const CHILD_MODE: &str = "TEST_CHILD_MODE";
 
 /// The body of the child process that the tests below start. It acquires the lease and commits one
 /// unit. It then blocks inside a second commit, with a shared lease in `shared` mode. In `flood`
-/// mode it commits forever instead, and in `busy` mode it does so with slow transactions.
+/// mode it commits forever instead, and in `busy` mode it does so with slow transactions. In `sql`
+/// mode it has a shared lease, and runs each line of its input on the SQLite file.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "started by other tests"]
 async fn child_process() {
@@ -223,16 +227,24 @@ async fn child_process() {
     let mut options: Options = url.parse().unwrap();
     // Only the takeover may end this process's transaction.
     options.idle_transaction_timeout = Duration::from_secs(3_600);
-    let store = Store::connect(options, vec![coins()]).await.unwrap();
+    let store = Store::connect(options.clone(), vec![coins()]).await.unwrap();
     migrate::check_current(&store).await.unwrap();
     let mode = std::env::var(CHILD_MODE).unwrap();
     let mut candidate = match mode.as_str() {
-        "shared" | "busy" => Candidate::new(&store, "node", holder("a"), SHARED),
+        "shared" | "busy" | "sql" => Candidate::new(&store, "node", holder("a"), SHARED),
         _ => candidate(&store, holder("a"), 60_000),
     };
     let node = with_fence(store, acquired(candidate.try_acquire().await));
     node.commit(claiming(PartitionSet::ALL)).await;
     node.start_flow(flow(1)).await;
+    if let ("sql", DatabaseUrl::Sqlite { path }) = (mode.as_str(), &options.url) {
+        let connection = rusqlite::Connection::open(path).unwrap();
+        for line in std::io::stdin().lines() {
+            connection.execute_batch(&line.unwrap()).unwrap();
+            println!("child: done");
+        }
+        return;
+    }
     if mode == "busy" {
         println!("child: writing");
         let slow = |_: &[_]| {
@@ -276,11 +288,15 @@ struct Process {
 
 impl Process {
     fn start(db: &Db, mode: &str) -> Self {
+        Self::start_program(&std::env::current_exe().unwrap(), db, mode)
+    }
+
+    fn start_program(program: &Path, db: &Db, mode: &str) -> Self {
         let url = match (&db.server, &db.options.url) {
             (Some(server), _) => server.url(&db.name),
             (None, url) => url.to_string(),
         };
-        let mut child = Command::new(std::env::current_exe().unwrap())
+        let mut child = Command::new(program)
             .arg("leases::child_process")
             .args(["--exact", "--ignored", "--nocapture"])
             .env(CHILD_URL, url)
@@ -297,6 +313,17 @@ impl Process {
     fn next_message(&mut self) -> Option<String> {
         let message = |line: String| Some(line.split_once("child: ")?.1.trim().to_owned());
         self.lines.find_map(|line| message(line.ok()?))
+    }
+
+    /// Makes a child in `sql` mode run `sql`.
+    fn run_sql(&mut self, sql: &str) {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{sql}").unwrap();
+        assert_eq!(self.next_message().as_deref(), Some("done"), "{sql}");
+    }
+
+    fn suspend(&self) {
+        self.signal(Signal::STOP);
+        self.wait_until_stopped();
     }
 
     fn wait_until_stopped(&self) {
@@ -414,6 +441,84 @@ async fn suspended_holder_does_not_block_revocation(#[values(Sqlite, Postgres)] 
     let lease = lease::current(&store, "node").await.unwrap().unwrap();
     let revoked = timeout(TAKEOVER_TIMEOUT, standby.revoke(&lease)).await;
     assert!(revoked.expect("the revocation is not blocked").unwrap());
+}
+
+const LAPSE: &str = "UPDATE leases SET renewed_at = 0";
+
+#[rstest]
+#[case::lapsed(LAPSE, false, true)]
+#[case::lapsed_exclusive("UPDATE leases SET renewed_at = 0, shared = 0", true, false)]
+#[case::suspended_standby("UPDATE leases SET released = 1, shared = 0", true, true)]
+#[case::revoked("UPDATE leases SET released = 1, wait_interval = 0, renewed_at = 0", false, false)]
+#[case::starting("DELETE FROM leases", false, false)]
+#[case::suspended_while_starting("DELETE FROM leases", true, true)]
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_decides_whether_the_lock_holder_is_killed(
+    #[case] change: &str,
+    #[case] is_suspended: bool,
+    #[case] is_killed: bool,
+) {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let mut process = Process::start(&db, "sql");
+    process.run_sql(&format!("{change}; BEGIN IMMEDIATE"));
+    if is_suspended {
+        process.suspend();
+    }
+    assert_eq!(lease::evict_stalled_writer(&store).await.unwrap(), is_killed);
+    if is_killed {
+        assert_eq!(process.child.wait().unwrap().signal(), Some(9));
+    } else {
+        process.signal(Signal::CONT);
+        process.run_sql("COMMIT");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_program_is_never_killed() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let this_program = std::env::current_exe().unwrap();
+    let directory = tempfile::tempdir_in(this_program.parent().unwrap()).unwrap();
+    let program = directory.path().join("another program");
+    std::fs::hard_link(&this_program, &program).unwrap();
+    let mut process = Process::start_program(&program, &db, "sql");
+    process.run_sql("DELETE FROM leases; BEGIN IMMEDIATE");
+    process.suspend();
+    assert!(!lease::evict_stalled_writer(&store).await.unwrap());
+}
+
+/// The eviction is not polled while the process acts, so the process is never too late.
+#[rstest]
+#[case::unlocks(false, "ROLLBACK")]
+#[case::renews(
+    false,
+    "UPDATE leases SET renewals = 99, renewed_at = 1 << 60; COMMIT; BEGIN IMMEDIATE"
+)]
+#[case::resumes(true, "")]
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_holder_that_makes_progress_is_spared(#[case] is_suspended: bool, #[case] sql: &str) {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let mut process = Process::start(&db, "sql");
+    if !is_suspended {
+        process.run_sql(LAPSE);
+    }
+    process.run_sql("BEGIN IMMEDIATE");
+    if is_suspended {
+        process.suspend();
+    }
+    let mut eviction = Box::pin(lease::evict_stalled_writer(&store));
+    // This is shorter than the time for which the eviction watches the process.
+    let observation = Duration::from_millis(if is_suspended { 80 } else { 500 });
+    tokio::select! {
+        biased;
+        () = tokio::time::sleep(observation) => {}
+        evicted = &mut eviction => panic!("{evicted:?}"),
+    }
+    process.signal(Signal::CONT);
+    process.run_sql(sql);
+    assert!(!eviction.await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -538,4 +643,99 @@ async fn process_reacquires_own_lease_immediately(#[values(Sqlite, Postgres)] en
     assert!(matches!(take("b").await, Ok(AcquireOutcome::Held { .. })));
     let second = acquired(take("a").await);
     assert!(second.generation() > first.generation());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn process_of_unknown_identity_waits_for_its_own_lease() {
+    let db = database(Sqlite).await;
+    let mut remote = candidate(&db.store().await, remote_holder("a"), 3_600_000);
+    acquired(remote.try_acquire().await);
+    assert!(matches!(remote.try_acquire().await, Ok(AcquireOutcome::Held { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_is_valid_until_it_lapses_or_its_process_is_known_to_be_dead() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    join(&store, "a").await;
+    let mut lease = lease::current(&store, "node").await.unwrap().unwrap();
+    let own = lease.holder.process.clone();
+    let almost = HOUR - Duration::from_micros(1);
+    for (age, started, host, is_valid) in [
+        (almost, own.started, own.host.as_str(), true),
+        (HOUR, own.started, &own.host, false),
+        (HOUR * 2, own.started, &own.host, false),
+        // The PID now belongs to another process.
+        (almost, own.started + 1, &own.host, false),
+        (almost, own.started + 1, "elsewhere", true),
+        (almost, own.started + 1, "", true),
+        (almost, 0, &own.host, true),
+    ] {
+        lease.renewed_at = lease.database_now - age;
+        lease.holder.process.started = started;
+        lease.holder.process.host = host.to_owned();
+        assert_eq!(lease.is_valid_for_holder(), is_valid, "{lease:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn next_term_replaces_only_the_holders_current_term() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let mut own = candidate(&store, holder("a"), 3_600_000);
+    let first = acquired(own.try_acquire().await);
+    let mut other = candidate(&store, holder("b"), 3_600_000);
+    assert_eq!(other.next_term(&first).await.unwrap(), None);
+
+    let second = own.next_term(&first).await.unwrap().unwrap();
+    assert_eq!(second.generation(), 2);
+    assert!(matches!(lease::renew(&store, &first).await, Err(Error::Fenced { .. })));
+    assert_eq!(own.next_term(&first).await.unwrap(), None);
+    with_fence(store.clone(), second.clone()).start_flow(flow(1)).await;
+    assert_eq!(crate::timeline::transfers(&store).await[1..], ["a>a 0-63 reloaded"]);
+
+    lease::release(&store, &second).await.unwrap();
+    assert_eq!(own.next_term(&second).await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn candidate_uses_its_new_store() {
+    let db = database(Sqlite).await;
+    let old = db.store().await;
+    let mut candidate = candidate(&old, holder("a"), 60_000);
+    candidate.set_store(&db.store().await);
+    old.close().await;
+    acquired(candidate.try_acquire().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_reports_a_database_that_it_cannot_open() {
+    let db = database(Sqlite).await;
+    let mut standby = candidate(&db.store().await, holder("a"), 60_000);
+    drop(db);
+    // A slow attempt is skipped.
+    let error = until("the heartbeat fails", async || standby.stand_by().await.err()).await;
+    assert!(matches!(error, Error::Open { .. }), "{error}");
+}
+
+/// Only a locked SQLite file is a reason to ask the operator to stop the holder.
+#[rstest]
+#[case::sqlite(
+    Sqlite,
+    "CREATE TRIGGER refuse BEFORE UPDATE ON write_turn BEGIN SELECT RAISE(ABORT, 'no'); END"
+)]
+#[case::postgres(
+    Postgres,
+    "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+     CREATE TRIGGER refuse BEFORE UPDATE ON write_turn EXECUTE FUNCTION refuse()"
+)]
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_takeover_is_not_blamed_on_the_holder(#[case] engine: Engine, #[case] fault: &str) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    acquired(candidate(&store, remote_holder("a"), 60_000).try_acquire().await);
+    age(&db, "true", HOUR).await;
+    db.run_sql(fault).await;
+    let error = candidate(&store, holder("b"), 60_000).try_acquire().await.unwrap_err();
+    assert!(matches!(error, Error::Database { .. }), "{error}");
 }

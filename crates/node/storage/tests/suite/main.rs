@@ -16,6 +16,7 @@ mod dumps;
 mod epochs;
 mod failover;
 mod flow_search;
+mod group_commit;
 mod instances;
 mod leases;
 mod locks;

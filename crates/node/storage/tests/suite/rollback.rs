@@ -4,11 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate_flow::PartitionSet;
+use quorate_ledger::Timestamp;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
     CommitError, Error, NotaryCommit, Operation, Position, Protection, Relevance, Store,
-    UnitOfWork, migrate,
+    UnitOfWork, migrate, simulation,
 };
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -16,6 +17,7 @@ use quorate_testkit::postgres::{self, PostgresOptions, ReplicationMode, multi_ho
 use rstest::rstest;
 use tokio::task::block_in_place;
 
+use crate::shared_leases::{SHARED, candidate};
 use crate::support::*;
 use crate::turns::join;
 
@@ -458,4 +460,107 @@ async fn read_after_a_takeover_raises_the_mark(#[values(Sqlite, Postgres)] engin
     assert_eq!(former.store.covered().setting("name").await.unwrap().as_deref(), Some("lost"));
     restore(&db).await;
     quarantine_reason(former.store.verify().await);
+}
+
+/// The database appears to have failed over from an asynchronously replicated timeline.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_notary_instance_checks_the_timeline() {
+    let db = database(Postgres).await;
+    let marks = tempfile::tempdir().unwrap();
+    let store = db.store().await;
+    take_lease(&store, "other").await;
+    db.run_sql("UPDATE database_state SET timeline = 7, synchronous = 0").await;
+    let ordinary = Protection { holds_spent_states: false, ..protection(marks.path(), "a") };
+    let ordinary = store.clone().protect(ordinary).await.unwrap();
+    ordinary.verify_as_instance().await.unwrap();
+
+    let command = Protection { is_command: true, ..protection(marks.path(), "b") };
+    let command = store.protect(command).await.unwrap();
+    command.verify().await.unwrap();
+    start_writer(command.clone(), "b").await.set("name", "value").await;
+    assert_contains(&quarantine_reason(command.verify_as_instance().await), "timeline 1");
+}
+
+/// The mark moves to its other slot only after a sync.
+#[tokio::test(flavor = "multi_thread")]
+async fn ordinary_commits_leave_the_sync_to_the_caller() {
+    let db = database(Sqlite).await;
+    let marks = tempfile::tempdir().unwrap();
+    let path = marks.path().join("a");
+    let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
+    assert_eq!(position(&node).batch, 1);
+    let empty = std::fs::read(&path).unwrap();
+    let slots_in_use = async || {
+        node.set("name", "value").await;
+        assert_eq!(simulation::read_mark(&path), Some(position(&node)));
+        let bytes = std::fs::read(&path).unwrap();
+        bytes.chunks(empty.len() / 2).filter(|slot| !empty.starts_with(slot)).count()
+    };
+    assert_eq!([slots_in_use().await, slots_in_use().await], [1, 1]);
+    // The second call has nothing to write.
+    node.store.sync_mark().await.unwrap();
+    node.store.sync_mark().await.unwrap();
+    let synced = std::fs::read(&path).unwrap();
+    assert!(synced.chunks(empty.len() / 2).any(|slot| empty.starts_with(slot)));
+    assert_eq!(slots_in_use().await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uncovered_read_leaves_the_mark_alone() {
+    let db = database(Sqlite).await;
+    let marks = tempfile::tempdir().unwrap();
+    let reader = join(protected(&db, marks.path(), "a").await, "a").await;
+    reader.set("name", "own").await;
+    let before = position(&reader);
+    join(db.store().await, "b").await.set("name", "foreign").await;
+    reader.store.covered().uncovered().setting("name").await.unwrap();
+    assert_eq!(position(&reader), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_writer_neither_produces_nor_uses_evidence() {
+    let db = database(Sqlite).await;
+    let marks = tempfile::tempdir().unwrap();
+    let store = protected(&db, marks.path(), "a").await;
+    let fence = acquired(candidate(&store, "a", SHARED).try_acquire().await);
+    store.verify().await.unwrap();
+    let mark = simulation::read_mark(&marks.path().join("a")).unwrap();
+    let (writer, service) = store.recovery_writer(fence, Relevance::default());
+    tokio::spawn(service.run());
+    back_up(&db).await;
+    writer.commit(UnitOfWork::new()).await.unwrap();
+    assert_eq!(*writer.position().borrow(), None);
+    assert_eq!(simulation::read_mark(&marks.path().join("a")), Some(mark));
+    restore(&db).await;
+    assert!(is_fenced(&writer.commit(UnitOfWork::new()).await.unwrap_err()));
+    assert_eq!(store.quarantine_status().await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn evidence_counts_from_the_recorded_restore_onwards() {
+    let db = database(Sqlite).await;
+    let node = node(&db).await;
+    let store = &node.store;
+    let lost = Position { batch: 99, ..position(&node) };
+    quarantine_reason(store.verify_position(&lost, "a peer").await);
+    assert!(store.has_unrecorded_rollback().await.unwrap());
+    recover(store).await;
+    assert!(!store.has_unrecorded_rollback().await.unwrap());
+
+    let restored_at = 1 << 60;
+    db.run_sql(&format!("UPDATE database_state SET valid_from = {restored_at}")).await;
+    let started_at = |micros| Position { started: Timestamp::from_micros(micros), ..lost.clone() };
+    store.verify_position(&started_at(restored_at - 1), "a peer").await.unwrap();
+    quarantine_reason(store.verify_position(&started_at(restored_at), "a peer").await);
+    assert!(store.has_unrecorded_rollback().await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_check_is_not_a_rollback() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let unreadable = "DROP TABLE write_turn; CREATE VIEW write_turn AS SELECT * FROM write_turn";
+    db.run_sql(unreadable).await;
+    let error = store.verify().await.unwrap_err();
+    assert!(matches!(error, Error::Database { .. }), "{error}");
 }

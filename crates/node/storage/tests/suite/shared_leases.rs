@@ -7,7 +7,7 @@ use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Engine, Error, Operation, Store, UnitOfWork};
 use quorate_testkit::poll::until;
-use quorate_testkit::tier;
+use quorate_testkit::{assert_contains, tier};
 use rstest::rstest;
 
 use crate::support::*;
@@ -339,4 +339,77 @@ async fn flags_outlive_terms_and_prevent_pruning(#[values(Sqlite, Postgres)] eng
     assert_eq!(flags().await, [(true, false), (false, true)]);
     lease::clear_preferred(&store, "node", &name("b")).await.unwrap();
     assert_eq!(flags().await, [(true, false), (false, false)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_instance_is_listed_for_a_day() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    join(&store, "silent").await;
+    for (hours, expected) in [(23, 2), (2, 1)] {
+        age(&db, "machine = 'silent'", HOUR * hours).await;
+        join(&store, "a").await;
+        assert_eq!(leases(&store).await.len(), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instances_on_one_machine_differ_by_base_directory() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let first = join(&store, "a").await;
+    let neighbour = Holder::this_process("a", "/opt/other");
+    acquired(Candidate::new(&store, "node", neighbour, SHARED).try_acquire().await);
+    first.set("name", "value").await;
+    lease::release(&store, first.writer.fence()).await.unwrap();
+    let error = lease::renew(&store, first.writer.fence()).await.unwrap_err();
+    assert_contains(&error, "to the other active instances");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewal_during_a_takeover_stops_it_unless_it_is_forced() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let a = join(&store, "a").await;
+    let b = join(&store, "b").await;
+    age(&db, "true", HOUR).await;
+    // The instance `b` renews its lease after the candidate has read it.
+    db.run_sql(
+        "CREATE TRIGGER renew AFTER UPDATE OF released ON leases WHEN NEW.machine = 'a'
+         BEGIN UPDATE leases SET renewals = renewals + 1 WHERE machine = 'b'; END",
+    )
+    .await;
+    assert_eq!(held_by(candidate(&store, "c", EXCLUSIVE).try_acquire().await), "b");
+    assert!(leases(&store).await.iter().all(|lease| !lease.released));
+    take_lease(&store, "c").await;
+    for node in [a, b] {
+        assert!(is_fenced(&node.commit_error(UnitOfWork::new()).await));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overloaded_instance_lengthens_its_lease() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let fence = acquired(candidate(&store, "a", SHARED).try_acquire().await);
+    for factor in [1, 2, 4] {
+        lease::record_renewal(&store, HOUR, HOUR);
+        assert_eq!(lease::overload_factor(&store), factor);
+    }
+    lease::renew_for(&store, &fence, Some(HOUR * 4)).await.unwrap();
+    lease::renew(&store, &fence).await.unwrap();
+    assert_eq!(leases(&store).await[0].wait_interval, HOUR * 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_resources_neither_claim_nor_release_the_nodes_partitions() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    join(&store, "a").await.commit(claiming(set([0]))).await;
+    // Both leases have generation 1.
+    let mut worker = Candidate::new(&store, "worker", holder("b"), SHARED);
+    let worker = with_fence(store.clone(), acquired(worker.try_acquire().await));
+    assert_eq!(worker.commit(claiming(set([1]))).await.claimed, PartitionSet::EMPTY);
+    worker.commit(releasing(set([0]))).await;
+    assert_eq!(crate::timeline::transfers(&store).await, [">a 0 started?"]);
 }

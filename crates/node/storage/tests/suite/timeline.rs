@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_flow::PartitionSet;
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::lease::{self, LossReason, Owner, Timeline};
+use quorate_storage::lease::{self, Candidate, LossReason, Owner, Policy, Timeline};
 use quorate_storage::{Engine, Store};
 use rstest::rstest;
 
@@ -114,4 +114,90 @@ async fn changes_without_events_are_inferred(#[values(Sqlite, Postgres)] engine:
     db.run_sql("UPDATE leases SET released = 1").await;
     let expected = ["a>b 0-63 unknown?", "b>c 0-63 forced", "c> 0-63 unknown?"];
     assert_eq!(transfers(&store).await[1..], expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gap_is_unknown_unless_both_its_ends_are_recorded() {
+    for (deleted, expected) in [(2, "a>b 0-63 unknown?"), (3, "a>b 0-63 forced?")] {
+        let db = database(Sqlite).await;
+        let store = db.store().await;
+        take_lease(&store, "a").await;
+        take_lease(&store, "b").await;
+        db.run_sql(&format!("DELETE FROM ownership_events WHERE number = {deleted}")).await;
+        assert_eq!(transfers(&store).await, [">a 0-63 started?", expected]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn takeover_records_why_the_holder_lost_its_lease() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let dead = "process_started = process_started + 1";
+    let lapsed = "host = 'elsewhere', renewed_at = renewed_at - wait_interval";
+    for (holder_state, successor, profile, expected) in [
+        ("host = host", "a", "node", "a>a 0-63 failed"),
+        (dead, "a", "node", "a>a 0-63 restarted"),
+        // A command has no profile.
+        (dead, "a", "", "a>a 0-63 crashed"),
+        (dead, "b", "node", "a>b 0-63 crashed"),
+        (lapsed, "b", "node", "a>b 0-63 expired"),
+    ] {
+        let mut first = candidate(&store, "a", EXCLUSIVE);
+        acquired(first.try_acquire().await);
+        db.run_sql(&format!("UPDATE leases SET {holder_state} WHERE released = 0")).await;
+        let mut successor = candidate(&store, successor, EXCLUSIVE);
+        successor.set_profile(profile.to_owned());
+        let fence = acquired(successor.try_acquire().await);
+        assert_eq!(transfers(&store).await.last().unwrap(), expected);
+        lease::release(&store, &fence).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_that_was_renewed_since_it_was_observed_keeps_its_partitions() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let fence = take_lease(&store, "a").await;
+    let mut observer = Candidate::new(&store, "node", holder("b"), Policy::Always);
+    let members = observer.observe().await.unwrap();
+    assert!(members[0].expires_in.is_zero());
+    clock_tick(&store).await;
+    lease::renew(&store, &fence).await.unwrap();
+    let timeline = lease::timeline(&store, &members).await.unwrap();
+    assert_eq!(timeline.periods[0].until, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn steps_within_five_seconds_form_one_transfer() {
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let a = join(&store, "a").await;
+    let b = join(&store, "b").await;
+    a.commit(claiming(PartitionSet::ALL)).await;
+    db.run_sql("UPDATE ownership_events SET occurred_at = 0").await;
+    let set_time_of_last_event = async |millis: i64| {
+        let last = "number = (SELECT MAX(number) FROM ownership_events)";
+        let sql = format!("UPDATE ownership_events SET occurred_at = {millis}000 WHERE {last}");
+        db.run_sql(&sql).await;
+    };
+    for (from, to, partition, lost_at, gained_at) in [
+        (&a, &b, 0, 10_000, 11_000),
+        (&a, &b, 1, 16_000, 19_000),
+        (&a, &b, 2, 24_001, 24_100),
+        // A partition that moves again begins another transfer.
+        (&b, &a, 2, 24_200, 24_300),
+        (&a, &b, 2, 24_400, 24_500),
+    ] {
+        from.commit(releasing(set([partition]))).await;
+        set_time_of_last_event(lost_at).await;
+        to.commit(claiming(set([partition]))).await;
+        set_time_of_last_event(gained_at).await;
+    }
+    let expected =
+        ["a>b 0-1 rebalanced", "a>b 2 rebalanced", "b>a 2 rebalanced", "a>b 2 rebalanced"];
+    assert_eq!(transfers(&store).await[1..], expected);
+    let merged = timeline(&store).await.transfers.remove(1);
+    assert_eq!(merged.lost_at.as_micros(), 10_000_000);
+    assert_eq!(merged.gained_at.unwrap().as_micros(), 19_000_000);
+    assert_eq!(merged.gap, Some(Duration::from_secs(3)));
 }

@@ -321,3 +321,26 @@ async fn operation_gets_its_own_transaction_in_order(#[values(Sqlite, Postgres)]
     );
     assert_eq!(turn(), before + 2);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overloaded_instance_is_slower_to_evict() {
+    let db = database(Postgres).await;
+    let healthy = db.store().await;
+    let overloaded = db.store().await;
+    for _ in 0..5 {
+        lease::record_renewal(&overloaded, Duration::from_secs(9), Duration::from_secs(9));
+    }
+    let frozen = hold_turn(&db, "quorate").await;
+    // The holder counts as stalled after one second, or after sixteen under this overload.
+    let idle_since = Instant::now();
+    frozen.batch_execute("SELECT 1").await.unwrap();
+    until("the holder is evicted", async || {
+        if lease::evict_stalled_writer(&overloaded).await.unwrap() {
+            assert!(idle_since.elapsed() >= Duration::from_secs(16));
+            return true;
+        }
+        lease::evict_stalled_writer(&healthy).await.unwrap()
+    })
+    .await;
+    assert!(idle_since.elapsed() >= Duration::from_secs(1));
+}

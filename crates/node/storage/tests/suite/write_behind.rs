@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_flow::PartitionSet;
+use quorate_flow::{InboxId, PartitionSet};
+use quorate_identity::X500Name;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::ReceiveOutcome::Duplicate;
-use quorate_storage::{BufferedBatch, Engine, RejectionError, UnitOfWork};
+use quorate_storage::{BufferedBatch, Engine, Received, RejectionError, UnitOfWork};
+use quorate_testkit::poll::until;
 use rstest::rstest;
 use tokio::time::Instant;
 
@@ -226,4 +228,93 @@ async fn settlements_join_the_next_commit(#[values(Sqlite, Postgres)] engine: En
     node.commit_error(UnitOfWork::step(step(flow(9)))).await;
     node.writer.flush_settlements().await.unwrap();
     assert_eq!(node.queued_after(0).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peer_may_have_256_buffered_messages() {
+    let node = new_node(Sqlite).await;
+    node.receive(1, &[1]).await;
+    for (numbers, fits) in [(2..202, true), (202..259, false), (202..258, true), (258..259, false)]
+    {
+        let numbers = Vec::from_iter(numbers);
+        assert_eq!(buffer(&node, &numbers).is_some(), fits, "{numbers:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn buffer_holds_two_mebibytes_per_peer_and_eight_in_total() {
+    const MEBIBYTE: usize = 1024 * 1024;
+    let node = new_node(Sqlite).await;
+    let name = |peer: u8| X500Name::new(&format!("Peer{peer}"), "Osaka", "JP").unwrap();
+    let message = |peer, sequence, bytes| Received {
+        peer: name(peer),
+        envelope: vec![0; bytes].into(),
+        ..received(1, sequence)
+    };
+    let fits = |peer, sequence, bytes| {
+        node.writer.buffer(&[message(peer, sequence, bytes)], None, sequence - 1).is_some()
+    };
+    let consume = async |peer, sequence| {
+        let consumed = vec![InboxId { peer: name(peer), sequence }];
+        node.commit(UnitOfWork { consumed, ..UnitOfWork::default() }).await;
+    };
+    node.commit(UnitOfWork::receive((0..5).map(|peer| message(peer, 1, 1)).collect())).await;
+    assert!(!fits(0, 2, 2 * MEBIBYTE + 1));
+    assert!(fits(0, 2, MEBIBYTE) && fits(0, 3, MEBIBYTE));
+    consume(0, 2).await;
+    assert!(!fits(0, 4, MEBIBYTE + 1) && fits(0, 4, MEBIBYTE));
+
+    assert!((1..4).all(|peer| fits(peer, 2, 2 * MEBIBYTE)));
+    assert!(!fits(4, 2, 1));
+    consume(0, 3).await;
+    assert!(!fits(4, 2, MEBIBYTE + 1) && fits(4, 2, MEBIBYTE));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batch_is_durable_only_with_its_last_message() {
+    let node = new_node(Sqlite).await;
+    node.receive(1, &[1]).await;
+    let messages = receiving(1, &[2, 3]).received;
+    let batch = node.writer.buffer(&messages, Some(b"witness"), 1).unwrap();
+    // The witness is stored only with a message of its batch.
+    node.commit(consuming(&[1])).await;
+    assert_eq!(node.store.witness(&them().name).await.unwrap(), None);
+    node.commit(consuming(&[2])).await;
+    node.writer.wait_until_durable(batch, Instant::now()).await.unwrap();
+    assert_eq!(stored(&node).await, [3]);
+}
+
+/// A buffered message with such a number would count as durable at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn number_that_was_already_durable_is_not_buffered_again() {
+    let db = database(Sqlite).await;
+    let node = node(&db).await;
+    node.receive(1, &[1]).await;
+    for number in [2, 3] {
+        buffer(&node, &[number]).unwrap();
+        node.commit(consuming(&[number])).await;
+    }
+    db.run_sql("UPDATE inbound_peers SET last_number = 1").await;
+    assert_eq!(node.receive(2, &[1]).await, [accepted(2)]);
+    assert!(node.writer.buffer(&[received(2, 2)], None, 2).is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settlements_join_a_commit_at_most_every_100_ms() {
+    let node = new_node(Sqlite).await;
+    for number in 1..=2 {
+        node.commit(start_and_send(number)).await;
+    }
+    assert_eq!(node.writer.settled_at(), None);
+    let settle = async |up_to: u64| {
+        node.writer.settle_later(&them().name, up_to);
+        until("a commit carries the settlement", async || {
+            node.commit(UnitOfWork::new()).await;
+            node.queued_after(0).await as u64 == 2 - up_to
+        })
+        .await;
+        node.writer.settled_at().unwrap()
+    };
+    let first = settle(1).await;
+    assert!(settle(2).await - first >= Duration::from_millis(100));
 }
