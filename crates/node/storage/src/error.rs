@@ -470,6 +470,14 @@ impl Error {
         self.is_unavailable() || (is_open && self.class() == ErrorClass::Connection)
     }
 
+    /// Returns whether another connection has the lock of a SQLite database.
+    pub(crate) fn is_file_locked(&self) -> bool {
+        let Self::Database { source, .. } = self else {
+            return false;
+        };
+        matches!(source.0, DriverError::Sqlite { code: ffi::SQLITE_BUSY, .. })
+    }
+
     /// Returns whether PostgreSQL cancelled a statement with `lock_not_available`.
     pub(crate) fn is_lock_timeout(&self) -> bool {
         matches!(self, Self::Database { source, .. } if source.code() == Some("55P03"))

@@ -88,18 +88,14 @@ pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connec
     });
     let is_elsewhere = |lease: &&Lease| lease.holder.process.is_alive().is_none();
     match (locked.await, ending.iter().find(is_elsewhere)) {
-        (Err(error), Some(lease))
-            if store.engine() == Engine::Sqlite && error.class() == ErrorClass::Temporary =>
-        {
-            Err(Error::TakeoverBlocked {
-                resource: lease.resource.clone(),
-                reason: format!(
-                    "the database file is locked, and the lease holder (process {} on {}) cannot \
-                     be killed from here; stop it on that host",
-                    lease.holder.process.id, lease.holder.machine
-                ),
-            })
-        }
+        (Err(error), Some(lease)) if error.is_file_locked() => Err(Error::TakeoverBlocked {
+            resource: lease.resource.clone(),
+            reason: format!(
+                "the database file is locked, and the lease holder (process {} on {}) cannot \
+                 be killed from here; stop it on that host",
+                lease.holder.process.id, lease.holder.machine
+            ),
+        }),
         (locked, _) => locked,
     }
 }

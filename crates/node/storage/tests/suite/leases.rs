@@ -724,6 +724,13 @@ async fn standby_reports_a_database_that_it_cannot_open() {
     Sqlite,
     "CREATE TRIGGER refuse BEFORE UPDATE ON write_turn BEGIN SELECT RAISE(ABORT, 'no'); END"
 )]
+// SQLite reports a table without free ids as a full disk.
+#[case::full_disk(
+    Sqlite,
+    "CREATE TABLE spent_ids (id INTEGER PRIMARY KEY AUTOINCREMENT);
+     INSERT INTO spent_ids VALUES (9223372036854775807);
+     CREATE TRIGGER refuse BEFORE UPDATE ON write_turn BEGIN INSERT INTO spent_ids VALUES (NULL); END"
+)]
 #[case::postgres(
     Postgres,
     "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
