@@ -154,3 +154,61 @@ impl File for fs::File {
         self.sync_data()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locked_directory_is_refused_with_the_holder_until_it_is_released() {
+        let dir = tempfile::tempdir().unwrap();
+        let holder = DirectoryDisk::open(dir.path()).unwrap();
+        let error = DirectoryDisk::open(dir.path()).err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        let expected = format!(
+            "{} is in use by another process (pid {}); stop that process first",
+            dir.path().display(),
+            std::process::id()
+        );
+        assert_eq!(error.to_string(), expected);
+        drop(holder);
+        DirectoryDisk::open(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn directory_lists_its_files_without_the_lock_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = DirectoryDisk::open(dir.path()).unwrap();
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        disk.create("file").unwrap();
+        assert_eq!(disk.list().unwrap(), ["file"]);
+        assert_eq!(Path::new(&disk.display_path("file")), dir.path().join("file"));
+        assert_eq!(disk.create("file").err().unwrap().kind(), io::ErrorKind::AlreadyExists);
+        disk.remove("file").unwrap();
+        assert!(disk.list().unwrap().is_empty());
+    }
+
+    #[test]
+    fn truncated_file_cannot_be_read_past_its_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = DirectoryDisk::open(dir.path()).unwrap().create("file").unwrap();
+        file.write_at(1, b"abcdef").unwrap();
+        file.truncate(4).unwrap();
+        assert_eq!(file.length().unwrap(), 4);
+        let mut bytes = [0; 3];
+        file.read_at(1, &mut bytes).unwrap();
+        assert_eq!(&bytes, b"abc");
+        assert!(file.read_at(2, &mut bytes).is_err());
+    }
+
+    #[test]
+    fn failed_sync_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = DirectoryDisk::open(dir.path()).unwrap();
+        dir.close().unwrap();
+        assert!(disk.sync().is_err());
+        // The operating system cannot sync a pipe.
+        let (_reader, writer) = io::pipe().unwrap();
+        assert!(fs::File::from(std::os::fd::OwnedFd::from(writer)).sync().is_err());
+    }
+}

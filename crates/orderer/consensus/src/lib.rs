@@ -59,3 +59,6 @@ impl fmt::Debug for GroupId {
         write!(f, "GroupId({self})")
     }
 }
+
+#[cfg(test)]
+mod fixtures;

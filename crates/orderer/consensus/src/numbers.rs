@@ -67,3 +67,15 @@ impl ops::Add<u64> for LogIndex {
         Self(self.0 + entries)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_arithmetic_counts_entries() {
+        assert_eq!(LogIndex(7) + 3, LogIndex(10));
+        assert_eq!(LogIndex(10).entries_since(LogIndex(7)), 3);
+        assert_eq!(LogIndex(7).entries_since(LogIndex(10)), 0);
+    }
+}

@@ -191,4 +191,24 @@ mod tests {
         SnapshotFiles::open(dir.path()).unwrap();
         assert_eq!(names(dir.path()).len(), 1);
     }
+
+    #[test]
+    fn remove_all_removes_the_directory_and_can_be_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("testchannel");
+        SnapshotFiles::open(&dir).unwrap().save(&snapshot(1)).unwrap();
+        for _ in 0..2 {
+            SnapshotFiles::remove_all(&dir).unwrap();
+            assert!(!dir.exists());
+        }
+    }
+
+    #[test]
+    fn save_replaces_its_own_incomplete_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::open(dir.path()).unwrap();
+        fs::write(dir.path().join("0000000000000002-0000000000000001.snap"), MAGIC).unwrap();
+        files.save(&snapshot(1)).unwrap();
+        assert_eq!(files.newest().unwrap(), Some(snapshot(1)));
+    }
 }

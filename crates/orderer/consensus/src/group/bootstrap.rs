@@ -242,3 +242,6 @@ impl Group {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

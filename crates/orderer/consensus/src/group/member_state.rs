@@ -157,3 +157,6 @@ impl Wal {
         persist(write)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -285,3 +285,6 @@ impl raft::Storage for RaftStorage {
         Ok(message)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -489,4 +489,42 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn malformed_body_is_rejected_with_its_defect() {
+        let body = |kind, flags, numbers: &[u64], tail: &[u8]| {
+            let mut body = [&[kind, flags][..], &[0; 16]].concat();
+            numbers.iter().for_each(|&number| put_u64(&mut body, number));
+            [&body[..], tail].concat()
+        };
+        assert!(decode(&body(KIND_ENTRY, 0, &[1 << 62, 1], &[2])).is_ok());
+        assert!(decode(&body(KIND_INSTALL, 0, &[1, 1, 2, 7, 8], &[])).is_ok());
+        for (body, reason) in [
+            (body(KIND_REMOVE, 2, &[], &[]), "unknown record flags"),
+            (body(10, 0, &[], &[]), "unknown record kind"),
+            (body(KIND_REMOVE, 0, &[], &[0]), "the record has trailing bytes"),
+            (body(KIND_HARD_STATE, 0, &[1, 1], &[]), "the record is too short for its kind"),
+            (body(KIND_START, 0, &[0], &[]), "wrong magic number"),
+            (body(KIND_START, 0, &[], b"quorate\n\x02\0\0\0"), "unsupported format version"),
+            (body(KIND_RECOVERY_STATE, 0, &[], &[5]), "unknown recovery state"),
+            (body(KIND_ENTRY, 0, &[0, 1], &[0]), "an entry has index 0"),
+            (body(KIND_ENTRY, 0, &[1, 1], &[3]), "unknown entry type"),
+            (body(KIND_ENTRY, 0, &[(1 << 62) + 1, 1], &[0]), "an index or term is out of range"),
+            (
+                body(KIND_INSTALL, 0, &[1, 1, 2, 7], &[0; 7]),
+                "the snapshot's member count exceeds the record length",
+            ),
+        ] {
+            assert_eq!(decode(&body), Err(Malformed(reason)));
+        }
+    }
+
+    #[test]
+    fn snapshot_file_must_hold_the_snapshot_with_its_index() {
+        let record = Record::Install(crate::fixtures::snapshot(4, 1, &[1]));
+        let mut bytes = MAGIC.to_vec();
+        put(&mut bytes, 5, 0, GroupId([0; 16]), true, &record);
+        let expected = Malformed("the file does not contain the expected snapshot");
+        assert_eq!(decode_snapshot_file(&bytes, 5), Err(expected));
+    }
 }

@@ -2,6 +2,9 @@
 //! rot.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod forged;
+mod handle;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};

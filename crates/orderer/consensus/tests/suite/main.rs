@@ -11,4 +11,5 @@
 mod group;
 mod hostile_bytes;
 mod log_messages;
+mod member;
 mod simulation;
