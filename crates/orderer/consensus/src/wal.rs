@@ -458,7 +458,8 @@ impl Wal {
             for entry in self.read_entries(group, next..found.last_index + 1, MAX_BATCH_BYTES)? {
                 next = entry.index + 1;
                 let change = membership::change_in(&entry).map_err(|reason| {
-                    WalError::Inconsistent { group, reason: reason.into(), segments: 1 }
+                    let segments = self.inner.shared.lock_index().segments.len();
+                    WalError::Inconsistent { group, reason: reason.into(), segments }
                 })?;
                 found
                     .membership_changes
