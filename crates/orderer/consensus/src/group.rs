@@ -327,7 +327,10 @@ impl Group {
         {
             return Err(GroupError::LastMember(member));
         }
-        self.append(membership::to_entry(change, &context))
+        let entry = membership::to_entry(change, &context);
+        // An entry that cannot be applied would stop the group once it is committed.
+        membership::change_in(&entry).map_err(GroupError::InvalidMembershipChange)?;
+        self.append(entry)
     }
 
     fn append(&mut self, entry: Entry) -> Result<(), GroupError> {

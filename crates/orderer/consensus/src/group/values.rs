@@ -6,7 +6,7 @@ use raft::eraftpb::Message;
 #[cfg(doc)]
 use super::Group;
 use super::{MAX_ENTRY_BYTES, MessageError};
-use crate::membership::MembershipChange;
+use crate::membership::{EntryError, MembershipChange};
 use crate::wal::{Snapshot, WalError, WalWrite};
 use crate::{GroupId, LogIndex, RaftId, Term};
 
@@ -187,6 +187,9 @@ pub enum GroupError {
          applied yet"
     )]
     MembershipPending,
+    /// The membership change has no member id, or too long a context.
+    #[error("cannot propose an invalid membership change")]
+    InvalidMembershipChange(#[source] EntryError),
     /// The membership change would remove the Raft group's only member.
     #[error("cannot remove member {0}: it is the only member of the group")]
     LastMember(RaftId),

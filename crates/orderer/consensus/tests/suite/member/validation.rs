@@ -158,3 +158,13 @@ fn leader_rejects_impossible_responses() {
     assert_eq!(leader.receive(ack(1, 5)), []);
     assert_eq!(Member::follower().receive(ack(2, 5)), []);
 }
+
+#[test]
+fn leader_rejects_a_membership_change_that_it_cannot_decode() {
+    for (id, size) in [(2, MAX_MEMBERSHIP_CONTEXT_BYTES + 1), (0, 0)] {
+        let mut leader = Member::leader(1);
+        let proposal = leader.group.propose_membership(Add(RaftId(id)), vec![0; size].into());
+        assert!(matches!(proposal, Err(GroupError::InvalidMembershipChange(_))), "{proposal:?}");
+        leader.settle();
+    }
+}
