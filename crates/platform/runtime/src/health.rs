@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, WeakShared, join_all};
 
 use crate::tasks::{error_chain, lock};
 
@@ -28,12 +29,15 @@ pub fn describe_check(outcome: &CheckResult) -> String {
 
 type CheckFuture = BoxFuture<'static, CheckResult>;
 type HealthCheck = Arc<dyn Fn() -> CheckFuture + Send + Sync>;
+type Outcomes = Arc<BTreeMap<String, CheckResult>>;
+type SharedRun = WeakShared<BoxFuture<'static, Outcomes>>;
 
 /// The set of health checks of a process. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Health {
     checks: Arc<Mutex<BTreeMap<String, HealthCheck>>>,
     warnings: Arc<Mutex<BTreeSet<&'static str>>>,
+    shared_run: Arc<Mutex<Option<SharedRun>>>,
 }
 
 impl Health {
@@ -77,6 +81,22 @@ impl Health {
         self.run_with_timeout(CHECK_TIMEOUT).await
     }
 
+    /// Like [`Self::run`], but joins a run that is in progress. Anonymous clients can ask for the
+    /// result, and must not be able to occupy the connections that the checks use.
+    pub(crate) async fn run_shared(&self) -> Outcomes {
+        let run = {
+            let mut latest = lock(&self.shared_run);
+            let running = latest.as_ref().and_then(WeakShared::upgrade);
+            running.filter(|run| run.peek().is_none()).unwrap_or_else(|| {
+                let health = self.clone();
+                let run = async move { Arc::new(health.run().await) }.boxed().shared();
+                *latest = run.downgrade();
+                run
+            })
+        };
+        run.await
+    }
+
     pub(crate) async fn run_with_timeout(
         &self,
         timeout: Duration,
@@ -105,6 +125,21 @@ impl fmt::Debug for Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_requests_share_one_run() {
+        let health = Health::new();
+        let runs = Arc::new(Mutex::new(0));
+        let counter = Arc::clone(&runs);
+        health.register("database", move || {
+            *lock(&counter) += 1;
+            tokio::time::sleep(Duration::from_secs(1)).map(Ok)
+        });
+        for expected in [1, 2] {
+            join_all((0..100).map(|_| health.run_shared())).await;
+            assert_eq!(*lock(&runs), expected);
+        }
+    }
 
     #[tokio::test]
     async fn component_that_is_stopped_during_its_check_does_not_fail() {

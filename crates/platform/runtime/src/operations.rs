@@ -208,10 +208,11 @@ impl Operations {
             #[serde(skip_serializing_if = "BTreeSet::is_empty")]
             warnings: BTreeSet<&'static str>,
         }
-        let outcomes = self.health.run().await.into_iter();
+        let outcomes = self.health.run_shared().await;
         let failed_checks: Vec<Value> = outcomes
+            .iter()
             .filter(|(name, outcome)| outcome.is_err() && !excluded.contains(&name.as_str()))
-            .map(|(name, outcome)| json!({"component": name, "reason": describe_check(&outcome)}))
+            .map(|(name, outcome)| json!({"component": name, "reason": describe_check(outcome)}))
             .collect();
         let (code, status) = availability(failed_checks.is_empty());
         let body = Body {
@@ -268,7 +269,7 @@ async fn readyz(State(operations): Shared, RawQuery(query): RawQuery) -> Respons
 }
 
 async fn healthz_detailed(State(operations): Shared) -> Response {
-    let outcomes = operations.health.run().await;
+    let outcomes = operations.health.run_shared().await;
     let (code, status) = availability(outcomes.values().all(Result::is_ok));
     let checks: BTreeMap<&String, String> =
         outcomes.iter().map(|(name, outcome)| (name, describe_check(outcome))).collect();
