@@ -19,12 +19,14 @@ use crate::trace::event;
 use crate::{operator, random};
 
 /// The counters that a hundred runs must increment.
-pub(crate) const COUNTERS: [&str; 19] = [
+pub(crate) const COUNTERS: [&str; 22] = [
     "crash",
     "pause",
     "stop",
     "partition",
     "one-way loss",
+    "delay",
+    "reset",
     "clock step",
     "slow commit",
     "failed write",
@@ -38,6 +40,7 @@ pub(crate) const COUNTERS: [&str; 19] = [
     "recovery",
     "terminated session",
     "switchover",
+    "draining",
     "flow command",
 ];
 

@@ -131,9 +131,10 @@ impl Runner {
         }
         let lines = Vec::from_iter(output.lines());
         let end = lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n");
+        let profile = if cfg!(debug_assertions) { "" } else { "--release " };
         Err(format!(
-            "{end}\nseed {seed} failed ({status}); to replay: TEST_SEED={seed} ./scripts/test \
-             --no-capture --run-ignored only -E 'package(quorate-simulation)'"
+            "{end}\nseed {seed} failed ({status}); to replay: TEST_SEED={seed} cargo test {profile}\
+             --no-default-features --test network replay_seed -- --ignored --nocapture"
         ))
     }
 }

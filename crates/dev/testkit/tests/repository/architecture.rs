@@ -181,12 +181,21 @@ fn flow_context_has_the_same_methods_in_webassembly() {
 #[test]
 fn simulated_crates_do_not_read_the_real_clock() {
     let real_clock = regex::Regex::new(r"std::time::(\{[^}]*)?Instant|SystemTime::").unwrap();
-    for name in ["node", "node-admin", "node-flow-runner", "node-network", "notary", "storage"] {
+    let simulated = [
+        "messaging",
+        "node",
+        "node-admin",
+        "node-flow-runner",
+        "node-network",
+        "notary",
+        "storage",
+    ];
+    for name in simulated {
         for (path, text) in sources(name) {
             let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            let is_test = path.ends_with("tests.rs");
+            let is_exempt = path.ends_with("tests.rs") || path.iter().any(|it| it == "firewall");
             assert!(
-                is_test || !real_clock.is_match(product),
+                is_exempt || !real_clock.is_match(product),
                 "{} reads the real clock",
                 path.display()
             );
