@@ -334,7 +334,7 @@ async fn serve(
             clock: Clock::system(),
         };
         let router = require_token(operations.router(), configuration.operations_token.as_ref());
-        console.serve_operations(server, &tasks, router);
+        console.serve_operations(server, configuration.operations_proxies.clone(), &tasks, router);
     }
     if let Some(services) = &configuration.network_services {
         let url = &services.network_map_url;

@@ -12,7 +12,9 @@ use axum::http::{Request, Response, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_identity::HmacKey;
-use quorate_node_api::{AuditedCall, Caller, NodeOperations, RpcOptions, RpcUser, Users, fuzzing};
+use quorate_node_api::{
+    AuditedCall, Caller, KnownLogins, NodeOperations, RpcOptions, RpcUser, Users, fuzzing,
+};
 use quorate_rpc::methods::Operations;
 use quorate_rpc::wire::{self, proto};
 use quorate_rpc::{Method, RpcResult, api, async_trait};
@@ -91,6 +93,7 @@ fn send(request: Request<Vec<u8>>, access: Access, key: &[u8]) -> Response<Bytes
     };
     let options = RpcOptions {
         users: Users::new([user]).unwrap(),
+        known_logins: KnownLogins::default(),
         oidc: Some(OIDC.clone()),
         legal_name: name("Node"),
         release: "1".to_owned(),

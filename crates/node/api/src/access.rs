@@ -23,7 +23,8 @@ use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
 use quorate_runtime::tasks::{blocking, lock};
 
-use super::shares::Client;
+use super::known_logins::KnownLogins;
+use super::shares::{Client, ConnectionHolder, Standing};
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
 const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
@@ -41,9 +42,6 @@ const PER_NAME_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from
 /// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
 /// entry is evicted first.
 const MAX_FAILURE_ENTRIES: usize = 4096;
-/// The maximum number of (user, address) pairs remembered from successful logins. The least
-/// recently used pair is evicted first.
-const MAX_KNOWN_LOGINS: usize = 1024;
 /// The maximum length of a user name or password, in bytes.
 pub const MAX_CREDENTIAL_BYTES: usize = 1024;
 /// How long a login above a rate limit waits before its password is verified. It is well below the
@@ -454,7 +452,8 @@ pub(crate) struct Connection {
     /// The client for which failed logins are counted. It is never a user.
     pub(crate) source: Client,
     /// The user who has logged in last, or else `source`.
-    holder: Arc<Mutex<Client>>,
+    holder: Arc<Mutex<ConnectionHolder>>,
+    known: KnownLogins,
     /// Held during a login. HTTP/2 would otherwise allow thousands of concurrent guesses.
     login_turn: Arc<tokio::sync::Mutex<()>>,
     /// Each login in progress holds a read lock.
@@ -462,24 +461,31 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(peer: std::net::SocketAddr) -> Self {
+    pub(crate) fn new(peer: std::net::SocketAddr, known: KnownLogins) -> Self {
         let source = Client::at(peer);
-        let holder = Arc::new(Mutex::new(source.clone()));
+        let holder = Arc::new(Mutex::new(anonymous_holder(source.clone(), &known)));
         Self {
             peer,
             is_tls: false,
             verified: Arc::default(),
             source,
             holder,
+            known,
             login_turn: Arc::default(),
             pending_logins: Arc::default(),
         }
     }
 
+    /// Records that the peer is a trusted proxy.
+    pub(crate) fn set_trusted_proxy(&self) {
+        lock(&self.holder).standing = Standing::Trusted;
+    }
+
     /// Records the client that a PROXY header or a certificate has identified.
     pub(crate) fn set_source(&mut self, source: Client) {
         self.source = source.clone();
-        *lock(&self.holder) = source;
+        let holder = anonymous_holder(source, &self.known);
+        *lock(&self.holder) = holder;
     }
 
     /// Returns the caller for verified credentials, and attributes the connection to that user.
@@ -489,7 +495,14 @@ impl Connection {
         permissions: Arc<Permissions>,
         interface: &'static str,
     ) -> Caller {
-        *lock(&self.holder) = Client::User(user.clone());
+        let holder =
+            ConnectionHolder { client: Client::User(user.clone()), standing: Standing::LoggedIn };
+        let previous = std::mem::replace(&mut *lock(&self.holder), holder);
+        if previous.client != Client::User(user.clone()) {
+            // Until its handshake ends, a client with a certificate has only its address.
+            self.known.record(&user, &Client::at(self.peer));
+            self.known.record(&user, &self.source);
+        }
         Caller {
             user,
             origin: self.peer.to_string(),
@@ -508,8 +521,7 @@ impl Connection {
         constant_time_eq(known, header_hash).then(|| caller.clone())
     }
 
-    /// Returns the client whose share of the connection limit this connection uses.
-    pub(crate) fn holder(&self) -> Client {
+    pub(crate) fn holder(&self) -> ConnectionHolder {
         lock(&self.holder).clone()
     }
 
@@ -520,8 +532,17 @@ impl Connection {
     }
 
     pub(crate) fn has_logged_in(&self) -> bool {
-        self.holder().is_user()
+        self.holder().standing == Standing::LoggedIn
     }
+}
+
+/// Returns the holder of a connection from `client` on which no user has logged in yet.
+fn anonymous_holder(client: Client, known: &KnownLogins) -> ConnectionHolder {
+    let standing = match client {
+        Client::Certificate(_) => Standing::Trusted,
+        _ => known.user_of(&client).map_or(Standing::Unknown, Standing::UsedBy),
+    };
+    ConnectionHolder { client, standing }
 }
 
 /// A login whose password is not yet verified.
@@ -542,16 +563,19 @@ pub(crate) struct Authenticator {
     logins: Arc<Mutex<LoginLimiter>>,
     /// Lets only one throttled login wait for `hashing`, so that guesses do not delay other clients.
     throttled_hashing: Arc<tokio::sync::Mutex<()>>,
+    /// Does the same for logins from new addresses, which are not throttled at first.
+    new_address_hashing: Arc<tokio::sync::Mutex<()>>,
     /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
     hashing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Authenticator {
-    pub(crate) fn new(users: Users) -> Self {
+    pub(crate) fn new(users: Users, known: KnownLogins) -> Self {
         Self {
             users: Arc::new(users),
-            logins: Arc::default(),
+            logins: Arc::new(Mutex::new(LoginLimiter { known, ..LoginLimiter::default() })),
             throttled_hashing: Arc::default(),
+            new_address_hashing: Arc::default(),
             hashing: Arc::default(),
         }
     }
@@ -653,9 +677,14 @@ impl Authenticator {
         &self,
         attempt: Attempt,
     ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
-        let _turn = match attempt.was_delayed {
-            true => Some(self.throttled_hashing.lock().await),
-            false => None,
+        let is_new_address = matches!(attempt.source, Client::Address(_))
+            && !lock(&self.logins).known.contains(&attempt.user, &attempt.source);
+        let _turn = if attempt.was_delayed {
+            Some(self.throttled_hashing.lock().await)
+        } else if is_new_address {
+            Some(self.new_address_hashing.lock().await)
+        } else {
+            None
         };
         let hashing = Arc::clone(&self.hashing).lock_owned().await;
         // Earlier logins in the queue may have exhausted the rate limit.
@@ -683,7 +712,6 @@ impl Authenticator {
             let message = "the user name or the password is wrong";
             return Err(RpcError::new(ErrorCode::Unauthenticated, message));
         };
-        logins.record_success(&user, source);
         Ok((user, permissions))
     }
 
@@ -732,8 +760,10 @@ struct RateLimit {
 /// The key under which failed logins are counted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RateLimitKey {
-    /// A user name at an address. The name is hashed because the client can send any text.
+    /// A user name at a new address. The name is hashed because the client can send any text.
     User(SecureHash, Client),
+    /// A user at an address from which that user has logged in.
+    KnownUser(String, Client),
     Source(Client),
     /// A [`name_slot`] at any new address.
     Name(u16),
@@ -754,12 +784,6 @@ fn name_slot(name: &str) -> u16 {
     u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])
 }
 
-impl RateLimitKey {
-    fn user(name: &str, source: &Client) -> Self {
-        Self::User(SecureHash::sha256(name.as_bytes()), source.clone())
-    }
-}
-
 /// Rate-limits failed logins, with a limited amount of memory.
 #[derive(Debug, Default)]
 struct LoginLimiter {
@@ -769,8 +793,7 @@ struct LoginLimiter {
     /// The rate limit keys in order of their first failed login. The oldest is evicted when the
     /// table is full.
     order: VecDeque<RateLimitKey>,
-    /// The (user, address) pairs of successful logins, with the most recent last.
-    known: VecDeque<RateLimitKey>,
+    known: KnownLogins,
     /// The waiting logins own the queues, so the connection limits bound their number.
     queues: HashMap<Queue, Weak<tokio::sync::Mutex<()>>>,
 }
@@ -778,11 +801,12 @@ struct LoginLimiter {
 impl LoginLimiter {
     /// Returns the keys and rate limits that apply to a login of `user` from `source`.
     fn limits_for(&self, user: &str, source: &Client) -> Vec<(RateLimitKey, RateLimit)> {
-        let any_address = RateLimitKey::Name(name_slot(user));
-        let user = RateLimitKey::user(user, source);
-        if self.known.contains(&user) {
-            return vec![(user, KNOWN_ADDRESS_LIMIT)];
+        if self.known.contains(user, source) {
+            let key = RateLimitKey::KnownUser(user.to_owned(), source.clone());
+            return vec![(key, KNOWN_ADDRESS_LIMIT)];
         }
+        let any_address = RateLimitKey::Name(name_slot(user));
+        let user = RateLimitKey::User(SecureHash::sha256(user.as_bytes()), source.clone());
         let any_user = RateLimitKey::Source(source.clone());
         let mut limits = vec![(user, NEW_ADDRESS_LIMIT), (any_user, PER_ADDRESS_LIMIT)];
         if matches!(source, Client::Address(_)) {
@@ -797,7 +821,7 @@ impl LoginLimiter {
         self.queues.retain(|_, queue| queue.strong_count() > 0);
         let mut keys = vec![Queue::Source(source.clone())];
         if matches!(source, Client::Address(_)) {
-            keys.push(match self.known.contains(&RateLimitKey::user(user, source)) {
+            keys.push(match self.known.contains(user, source) {
                 true => Queue::KnownAddresses(name_slot(user)),
                 false => Queue::NewAddresses(name_slot(user)),
             });
@@ -839,7 +863,9 @@ impl LoginLimiter {
                     && let Some(oldest) = self.order.pop_front()
                 {
                     // No other limit covers a known address. They fill only part of the table.
-                    if self.known.contains(&oldest) {
+                    if let RateLimitKey::KnownUser(user, source) = &oldest
+                        && self.known.contains(user, source)
+                    {
                         self.order.push_back(oldest);
                     } else {
                         self.failures.remove(&oldest);
@@ -850,15 +876,6 @@ impl LoginLimiter {
             let cleared_at = self.failures.entry(key).or_insert(now);
             *cleared_at = now.max(*cleared_at) + limit.refill;
         }
-    }
-
-    fn record_success(&mut self, user: &str, source: &Client) {
-        let user = RateLimitKey::user(user, source);
-        self.known.retain(|known| *known != user);
-        if self.known.len() >= MAX_KNOWN_LOGINS {
-            self.known.pop_front();
-        }
-        self.known.push_back(user);
     }
 }
 
@@ -897,15 +914,23 @@ mod tests {
     }
 
     fn authenticator_for(users: &[&str]) -> Authenticator {
-        Authenticator::new(Users::new(users.iter().map(|name| user(name, &["ALL"]))).unwrap())
+        Authenticator::with_users(
+            Users::new(users.iter().map(|name| user(name, &["ALL"]))).unwrap(),
+        )
     }
 
-    fn connection_from(address: &str) -> Connection {
-        Connection::new(address.parse().unwrap())
+    impl Authenticator {
+        fn with_users(users: Users) -> Self {
+            Self::new(users, KnownLogins::default())
+        }
+
+        fn connection_from(&self, address: &str) -> Connection {
+            Connection::new(address.parse().unwrap(), lock(&self.logins).known.clone())
+        }
     }
 
     fn authenticate(authenticator: &Authenticator, header: Option<&[u8]>) -> RpcResult<Caller> {
-        let connection = connection_from("10.0.0.1:1");
+        let connection = authenticator.connection_from("10.0.0.1:1");
         authenticator
             .authenticate(&connection, header, GRPC_INTERFACE, Instant::now())
             .now_or_never()
@@ -922,7 +947,7 @@ mod tests {
     fn permissions_cover_methods_flows_or_all() {
         let granted = ["InvokeRpc.vaultQueryBy", "StartFlow.cash.Payment", "StartFlow.iou.*"];
         let users = Users::new([user("ops", &["ALL"]), user("app", &granted)]).unwrap();
-        let authenticator = Authenticator::new(users);
+        let authenticator = Authenticator::with_users(users);
         let caller_for = |name| authenticate(&authenticator, Some(&header(name, "pa:ss"))).unwrap();
         let ops = caller_for("ops");
         assert!(Method::all().all(|method| ops.require(method).is_ok()));
@@ -1038,7 +1063,7 @@ mod tests {
         password: &str,
         now: Instant,
     ) -> Result<(), ErrorCode> {
-        let connection = connection_from(&format!("{address}:1"));
+        let connection = authenticator.connection_from(&format!("{address}:1"));
         let header = header(user, password);
         let caller = authenticator.authenticate(&connection, Some(&header), GRPC_INTERFACE, now);
         let caller = tokio::task::unconstrained(caller).now_or_never();
@@ -1071,7 +1096,7 @@ mod tests {
         let now = Instant::now();
         // All logins come from one address, such as that of a load balancer.
         let login = |user, password, now| login(&authenticator, "10.0.0.1", user, password, now);
-        let logged_in = connection_from("10.0.0.1:2");
+        let logged_in = authenticator.connection_from("10.0.0.1:2");
         let correct = header("ops", "pa:ss");
         let call = || {
             authenticator
@@ -1110,6 +1135,22 @@ mod tests {
     }
 
     #[test]
+    fn login_makes_the_address_known() {
+        let authenticator = authenticator_for(&["ops"]);
+        let standing = |address| authenticator.connection_from(address).holder().standing;
+        let mut certified = authenticator.connection_from("10.0.0.1:1");
+        certified.set_source(Client::Certificate(SecureHash::sha256(b"certificate")));
+        assert_eq!(certified.holder().standing, Standing::Trusted);
+        assert_eq!(standing("10.0.0.1:2"), Standing::Unknown);
+        authenticator.resume(&certified, "ops").unwrap();
+        assert_eq!(standing("10.0.0.1:2"), Standing::UsedBy("ops".into()));
+
+        let connection = authenticator.connection_from("10.0.0.2:1");
+        connection.caller("oidc:alice".into(), Arc::default(), GRPC_INTERFACE);
+        assert_eq!(standing("10.0.0.2:2"), Standing::UsedBy("oidc:alice".into()));
+    }
+
+    #[test]
     fn login_state_is_limited() {
         let authenticator = authenticator_for(&["ops"]);
         let mut now = Instant::now();
@@ -1119,20 +1160,15 @@ mod tests {
             let rejected = login(&authenticator, &address, "ops", "guess", now);
             assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
         }
-        for n in 0..2 * MAX_KNOWN_LOGINS {
-            let address = format!("11.{}.{}.1", n / 256, n % 256);
-            login(&authenticator, &address, "ops", "pa:ss", now).unwrap();
-        }
         let logins = authenticator.logins.lock().unwrap();
         assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES + 1);
         assert_eq!(logins.order.len(), MAX_FAILURE_ENTRIES);
-        assert_eq!(logins.known.len(), MAX_KNOWN_LOGINS);
     }
 
     fn hashed_user(hash: &str) -> Result<Authenticator, UsersError> {
         let mut user = user("ops", &["ALL"]);
         user.password = Password::new(hash);
-        Users::new([user]).map(Authenticator::new)
+        Users::new([user]).map(Authenticator::with_users)
     }
 
     /// Attempts `count` concurrent logins from one address, and returns the errors.
@@ -1141,7 +1177,7 @@ mod tests {
         password: &str,
         count: usize,
     ) -> Vec<ErrorCode> {
-        let connection = connection_from("10.0.0.1:1");
+        let connection = authenticator.connection_from("10.0.0.1:1");
         let now = Instant::now();
         let log_in = |_| authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now);
         let results = futures::future::join_all((0..count).map(log_in)).await;
@@ -1171,9 +1207,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn known_address_does_not_wait_for_the_hashes_of_guessers() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = &hashed_user(&hash).unwrap();
+        let user = authenticator.connection_from("10.0.0.1:1");
+        user.known.record("ops", &user.source);
+        let now = Instant::now();
+        let guessers = (0..20).map(async |number| {
+            let guesser = authenticator.connection_from(&format!("11.0.0.{number}:1"));
+            authenticator.log_in(&guesser, "ops", "guess", GRPC_INTERFACE, now).await.unwrap_err();
+        });
+        let login = authenticator.log_in(&user, "ops", "secret", GRPC_INTERFACE, now);
+        let hashing = authenticator.hashing.try_lock().unwrap();
+        let count_earlier_guesses = async {
+            drop(hashing);
+            // The lock is fair, so this turn follows the user's.
+            let _hashing = authenticator.hashing.lock().await;
+            let logins = lock(&authenticator.logins);
+            logins.order.iter().filter(|key| matches!(key, RateLimitKey::Source(_))).count()
+        };
+        let guessers = tokio::task::unconstrained(futures::future::join_all(guessers));
+        let (_, login, earlier_guesses) = tokio::join!(guessers, login, count_earlier_guesses);
+        login.unwrap();
+        assert_eq!(earlier_guesses, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn throttled_guesses_on_one_connection_are_sequential() {
         let authenticator = authenticator_for(&["ops"]);
-        let connection = connection_from("10.0.0.1:1");
+        let connection = authenticator.connection_from("10.0.0.1:1");
         let wrong = header("ops", "guess");
         let start = tokio::time::Instant::now();
         let now = start.into_std();
@@ -1189,7 +1251,7 @@ mod tests {
         user_and_address: fn(usize) -> (String, String),
     ) -> usize {
         let guesses = (0..500).map(user_and_address).map(|(user, address)| async move {
-            let connection = connection_from(&address);
+            let connection = authenticator.connection_from(&address);
             let guess = authenticator.log_in(&connection, &user, "guess", GRPC_INTERFACE, now);
             tokio::time::timeout(Duration::from_secs(5), guess).await.ok()
         });
@@ -1204,7 +1266,7 @@ mod tests {
             let authenticator = &authenticator_for(&["ops"]);
             let now = Instant::now();
             let log_in = async |address: String, password| {
-                let connection = connection_from(&address);
+                let connection = authenticator.connection_from(&address);
                 authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now).await
             };
             let guessers =
@@ -1226,7 +1288,7 @@ mod tests {
         let authenticator = &authenticator_for(&["ops"]);
         let now = Instant::now();
         let log_in = async |address: &str, user, password| {
-            let connection = connection_from(address);
+            let connection = authenticator.connection_from(address);
             authenticator.log_in(&connection, user, password, GRPC_INTERFACE, now).await
         };
         for _ in 0..NEW_ADDRESS_LIMIT.burst {
@@ -1281,7 +1343,7 @@ mod tests {
         assert_eq!(correct("10.0.0.3"), Err(ErrorCode::TooManyAttempts));
         correct("10.0.0.1").unwrap();
 
-        let mut connection = connection_from("10.0.0.3:1");
+        let mut connection = authenticator.connection_from("10.0.0.3:1");
         authenticator.log_in(&connection, "ops", "pa:ss", GRPC_INTERFACE, now).await.unwrap();
         connection.set_source(Client::Certificate(SecureHash::sha256(b"certificate")));
         let certified = authenticator.log_in(&connection, "ops", "pa:ss", GRPC_INTERFACE, now);

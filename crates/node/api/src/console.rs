@@ -9,21 +9,22 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::{Extension, Router, middleware};
+use ipnet::IpNet;
 use quorate_identity::X500Name;
 use quorate_rpc::methods::Call;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Shutdown, Tasks, http};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::CONSOLE_INTERFACE;
 use super::access::{Caller, Connection};
 use super::dispatcher::{RpcDispatcher, ServerState, log_call, log_failed_login};
-use super::listen::{IoStream, handshake, tls_acceptor};
+use super::listen::{Admission, Admitted, IoStream, handshake, tls_acceptor};
 use super::logins::{Claims, Logins};
-use super::oidc::{Oidc, OidcCallback, USER_PREFIX, login_not_configured};
+use super::oidc::{Oidc, OidcCallback, login_not_configured};
+use super::{CONSOLE_INTERFACE, OIDC_USER_PREFIX};
 
 /// The first byte of a TLS connection: the handshake record type (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
@@ -64,20 +65,38 @@ impl ConsoleHost {
     ///
     /// If RPC uses TLS, the port accepts both protocols. Probes keep using plain HTTP, and the
     /// passwords of RPC users are still never sent without encryption.
-    pub fn serve_operations(&self, listener: Listener, tasks: &Tasks, operations: Router) {
+    ///
+    /// `trusted_proxies` may name the client's address with the PROXY protocol.
+    pub fn serve_operations(
+        &self,
+        listener: Listener,
+        trusted_proxies: Vec<IpNet>,
+        tasks: &Tasks,
+        operations: Router,
+    ) {
         let host = self.clone();
         let router = operations.merge(self.routes(None));
-        http::serve_with(listener, tasks, move |tcp| host.clone().accept(tcp, router.clone()));
+        let admission = Admission::new(http::MAX_CONNECTIONS, trusted_proxies);
+        http::serve_admitted(listener, tasks, move |tcp, peer| {
+            let dispatcher = host.backend.get().map(|backend| &backend.operations_port.dispatcher);
+            let known = dispatcher.map(|dispatcher| dispatcher.known_logins.clone());
+            let (slot, admitted) = admission.admit(tcp, peer, known.unwrap_or_default());
+            (slot, host.clone().accept(admitted, router.clone()))
+        });
     }
 
-    async fn accept(self, tcp: TcpStream, router: Router) -> Option<(Box<dyn IoStream>, Router)> {
-        let mut first = [0];
-        timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await.ok()?.ok()?;
-        let tls = self.backend.get().and_then(|backend| backend.tls.as_ref());
-        let tls = tls.filter(|_| first == [TLS_HANDSHAKE]);
-        let mut connection =
-            Connection::new(tcp.peer_addr().map(quorate_runtime::net::canonical).ok()?);
-        let stream = handshake(tcp, false, tls, &mut connection).await.ok()?;
+    async fn accept(
+        self,
+        admitted: Admitted,
+        router: Router,
+    ) -> Option<(Box<dyn IoStream>, Router)> {
+        let (stream, mut connection) = admitted.open().await.ok()?;
+        let mut stream = BufReader::new(stream);
+        let received = timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf()).await.ok()?.ok()?;
+        let is_tls = received.first() == Some(&TLS_HANDSHAKE);
+        let tls = self.backend.get().and_then(|backend| backend.tls.as_ref()).filter(|_| is_tls);
+        let stream = handshake(Box::new(stream), tls, &mut connection).await.ok()?;
+        let router = router.layer(Extension(http::ClientAddress(connection.peer)));
         Some((stream, router.layer(Extension(connection))))
     }
 
@@ -269,7 +288,7 @@ impl ConsoleUser {
 
     /// Returns whether an OIDC provider has authenticated the user.
     pub fn is_oidc_user(&self) -> bool {
-        self.name().starts_with(USER_PREFIX)
+        self.name().starts_with(OIDC_USER_PREFIX)
     }
 
     /// Returns whether the user has a login session. The node cannot revoke a bearer token.

@@ -24,6 +24,7 @@ use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 
 use super::access::{Authenticator, Caller, Connection, LocalConnection};
 use super::audit_limit::{self, AdminCallLimit};
+use super::known_logins::KnownLogins;
 use super::oidc::{Oidc, bearer_token};
 use super::shares::{Permit, Shares};
 use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
@@ -95,6 +96,7 @@ impl ServerState {
 pub struct RpcDispatcher {
     node: Arc<dyn NodeOperations>,
     authenticator: Authenticator,
+    pub(crate) known_logins: KnownLogins,
     pub(crate) oidc: Option<Arc<Oidc>>,
     call_permits: Shares,
     wait_permits: Shares,
@@ -110,7 +112,8 @@ impl RpcDispatcher {
     pub fn new(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Self {
         Self {
             node,
-            authenticator: Authenticator::new(options.users),
+            authenticator: Authenticator::new(options.users, options.known_logins.clone()),
+            known_logins: options.known_logins,
             oidc: options.oidc,
             call_permits: Shares::new(MAX_CONCURRENT_CALLS),
             wait_permits: Shares::new(MAX_CONCURRENT_WAITS),

@@ -31,11 +31,12 @@ pub fn console(
         is_read_only: true,
         clock: options.clock.clone(),
         entropy: options.entropy.clone(),
-        revocation: Default::default(),
     };
     let server =
         ServerState { dispatcher: new_dispatcher(node, options), shutdown: Shutdown::new() };
     let host = ConsoleHost::new(pages);
     host.connect(logins, None, Arc::clone(&server.dispatcher), server.shutdown.clone());
-    host.routes(Some(server)).layer(Extension(Connection::new((Ipv4Addr::LOCALHOST, 1).into())))
+    let known = server.dispatcher.known_logins.clone();
+    let connection = Connection::new((Ipv4Addr::LOCALHOST, 1).into(), known);
+    host.routes(Some(server)).layer(Extension(connection))
 }

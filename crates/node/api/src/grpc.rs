@@ -72,6 +72,7 @@ impl RpcServer {
     /// that their clients fail over to another address.
     pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("rpc");
+        let known = dispatcher.known_logins.clone();
         let router = router(ServerState { dispatcher, shutdown: owner.shutdown().clone() });
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.timer(TokioTimer::new())
@@ -80,7 +81,7 @@ impl RpcServer {
             .max_concurrent_streams(MAX_STREAMS)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
-        self.port.serve(&owner, move |stream, connection| {
+        self.port.serve(&owner, known, move |stream, connection| {
             let router = router.clone().layer(Extension(connection));
             http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
         });

@@ -21,6 +21,7 @@ mod feed;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod grpc;
+mod known_logins;
 mod listen;
 pub mod logins;
 mod oidc;
@@ -43,6 +44,7 @@ pub use console::{ConsoleApi, ConsoleHost, ConsolePort, ConsoleUser};
 pub use dispatcher::{RpcDispatcher, stopping_error};
 pub use feed::check_cursor;
 pub use grpc::RpcServer;
+pub use known_logins::KnownLogins;
 pub use listen::ListenOptions;
 pub use oidc::{Oidc, OidcCallback, OidcClient, OidcSettings};
 pub use shares::{Permit, Shares};
@@ -105,10 +107,16 @@ pub const CONSOLE_INTERFACE: &str = "console";
 /// The interface name of calls on the control socket.
 pub const SOCKET_INTERFACE: &str = "control socket";
 
+/// The start of every OIDC user's name. A configured user's name cannot contain a colon, so the two
+/// kinds never share client ids, flows or audit records.
+const OIDC_USER_PREFIX: &str = "oidc:";
+
 /// The settings shared by the gRPC and HTTP servers.
 pub struct RpcOptions {
     /// The users who may call the API.
     pub users: Users,
+    /// The clients from which users have logged in. All ports of an instance share them.
+    pub known_logins: KnownLogins,
     /// The OIDC provider whose users may also call the API.
     pub oidc: Option<Arc<Oidc>>,
     /// The node's legal name.

@@ -16,13 +16,14 @@ use ipnet::IpNet;
 use proxy_header::{ParseConfig, ProxyHeader};
 use quorate_identity::SecureHash;
 use quorate_runtime::Tasks;
-use quorate_runtime::listener::{self, BindError, Slots};
+use quorate_runtime::listener::{self, BindError, Slot, Slots};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::access;
+use super::known_logins::KnownLogins;
 use super::shares::{Client, connection_to_evict};
 
 /// The default for [`ListenOptions::max_connections`].
@@ -75,9 +76,61 @@ impl ListenOptions {
 pub(crate) struct Listener {
     listener: listener::Listener,
     tls: Option<TlsAcceptor>,
-    trusted_proxies: Vec<IpNet>,
-    max_connections: usize,
+    admission: Admission,
     login_timeout: Duration,
+}
+
+/// The connection limit and the trusted proxies of a port on which users log in.
+pub(crate) struct Admission {
+    slots: Slots<access::Connection>,
+    trusted_proxies: Vec<IpNet>,
+}
+
+/// An admitted connection from which nothing has been read.
+pub(crate) struct Admitted {
+    stream: TcpStream,
+    is_proxy: bool,
+    connection: access::Connection,
+}
+
+impl Admission {
+    pub(crate) fn new(max_connections: usize, trusted_proxies: Vec<IpNet>) -> Self {
+        Self { slots: Slots::new(max_connections), trusted_proxies }
+    }
+
+    /// Admits a connection, and evicts another if the port is full.
+    pub(crate) fn admit(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        known: KnownLogins,
+    ) -> (Slot<access::Connection>, Admitted) {
+        let address = peer.ip().to_canonical();
+        let is_proxy = self.trusted_proxies.iter().any(|network| network.contains(&address));
+        let connection = access::Connection::new(peer, known);
+        if is_proxy {
+            connection.set_trusted_proxy();
+        }
+        let slot = self.slots.acquire_evicting(connection.clone(), |open| {
+            connection_to_evict(&Vec::from_iter(open.into_iter().map(access::Connection::holder)))
+        });
+        (slot, Admitted { stream, is_proxy, connection })
+    }
+}
+
+impl Admitted {
+    /// Reads a trusted proxy's header. Returns the rest of the stream, and the connection's state.
+    pub(crate) async fn open(self) -> io::Result<(Box<dyn IoStream>, access::Connection)> {
+        let Self { stream, is_proxy, mut connection } = self;
+        stream.set_nodelay(true)?;
+        let stream: Box<dyn IoStream> = match is_proxy {
+            true => {
+                timeout(HANDSHAKE_TIMEOUT, read_proxy_header(stream, &mut connection)).await??
+            }
+            false => Box::new(stream),
+        };
+        Ok((stream, connection))
+    }
 }
 
 /// The byte stream of a connection, with or without TLS.
@@ -103,8 +156,7 @@ impl Listener {
         Ok(Self {
             listener,
             tls,
-            trusted_proxies: options.trusted_proxies.clone(),
-            max_connections: options.max_connections,
+            admission: Admission::new(options.max_connections, options.trusted_proxies.clone()),
             login_timeout: options.login_timeout,
         })
     }
@@ -120,33 +172,19 @@ impl Listener {
     pub(crate) fn serve<C>(
         self,
         tasks: &Tasks,
+        known: KnownLogins,
         serve_http: impl Fn(Box<dyn IoStream>, access::Connection) -> C + Clone + Send + 'static,
     ) where
         C: GracefulConnection<Error = hyper::Error> + Send + 'static,
     {
         let owner = tasks.clone();
-        let slots = Slots::<access::Connection>::new(self.max_connections);
         let admit = move |stream, peer: SocketAddr| {
-            let address = peer.ip().to_canonical();
-            let is_proxy = self.trusted_proxies.iter().any(|network| network.contains(&address));
-            let connection = access::Connection::new(peer);
-            let slot = slots.acquire_evicting(connection.clone(), |open| {
-                let holders = Vec::from_iter(open.into_iter().map(access::Connection::holder));
-                connection_to_evict(&holders)
-            });
+            let (slot, admitted) = self.admission.admit(stream, peer, known.clone());
             let tls = self.tls.clone();
             let serve_http = serve_http.clone();
             let owner = owner.clone();
             let login_timeout = self.login_timeout;
-            let handling = handle_connection(
-                stream,
-                is_proxy,
-                connection,
-                tls,
-                login_timeout,
-                serve_http,
-                owner,
-            );
+            let handling = handle_connection(admitted, tls, login_timeout, serve_http, owner);
             let handling = Box::pin(handling);
             Some(async move {
                 let result = slot.run(handling).await;
@@ -163,9 +201,7 @@ impl Listener {
 /// Serves one connection from its handshake until it closes. Holding `owner` keeps the task group
 /// alive while it has connections.
 async fn handle_connection<C>(
-    stream: TcpStream,
-    is_proxy: bool,
-    mut connection: access::Connection,
+    admitted: Admitted,
     tls: Option<TlsAcceptor>,
     login_timeout: Duration,
     serve_http: impl FnOnce(Box<dyn IoStream>, access::Connection) -> C,
@@ -175,9 +211,14 @@ where
     C: GracefulConnection<Error = hyper::Error>,
 {
     let shutdown = owner.shutdown();
-    let stream = tokio::select! {
+    let establishing = async {
+        let (stream, mut connection) = admitted.open().await?;
+        let stream = handshake(stream, tls.as_ref(), &mut connection).await?;
+        io::Result::Ok((stream, connection))
+    };
+    let (stream, connection) = tokio::select! {
         () = shutdown.requested() => return Ok(()),
-        established = handshake(stream, is_proxy, tls.as_ref(), &mut connection) => established?,
+        established = establishing => established?,
     };
     let mut serving = pin!(serve_http(stream, connection.clone()));
     let login_period = async {
@@ -212,18 +253,12 @@ pub(crate) fn tls_acceptor(config: &rustls::ServerConfig, protocols: &[&[u8]]) -
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// Reads a trusted proxy's header, performs the TLS handshake, and records both in `connection`.
+/// Performs the TLS handshake if `tls` is given, and records its result in `connection`.
 pub(crate) async fn handshake(
-    stream: TcpStream,
-    is_proxy: bool,
+    stream: Box<dyn IoStream>,
     tls: Option<&TlsAcceptor>,
     connection: &mut access::Connection,
 ) -> io::Result<Box<dyn IoStream>> {
-    stream.set_nodelay(true)?;
-    let stream: Box<dyn IoStream> = match is_proxy {
-        true => timeout(HANDSHAKE_TIMEOUT, read_proxy_header(stream, connection)).await??,
-        false => Box::new(stream),
-    };
     let Some(tls) = tls else {
         return Ok(stream);
     };

@@ -13,11 +13,10 @@ use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy};
 use quorate_storage::Store;
-use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::oidc::{Oidc, OidcUser, PendingLogin, USER_PREFIX};
-use super::{Users, store_error};
+use super::oidc::{Oidc, OidcUser, PendingLogin};
+use super::{OIDC_USER_PREFIX, Users, store_error};
 
 /// The time after which a user with a password must log in again.
 pub const LIFETIME: Duration = Duration::from_secs(12 * 60 * 60);
@@ -46,7 +45,7 @@ pub struct Claims {
 
 impl Claims {
     pub(crate) fn oidc_user(&self) -> Option<OidcUser> {
-        self.user.starts_with(USER_PREFIX).then(|| OidcUser {
+        self.user.starts_with(OIDC_USER_PREFIX).then(|| OidcUser {
             name: self.user.clone(),
             roles: self.roles.clone(),
             expires_at: self.expires_at,
@@ -73,9 +72,6 @@ pub struct Logins {
     pub is_read_only: bool,
     pub clock: Clock,
     pub entropy: Entropy,
-    /// Admits one revocation at a time. Each opens a database connection, and a takeover fails if
-    /// the server has none left.
-    pub revocation: Mutex<()>,
 }
 
 impl Logins {
@@ -136,10 +132,7 @@ impl Logins {
         if self.is_read_only {
             return Err(RpcError::new(ErrorCode::Unimplemented, "this node is read-only"));
         }
-        let revoking = async {
-            let _admitted = self.revocation.lock().await;
-            self.store.revoke_login(&claims.id, claims.expires_at, self.now()).await
-        };
+        let revoking = self.store.revoke_login(&claims.id, claims.expires_at, self.now());
         let timed_out = |_| RpcError::new(ErrorCode::TimedOut, "the database does not respond");
         let revoked = timeout(REVOKE_TIMEOUT, revoking).await;
         revoked.map_err(timed_out)?.map_err(store_error)
@@ -162,7 +155,7 @@ impl Logins {
 
     /// Returns the digest of the user's password, or of the client secret for an OIDC user.
     fn secret(&self, user: &str) -> Option<SecureHash> {
-        match user.starts_with(USER_PREFIX) {
+        match user.starts_with(OIDC_USER_PREFIX) {
             true => self.oidc.as_ref()?.session_secret(),
             false => self.users.password_digest(user),
         }

@@ -25,11 +25,9 @@ pub(crate) use self::code_flow::{CodeFlow, PendingLogin};
 pub use self::code_flow::{OidcCallback, OidcClient};
 use self::provider::Provider;
 use self::token::{Token, invalid};
+use super::OIDC_USER_PREFIX;
 use super::access::{Caller, Connection, Permissions};
 
-/// The start of every OIDC user's name. A configured user's name cannot contain a colon, so the two
-/// kinds never share client ids, flows or audit records.
-pub(crate) const USER_PREFIX: &str = "oidc:";
 /// The maximum length of a user's name with its prefix, in bytes. The audit log would truncate a
 /// longer name.
 const MAX_USER_BYTES: usize = quorate_rpc::api::MAX_FLOW_NAME_BYTES;
@@ -61,7 +59,7 @@ pub struct OidcSettings {
 
 /// A user whom the provider has authenticated.
 pub(crate) struct OidcUser {
-    /// The name, which starts with [`USER_PREFIX`].
+    /// The name, which starts with [`OIDC_USER_PREFIX`].
     pub(crate) name: String,
     /// Those of the user's roles that are configured.
     pub(crate) roles: Vec<String>,
@@ -188,7 +186,7 @@ impl Oidc {
         let settings = &self.settings;
         let claim = &settings.user_claim;
         let id = claims[claim].as_str().unwrap_or_default();
-        let name = format!("{USER_PREFIX}{id}");
+        let name = format!("{OIDC_USER_PREFIX}{id}");
         if id.is_empty() || name.len() > MAX_USER_BYTES || id.contains(char::is_control) {
             return Err(invalid(format!("has no valid user name in the claim '{claim}'")));
         }

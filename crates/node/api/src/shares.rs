@@ -1,15 +1,16 @@
 //! Divides the limits on connections and requests among clients, so that none can exhaust them.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use quorate_identity::SecureHash;
-use quorate_runtime::listener;
+use quorate_runtime::listener::{self, Eviction, largest_share};
 use quorate_runtime::tasks::lock;
 
 /// The identity to which a limit applies.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Client {
     /// An IPv4 address or an IPv6 /64 prefix.
     Address(IpAddr),
@@ -22,26 +23,68 @@ impl Client {
     pub(crate) fn at(peer: SocketAddr) -> Self {
         Self::Address(listener::client(peer.ip()))
     }
+}
 
-    pub(crate) fn is_user(&self) -> bool {
-        matches!(self, Self::User(_))
+/// The database stores this text.
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => write!(f, "{address}"),
+            Self::Certificate(hash) => write!(f, "certificate {hash}"),
+            Self::User(name) => write!(f, "user {name}"),
+        }
     }
 }
 
-/// Returns the index of the connection to evict from a full port, given each connection's holder,
-/// oldest first.
+/// What the node knows about the client of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Standing {
+    /// No user has logged in from its address.
+    Unknown,
+    /// This user has logged in from its address before.
+    UsedBy(Arc<str>),
+    /// It has a valid certificate, or is a trusted proxy that has not named its client.
+    Trusted,
+    LoggedIn,
+}
+
+/// The client whose share of the connection limit a connection uses.
+#[derive(Debug, Clone)]
+pub(crate) struct ConnectionHolder {
+    pub(crate) client: Client,
+    pub(crate) standing: Standing,
+}
+
+/// Chooses the connection to evict from a full port, given each connection's holder, oldest first.
 ///
-/// A quarter of the port is reserved for probes and logins, and the rest for users. Within the group
-/// that exceeds its part, the client with the most connections loses its oldest.
-pub(crate) fn connection_to_evict(holders: &[Client]) -> usize {
-    let anonymous = holders.iter().filter(|holder| !holder.is_user()).count();
-    let evicts_user = anonymous <= holders.len() / 4;
-    let mut counts = HashMap::<&Client, usize>::new();
-    for holder in holders.iter().filter(|holder| holder.is_user() == evicts_user) {
-        *counts.entry(holder).or_default() += 1;
+/// Three quarters of the port are reserved for users. Half of the remainder is reserved for unknown
+/// clients, and half for known ones. Within the group that exceeds its part, the client with
+/// the most connections loses its oldest.
+pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
+    let mut users = Vec::new();
+    let mut known = Vec::new();
+    let mut unknown = Vec::new();
+    for (index, holder) in holders.iter().enumerate() {
+        match holder.standing {
+            Standing::LoggedIn => users.push(index),
+            Standing::UsedBy(_) | Standing::Trusted => known.push(index),
+            Standing::Unknown => unknown.push(index),
+        }
     }
-    let most = counts.values().max();
-    holders.iter().position(|holder| counts.get(holder) == most).unwrap_or_default()
+    let group = if known.len() + unknown.len() <= holders.len() / 4 {
+        users
+    } else if known.len() > unknown.len() {
+        // One user can make many addresses known, so these share one part.
+        largest_share(known, |index| &holders[*index].standing)
+    } else {
+        unknown
+    };
+    let share = largest_share(group, |index| &holders[*index].client);
+    share.first().map_or_else(Eviction::default, |&index| Eviction {
+        index,
+        client: holders[index].client.to_string(),
+        connections: share.len(),
+    })
 }
 
 /// A limit on concurrent requests, of which a client may use half of what the others leave free.
@@ -119,15 +162,37 @@ mod tests {
         assert!(lock(&shares.usage).by_client.is_empty());
     }
 
+    /// Returns the index of the evicted connection. `a` is user a, `1` an unknown address, `1a` an
+    /// address from which user a has logged in, and `*` a client with a certificate.
+    fn evicted(holders: &str) -> usize {
+        let address = |number: u8| Client::Address([10, 0, 0, number].into());
+        let holders = holders.split(' ').map(|text| {
+            let (client, standing) = match *text.as_bytes() {
+                [b'*'] => (Client::Certificate(SecureHash::sha256(b"")), Standing::Trusted),
+                [number @ b'0'..=b'9'] => (address(number), Standing::Unknown),
+                [number, _] => (address(number), Standing::UsedBy(text[1..].into())),
+                _ => (Client::User(text.into()), Standing::LoggedIn),
+            };
+            ConnectionHolder { client, standing }
+        });
+        connection_to_evict(&Vec::from_iter(holders)).index
+    }
+
     #[test]
     fn largest_holder_loses_a_connection() {
-        // Digits are addresses, and letters are users.
-        let client = |name: u8| match name.is_ascii_digit() {
-            true => Client::Address([10, 0, 0, name].into()),
-            false => Client::User(name.to_string().into()),
-        };
-        for (holders, evicted) in [(b"1abbbbbb", 2), (b"aaaaa122", 6), (b"aa123456", 2)] {
-            assert_eq!(connection_to_evict(&holders.map(client)), evicted);
-        }
+        assert_eq!(evicted("1 a b b b b b b"), 2);
+        assert_eq!(evicted("a a a a a 1 2 2"), 6);
+        assert_eq!(evicted("a a 1 2 3 4 5 6"), 2);
+    }
+
+    #[test]
+    fn flood_from_many_addresses_spares_known_clients() {
+        assert_eq!(evicted("* * 1a 1a 2 3 4 5"), 4);
+        assert_eq!(evicted("* 1a 1a 2b 3b 4b 5b 6"), 3);
+    }
+
+    #[test]
+    fn flood_from_a_known_address_spares_the_others() {
+        assert_eq!(evicted("1 1 2a 3a 3a 3a 3a 3a"), 3);
     }
 }

@@ -76,13 +76,14 @@ impl WebServer {
     pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("web");
         let shutdown = owner.shutdown().clone();
+        let known = dispatcher.known_logins.clone();
         let state = ServerState { dispatcher, shutdown };
         let console = self.console.map(|console| console.routes(Some(state.clone())));
         let status_page = Router::new().route("/", get(page));
         let router = router(state, status_page).merge(console.unwrap_or_default());
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-        self.port.serve(&owner, move |stream, connection| {
+        self.port.serve(&owner, known, move |stream, connection| {
             let router = router.clone().layer(Extension(connection));
             http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
         });

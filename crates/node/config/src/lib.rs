@@ -143,6 +143,9 @@ pub struct NodeConfiguration {
     pub operations_address: Option<NetworkHostAndPort>,
     /// The bearer token that the operations endpoint requires for more than a probe's status.
     pub operations_token: Option<Secret>,
+    /// The networks from which the operations endpoint accepts the PROXY protocol. They are separate
+    /// from those of RPC, because more clients can usually reach this port directly.
+    pub operations_proxies: Vec<ipnet::IpNet>,
     /// The directory that holds the key stores and the trust store.
     pub certificates_directory: PathBuf,
     /// The network's doorman and network map, or `None` if the network is managed with files.
@@ -490,6 +493,7 @@ fn decode(
     let operations_address = operations.parsed::<NetworkHostAndPort>("address");
     let operations_token =
         decode_token(&operations, operations_address.as_ref().map(NetworkHostAndPort::host));
+    let operations_proxies = rpc::trusted_proxies(&operations);
     // The operations port serves the console, which matters only if there are users.
     let has_users = ["rpcUsers", "security", "oidc"].into_iter().any(|key| root.has(key));
     let console_address = operations_address.as_ref().filter(|_| has_users);
@@ -498,6 +502,7 @@ fn decode(
         rpc.check_listener(root, "webAddress", web_address.as_ref()),
         rpc.check_listener(&operations, "address", console_address),
         !rpc.trusted_proxies.is_empty(),
+        !operations_proxies.is_empty(),
     ];
     let rpc_users = rpc::users(root, is_exposed.contains(&true));
     operations.finish();
@@ -595,6 +600,7 @@ fn decode(
         web_address,
         operations_address,
         operations_token,
+        operations_proxies,
         certificates_directory: base.join(certificates),
         network_services,
         email_address,

@@ -126,6 +126,21 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     if requires_client_certificate && (client_ca.is_none() || !use_ssl) {
         section.report_problem("ssl", "client certificates need useSsl = true and clientCaPath");
     }
+    let trusted_proxies = trusted_proxies(&section);
+    ssl.finish();
+    section.finish();
+    RpcSettings {
+        address,
+        admin_address,
+        tls,
+        client_ca,
+        requires_client_certificate,
+        trusted_proxies,
+    }
+}
+
+/// Decodes the key `trustedProxies` of a port's section.
+pub(crate) fn trusted_proxies(section: &Section<'_>) -> Vec<IpNet> {
     let mut trusted_proxies = Vec::new();
     for text in section.texts("trustedProxies") {
         match text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
@@ -139,16 +154,7 @@ pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     if trusted_proxies.iter().any(is_large_and_public) {
         section.report_unprotected("trustedProxies", Unprotected::OPEN_TRUSTED_PROXIES);
     }
-    ssl.finish();
-    section.finish();
-    RpcSettings {
-        address,
-        admin_address,
-        tls,
-        client_ca,
-        requires_client_certificate,
-        trusted_proxies,
-    }
+    trusted_proxies
 }
 
 /// Returns whether a network has public addresses, and more than one site would have.

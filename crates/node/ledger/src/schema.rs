@@ -569,6 +569,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "inbox",
     "instance_requests",
     "journal",
+    "known_logins",
     "lease_history",
     "lease_history_term",
     "leases",

@@ -89,6 +89,8 @@ pub(crate) struct Database {
     control: Arc<Pool>,
     spares: Spares,
     scans: Semaphore,
+    /// Held by a write about logins. Each opens a connection, which the server may be short of.
+    pub(crate) login_write: tokio::sync::Mutex<()>,
     name: String,
     overload: Mutex<Overload>,
     options: Options,
@@ -163,6 +165,7 @@ impl Database {
             control: Pool::new(CONTROL_CONNECTIONS),
             spares: Spares::default(),
             scans: Semaphore::new((options.readers / READERS_PER_SCAN).max(1) as usize),
+            login_write: tokio::sync::Mutex::default(),
             name,
             overload: Mutex::default(),
             options,

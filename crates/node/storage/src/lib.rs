@@ -118,6 +118,7 @@ pub use dump::{DumpError, RestoreConditions};
 pub use error::{DbMessage, Error, SchemaError};
 pub use instances::{FlowChangePage, PendingRequest, StoredFlow};
 pub use lease::Fence;
+pub use logins::KnownLogin;
 pub use options::{
     ClientCertificate, DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls,
     UrlError,

@@ -1,4 +1,5 @@
-//! What the instances of a node share about the console's login sessions.
+//! What the instances of a node share about logins: the console's sessions, and the clients from
+//! which users have logged in.
 
 use std::time::Duration;
 
@@ -10,8 +11,17 @@ use crate::error::{Error, ErrorContext};
 use crate::lease::begin;
 use crate::sql::values;
 
-/// How long a revocation waits for SQLite's write lock.
+/// How long a write waits for SQLite's write lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A user, and a client from which that user has logged in.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct KnownLogin {
+    /// The user's name.
+    pub user: String,
+    /// The client's address or certificate, as text.
+    pub client: String,
+}
 
 impl Store {
     /// Returns the secret key that authenticates login sessions. It never changes.
@@ -40,6 +50,7 @@ impl Store {
         now: Timestamp,
     ) -> Result<(), Error> {
         let operation = "revoking a login session";
+        let _turn = self.database().login_write.lock().await;
         let mut connection = begin(self, LOCK_TIMEOUT).await?;
         let sql = "DELETE FROM revoked_logins WHERE expires_at < $1";
         connection.execute(operation, sql, values![now.as_micros()]).await?;
@@ -47,6 +58,43 @@ impl Store {
                    ON CONFLICT DO NOTHING";
         let parameters = values![id.to_vec(), expires_at.as_micros()];
         connection.execute(operation, sql, parameters).await?;
+        connection.commit().await.context(operation)?;
+        connection.close().await;
+        Ok(())
+    }
+
+    /// Returns the saved logins and their times, oldest first.
+    pub async fn known_logins(&self) -> Result<Vec<(KnownLogin, Timestamp)>, Error> {
+        let sql = "SELECT username, client, seen_at FROM known_logins
+                   ORDER BY seen_at, username, client";
+        let rows = self.fetch_rows("reading the known logins", sql, values![]).await?;
+        let logins = rows.iter().map(|row| {
+            Ok((KnownLogin { user: row.text(0)?, client: row.text(1)? }, row.timestamp(2)?))
+        });
+        logins.collect()
+    }
+
+    /// Saves `recent` with the time `now`, and deletes `removed`. This needs no lease, because users
+    /// also log in on a standby.
+    pub async fn save_known_logins(
+        &self,
+        recent: &[KnownLogin],
+        removed: &[KnownLogin],
+        now: Timestamp,
+    ) -> Result<(), Error> {
+        let operation = "saving the known logins";
+        let _turn = self.database().login_write.lock().await;
+        let mut connection = begin(self, LOCK_TIMEOUT).await?;
+        for KnownLogin { user, client } in removed {
+            let sql = "DELETE FROM known_logins WHERE username = $1 AND client = $2";
+            connection.execute(operation, sql, values![user.as_str(), client.as_str()]).await?;
+        }
+        for KnownLogin { user, client } in recent {
+            let sql = "INSERT INTO known_logins (username, client, seen_at) VALUES ($1, $2, $3)
+                       ON CONFLICT (username, client) DO UPDATE SET seen_at = excluded.seen_at";
+            let parameters = values![user.as_str(), client.as_str(), now.as_micros()];
+            connection.execute(operation, sql, parameters).await?;
+        }
         connection.commit().await.context(operation)?;
         connection.close().await;
         Ok(())

@@ -13,7 +13,7 @@
 //! writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and the RPC methods
 //! and the handlers of peer queries are built from one. The exceptions must work in a quarantine:
 //! the status pages, the list of instances, and the witnesses that other nodes have signed. Only a
-//! recovery commits to a quarantined database, but logouts from the console are still recorded.
+//! recovery commits to a quarantined database, but known logins and logouts are still recorded.
 //!
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].

@@ -3,7 +3,8 @@
 //! The caller supplies an [`axum::Router`]. Load balancers probe these ports with bare TCP
 //! connections, so connections that close early are logged only at debug level.
 //!
-//! Use [`serve`] for plain TCP, and [`serve_with`] to add a handshake such as TLS.
+//! Use [`serve`] for plain TCP, [`serve_with`] to add a handshake such as TLS, and
+//! [`serve_admitted`] to also choose which connection is evicted.
 
 use std::future::ready;
 use std::net::SocketAddr;
@@ -18,12 +19,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::listener::{Listener, Slots};
+use crate::listener::{Listener, Slot, Slots};
 use crate::{Shutdown, Tasks};
 
 /// The maximum number of open connections per endpoint. At the limit, a new connection evicts an
 /// older one, so that clients that never read their responses cannot block health checks.
-const MAX_CONNECTIONS: usize = 256;
+pub const MAX_CONNECTIONS: usize = 256;
 
 /// The time allowed for a client to send the headers of each request on a connection.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,15 +48,29 @@ pub fn serve_with<S, F>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Option<(S, Router)>> + Send + 'static,
 {
+    let slots = Slots::new(MAX_CONNECTIONS);
+    let admit = move |tcp, peer: SocketAddr| (slots.acquire_for(peer.ip()), handshake(tcp));
+    serve_admitted(listener, tasks, admit);
+}
+
+/// Like [`serve_with`], but the caller limits the connections. `admit` returns a connection's slot
+/// and its handshake.
+pub fn serve_admitted<T, S, F>(
+    listener: Listener,
+    tasks: &Tasks,
+    admit: impl Fn(TcpStream, SocketAddr) -> (Slot<T>, F) + Send + 'static,
+) where
+    T: Send + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = Option<(S, Router)>> + Send + 'static,
+{
     let tasks = tasks.child(listener.endpoint());
     let owner = tasks.clone();
-    let slots = Slots::new(MAX_CONNECTIONS);
     let admit = move |tcp, peer: SocketAddr| {
-        let slot = slots.acquire_for(peer.ip());
+        let (slot, handshake) = admit(tcp, peer);
         // Each connection keeps the task group alive. Otherwise its task would be aborted as soon
         // as the accept loop exits.
         let owner = owner.clone();
-        let handshake = handshake(tcp);
         Some(async move {
             let connection = Box::pin(serve_connection(handshake, peer, owner.shutdown()));
             match slot.run(connection).await {
@@ -68,9 +83,10 @@ pub fn serve_with<S, F>(
     tasks.spawn_essential("accept", listener.serve(tasks.clone(), admit));
 }
 
-/// A request extension with the remote address of the connection.
-#[derive(Clone, Copy)]
-pub(crate) struct ClientAddress(pub(crate) SocketAddr);
+/// A request extension with the remote address of the connection. A handshake's router may replace
+/// it with the address that a proxy reports.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientAddress(pub SocketAddr);
 
 /// The reason why an HTTP connection closed abnormally. The client is usually the cause.
 #[derive(Debug, thiserror::Error)]

@@ -246,20 +246,52 @@ impl<T> Slots<T> {
     }
 
     /// Admits a connection under the connection limit. At the limit, `choose` receives the states
-    /// of all connections, oldest first, and returns the index of the one to evict.
-    pub fn acquire_evicting(&self, state: T, choose: impl FnOnce(Vec<&T>) -> usize) -> Slot<T> {
+    /// of all connections, oldest first, and returns the one to evict.
+    pub fn acquire_evicting(&self, state: T, choose: impl FnOnce(Vec<&T>) -> Eviction) -> Slot<T> {
         let mut occupied = lock(&self.occupied);
         if occupied.by_id.len() >= self.limit {
-            let index = choose(occupied.by_id.values().map(|(old, _)| old).collect());
+            let Eviction { index, client, connections } =
+                choose(occupied.by_id.values().map(|(old, _)| old).collect());
             let id = occupied.by_id.keys().nth(index).copied();
             if let Some((_, evicted)) = id.and_then(|id| occupied.by_id.remove(&id)) {
                 evicted.cancel();
+            }
+            if let Some(suppressed) = occupied.warnings.admit() {
+                let limit = self.limit;
+                tracing::warn!(
+                    %client, connections, limit,
+                    "a port has too many connections, and closes those of the client with the \
+                     most; block that client if it is flooding the port{suppressed}"
+                );
             }
         }
         drop(occupied);
         let slot = self.try_acquire(state, |_| true);
         slot.expect("there is at least one slot, and every connection may be evicted")
     }
+}
+
+/// The connection that makes room for a new one.
+#[derive(Debug, Default)]
+pub struct Eviction {
+    /// The connection's position among the open ones, oldest first.
+    pub index: usize,
+    /// The connection's client, for the log.
+    pub client: String,
+    /// The number of connections of that client, for the log.
+    pub connections: usize,
+}
+
+/// Returns the items of the holder that has the most, in their original order. Of several such
+/// holders, the one whose item comes first is chosen.
+pub fn largest_share<T, H: Ord>(items: Vec<T>, holder: impl Fn(&T) -> H) -> Vec<T> {
+    let mut counts = BTreeMap::<H, usize>::new();
+    for item in &items {
+        *counts.entry(holder(item)).or_default() += 1;
+    }
+    let most = counts.values().max();
+    let largest = items.iter().map(&holder).find(|it| counts.get(it) == most);
+    items.into_iter().filter(|item| Some(holder(item)) == largest).collect()
 }
 
 /// Returns the client to which limits apply. One IPv6 host can use a whole /64 network.
@@ -274,28 +306,15 @@ impl Slots {
     /// Admits a connection from `peer`. At the limit, evicts the oldest connection of the
     /// [`client`] that has the most, so that a flood from a few addresses evicts only its own.
     pub fn acquire_for(&self, peer: IpAddr) -> Slot {
-        let mut busiest = None;
-        let slot = self.acquire_evicting(client(peer), |holders| {
-            let mut counts = BTreeMap::<IpAddr, usize>::new();
-            for holder in &holders {
-                *counts.entry(**holder).or_default() += 1;
-            }
-            let most = counts.values().max();
-            let index = holders.iter().position(|it| counts.get(it) == most).unwrap_or(0);
-            busiest = holders.get(index).map(|it| (**it, counts[it]));
-            index
-        });
-        if let Some((client, connections)) = busiest
-            && let Some(suppressed) = lock(&self.occupied).warnings.admit()
-        {
-            let limit = self.limit;
-            tracing::warn!(
-                %client, connections, limit,
-                "a port has too many unauthenticated connections, and closes those of the client \
-                 with the most; block that client if it is flooding the port{suppressed}"
-            );
-        }
-        slot
+        self.acquire_evicting(client(peer), |clients| {
+            let numbered = Vec::from_iter(clients.into_iter().enumerate());
+            let share = largest_share(numbered, |(_, client)| *client);
+            share.first().map_or_else(Eviction::default, |&(index, client)| Eviction {
+                index,
+                client: client.to_string(),
+                connections: share.len(),
+            })
+        })
     }
 }
 

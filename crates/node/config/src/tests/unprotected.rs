@@ -114,6 +114,7 @@ fn large_public_network_of_proxies_needs_acceptance() {
     for network in ["10.0.0.0/8", "192.168.0.0/16", "203.0.113.0/24", "fd00::/8", "2001:db8::/56"] {
         parse_valid(&production(&setting(network)));
     }
+    assert_needs("operations.trustedProxies = [\"::/0\"]", "open-trusted-proxies");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use quorate_flow::App;
 use quorate_identity::{NodeKeys, UnixTime};
 use quorate_ledger::Timestamp;
 use quorate_messaging::Broker;
-use quorate_node_api::{ConsoleHost, Oidc};
+use quorate_node_api::{ConsoleHost, KnownLogins, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration};
 use quorate_node_flow_runner::deposits::DepositFailures;
 use quorate_node_flow_runner::http::HttpEffect;
@@ -214,6 +214,7 @@ impl Node {
         };
         let accepted = agreement.load_state().await?;
         let login_key = store.login_key().await?;
+        let known_logins = KnownLogins::load(&store, &clock).await?;
         let http_effects = configuration.http_endpoints.iter().map(HttpEffect::new);
         let http_effects = Result::from_iter(http_effects).map_err(NodeError::HttpEndpoint)?;
         let oidc = configuration.oidc.clone().map(|settings| Oidc::start(settings, &clock, &tasks));
@@ -278,6 +279,7 @@ impl Node {
                 has_seen_database_in_use: Arc::default(),
                 console: None,
                 login_key,
+                known_logins,
                 oidc,
                 http_effects,
             },

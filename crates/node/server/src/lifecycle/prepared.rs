@@ -9,7 +9,7 @@ use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, mutual_rpc_server_config, rpc_server_config};
 use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509};
 use quorate_ledger::Timestamp;
-use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
+use quorate_node_api::{Caller, ConsoleHost, KnownLogins, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::contracts::Contracts;
@@ -82,6 +82,7 @@ pub struct PreparedNode {
     /// The key of the console's login sessions. It is read at startup, so that users can log in
     /// during a database outage.
     pub(crate) login_key: HmacKey,
+    pub(crate) known_logins: KnownLogins,
     pub(crate) oidc: Option<Arc<Oidc>>,
     pub(crate) http_effects: Vec<HttpEffect>,
     pub(crate) reach: ReachMonitor,

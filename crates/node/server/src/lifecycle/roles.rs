@@ -36,7 +36,9 @@ use self::machine::{Event, LeaseBackoff, Machine, Options, Step, StopReason};
 use self::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
 use self::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
 use super::active::ownership::Ownership;
-use super::active::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
+use super::active::rpc_servers::{
+    ListenAddresses, connect_console, share_known_logins, start_rpc_servers,
+};
 use super::active::startup::STOP_TIMEOUT;
 use super::active::{ActiveNode, ServiceTasks};
 use super::control::READ_ONLY;
@@ -115,6 +117,7 @@ impl Node {
         super::checks::deposit_warning::monitor(&self.prepared, &warnings, tasks);
         let operations = Arc::new(InstanceOperations::new(&self, warnings, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
+        share_known_logins(&self.prepared, tasks);
         self.prepared.instance_operations = Some(operations);
         let result = if self.prepared.configuration.read_only {
             run_read_only(&mut self.prepared, &reporter, tasks, &mut on_event).await

@@ -21,8 +21,8 @@
 //! * Schema migrations precede the lease, and take a database lock instead.
 //! * A rollback check sets the quarantine flag and records the timeline without a lease.
 //! * A restore replaces the database while no instance holds a lease.
-//! * Standby heartbeats, revocations of lapsed leases, the drained and preferred flags, logouts
-//!   from the console and an operator's acknowledgements need no active lease.
+//! * Standby heartbeats, revocations of lapsed leases, the drained and preferred flags, known
+//!   logins, logouts from the console and an operator's acknowledgements need no active lease.
 //!
 //! Start reading at [`Candidate`].
 

@@ -516,6 +516,14 @@ CREATE TABLE revoked_logins (
     expires_at BIGINT NOT NULL
 );
 
+-- The clients from which users have logged in. `seen_at` is renewed at most once a day.
+CREATE TABLE known_logins (
+    username {text} NOT NULL,
+    client {text} NOT NULL,
+    seen_at BIGINT NOT NULL,
+    PRIMARY KEY (username, client)
+);
+
 -- The packages that the operator has installed. The setting `apps` lists them.
 CREATE TABLE app_packages (
     hash {bytes} NOT NULL PRIMARY KEY,

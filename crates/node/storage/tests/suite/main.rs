@@ -20,6 +20,7 @@ mod group_commit;
 mod instances;
 mod leases;
 mod locks;
+mod logins;
 mod migrations;
 mod notary;
 mod outage;

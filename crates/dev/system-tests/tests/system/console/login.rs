@@ -4,6 +4,9 @@ use std::process::Command;
 
 use anyhow::Result;
 use quorate_devtools::local_network::{Engine, NodeSpec, RPC_USER, run};
+use quorate_testkit::poll::{TIMEOUT, within};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::client::ConsoleClient;
 use super::{VIEWER, log_in};
@@ -92,6 +95,97 @@ async fn forged_requests_and_password_guessing_are_rejected() -> Result<()> {
         let form = [("user", "viewer"), ("password", password)];
         assert_eq!(anonymous.post("login", &form).await?.status, status);
     }
+    network.finish().await
+}
+
+/// Connects like a proxy whose client has `address`.
+async fn connect_for(port: u16, address: &str) -> Result<TcpStream> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+    stream.write_all(format!("PROXY TCP4 {address} 127.0.0.1 1 2\r\n").as_bytes()).await?;
+    Ok(stream)
+}
+
+/// Sends a request, and returns the status code. Reads the headers of the response, but no body.
+async fn status_of(stream: &mut TcpStream, request: &str) -> Result<u16> {
+    stream.write_all(request.as_bytes()).await?;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await?);
+    }
+    Ok(str::from_utf8(&head[9..12])?.parse()?)
+}
+
+fn login_request(password: &str) -> String {
+    let form = format!("user={RPC_USER}&password={password}");
+    format!(
+        "POST /console/login HTTP/1.1\r\nHost: node\r\nContent-Length: {}\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\n\r\n{form}",
+        form.len()
+    )
+}
+
+async fn log_in_from(port: u16, address: &str, password: &str) -> Result<u16> {
+    status_of(&mut connect_for(port, address).await?, &login_request(password)).await
+}
+
+/// Returns whether more failed logins are tolerated from `address` than from a new address.
+async fn is_known(port: u16, address: &str) -> Result<bool> {
+    for _ in 0..4 {
+        if log_in_from(port, address, "guess").await? != 401 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn known_address_survives_a_failover_a_restart_and_a_flood() -> Result<()> {
+    const USER: &str = "10.0.0.1";
+    const PROBE: &str = "HEAD /version HTTP/1.1\r\nHost: node\r\n\r\n";
+    let mut network = Network::launch(Engine::Postgres, &[party_b_pair()]).await?;
+    let active = network.node("PartyB-1").ports.clone();
+    let standby = network.node("PartyB-2").ports.clone();
+    assert_eq!(log_in_from(active.web, USER, RPC_USER).await?, 303);
+    // The proxies of RPC are not trusted on the operations port.
+    assert_eq!(log_in_from(active.operations, USER, RPC_USER).await?, 400);
+
+    let node = network.node("PartyB-1");
+    let is_saved = async || {
+        let rows = node.run_database(&["query", "SELECT client FROM known_logins"]);
+        rows.is_ok_and(|rows| rows.contains(USER))
+    };
+    within(TIMEOUT, "the login is saved", is_saved).await?;
+    node.kill()?;
+    network.node("PartyB-2").wait_until_active().await?;
+    let has_learned = async || is_known(standby.web, USER).await.unwrap_or(false);
+    within(TIMEOUT, "the other instance knows the address", has_learned).await?;
+
+    let node = network.node("PartyB-1");
+    node.configure(&format!(
+        "{}\noperations.trustedProxies = [\"127.0.0.1\"]",
+        node.configuration
+    ))?;
+    node.start_standby().await?;
+    assert!(is_known(active.operations, USER).await?);
+    assert!(!is_known(active.operations, "10.0.0.2").await?);
+
+    // The user's connection is the oldest, and no client has more than one.
+    let mut user = connect_for(active.operations, USER).await?;
+    assert_eq!(status_of(&mut user, PROBE).await?, 200);
+    let mut flood = Vec::new();
+    let is_full = async || {
+        for _ in 0..64 {
+            let address = format!("11.0.{}.{}", flood.len() / 256, flood.len() % 256);
+            let mut stream = connect_for(active.operations, &address).await.unwrap();
+            status_of(&mut stream, PROBE).await.unwrap();
+            flood.push(stream);
+            // The node closes a connection that is idle for ten seconds.
+            status_of(&mut user, PROBE).await.expect("the user's connection is open");
+        }
+        node.log().contains("a port has too many connections")
+    };
+    within(TIMEOUT, "the port is full", is_full).await?;
+    assert_eq!(status_of(&mut user, &login_request(RPC_USER)).await?, 303);
     network.finish().await
 }
 

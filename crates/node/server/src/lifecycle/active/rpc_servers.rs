@@ -76,7 +76,6 @@ pub(crate) fn connect_console(
         oidc: options.oidc.clone(),
         store: prepared.store.clone(),
         is_read_only: prepared.configuration.read_only,
-        revocation: tokio::sync::Mutex::default(),
         clock: prepared.clock.clone(),
         entropy: prepared.entropy.clone(),
     };
@@ -85,9 +84,23 @@ pub(crate) fn connect_console(
     Ok(())
 }
 
+/// Shares the known logins with the node's other instances and later processes, if it has users.
+pub(crate) fn share_known_logins(prepared: &PreparedNode, tasks: &Tasks) {
+    let configuration = &prepared.configuration;
+    if !configuration.rpc_users.is_empty() || prepared.oidc.is_some() {
+        let known = prepared.known_logins.clone();
+        let store = prepared.store.clone();
+        let shutdown = tasks.shutdown().clone();
+        let clock = prepared.clock.clone();
+        let syncing = known.sync_until(store, clock, configuration.read_only, shutdown);
+        tasks.spawn("known logins", syncing);
+    }
+}
+
 fn rpc_options(prepared: &PreparedNode, traces: Traces) -> Result<RpcOptions, NodeError> {
     Ok(RpcOptions {
         users: Users::new(prepared.configuration.rpc_users.iter().cloned())?,
+        known_logins: prepared.known_logins.clone(),
         oidc: prepared.oidc.clone(),
         legal_name: prepared.instance_info.legal_name.clone(),
         release: prepared.instance_info.release.clone(),

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use quorate_identity::X500Name;
 use quorate_node_api::{
-    AuditedCall, Caller, ControlSocket, NodeOperations, RpcOptions, Users, new_dispatcher,
+    AuditedCall, Caller, ControlSocket, KnownLogins, NodeOperations, RpcOptions, Users,
+    new_dispatcher,
 };
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_rpc::methods::Operations;
@@ -243,6 +244,7 @@ impl NodeControl {
         };
         let options = RpcOptions {
             users: Users::default(),
+            known_logins: KnownLogins::default(),
             oidc: None,
             legal_name: legal_name.clone(),
             release: release.to_owned(),

@@ -15,7 +15,8 @@ use quorate_ledger::{
 };
 use quorate_node_api as api;
 use quorate_node_api::{
-    Caller, ListenOptions, NodeOperations, RpcOptions, RpcServer, RpcUser, Users, WebServer,
+    Caller, KnownLogins, ListenOptions, NodeOperations, RpcOptions, RpcServer, RpcUser, Users,
+    WebServer,
 };
 use quorate_rpc::api::*;
 use quorate_rpc::methods::Operations;
@@ -768,6 +769,7 @@ impl Instance {
         });
         let options = RpcOptions {
             users: users(),
+            known_logins: KnownLogins::default(),
             oidc,
             legal_name: party("PartyA").name,
             release: "0.1.0".into(),

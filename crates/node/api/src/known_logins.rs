@@ -1,0 +1,223 @@
+//! Remembers the clients from which each user has logged in.
+//!
+//! Guesses and connection floods from other addresses do not affect these clients. The instances
+//! share the list through the database, because all users reconnect after a restart or a failover.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_ledger::Timestamp;
+use quorate_runtime::listener::largest_share;
+use quorate_runtime::tasks::{error_chain, lock};
+use quorate_runtime::{Clock, Shutdown};
+use quorate_storage::{Error, KnownLogin, Store};
+
+use super::OIDC_USER_PREFIX;
+use super::shares::Client;
+
+/// The maximum number of (user, client) pairs.
+const MAX_KNOWN_LOGINS: usize = 1024;
+/// The maximum number of rows that one transaction saves or deletes. On SQLite, it blocks all other
+/// writes.
+const MAX_CHANGES: usize = 256;
+/// How often an instance saves its new logins and reads those of the others.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// The age at which another login renews a saved one. Until then, it causes no write.
+const RENEWAL_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+/// The age at which a saved login is deleted, because the address may have another owner by then.
+const MAX_AGE: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+
+/// The clients from which users have logged in. Clones share their state.
+#[derive(Debug, Clone, Default)]
+pub struct KnownLogins(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    all: LoginList<MAX_KNOWN_LOGINS>,
+    /// The logins that this instance has yet to save.
+    unsaved: LoginList<MAX_CHANGES>,
+    /// The saved logins that are younger than [`RENEWAL_AGE`].
+    fresh: HashSet<KnownLogin>,
+}
+
+/// At most `LIMIT` distinct logins, oldest first.
+#[derive(Debug, Default)]
+struct LoginList<const LIMIT: usize>(Vec<KnownLogin>);
+
+impl<const LIMIT: usize> LoginList<LIMIT> {
+    /// Makes `login` the latest.
+    fn push(&mut self, login: KnownLogin) {
+        self.0.retain(|known| *known != login);
+        self.0.push(login);
+        self.trim();
+    }
+
+    /// Removes the oldest login of the user with the most, so that no user can displace the others.
+    /// OIDC users can be numerous, so they cannot displace configured users together either.
+    fn trim(&mut self) {
+        while self.0.len() > LIMIT {
+            let user = |index: &usize| self.0[*index].user.as_str();
+            let indices = Vec::from_iter(0..self.0.len());
+            let kind = largest_share(indices, |index| user(index).starts_with(OIDC_USER_PREFIX));
+            let oldest = largest_share(kind, user)[0];
+            self.0.remove(oldest);
+        }
+    }
+}
+
+/// The writes that bring the database up to date.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Changes {
+    recent: Vec<KnownLogin>,
+    removed: Vec<KnownLogin>,
+}
+
+impl KnownLogins {
+    /// Reads the saved logins. Fails if the database cannot be read.
+    pub async fn load(store: &Store, clock: &Clock) -> Result<Self, Error> {
+        let known = Self::default();
+        known.merge(store.known_logins().await?, Timestamp::from_micros(clock.now_micros()));
+        Ok(known)
+    }
+
+    /// Exchanges logins with the other instances until `shutdown`. A read-only instance saves none.
+    pub async fn sync_until(
+        self,
+        store: Store,
+        clock: Clock,
+        is_read_only: bool,
+        shutdown: Shutdown,
+    ) {
+        let sync = async || {
+            let now = Timestamp::from_micros(clock.now_micros());
+            let changes = self.merge(store.known_logins().await?, now);
+            if !is_read_only && changes != Changes::default() {
+                store.save_known_logins(&changes.recent, &changes.removed, now).await?;
+            }
+            Result::<(), Error>::Ok(())
+        };
+        let mut has_warned = false;
+        while shutdown.run(tokio::time::sleep(SYNC_INTERVAL)).await.is_some() {
+            // The health checks report a database that is unavailable.
+            if let Some(Err(error)) = shutdown.run(sync()).await
+                && !error.is_transient()
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                let error = error_chain(&error);
+                tracing::warn!("other instances will not know where users have logged in: {error}");
+            }
+        }
+    }
+
+    /// Replaces the list with `saved`, which is oldest first, and this instance's unsaved logins.
+    fn merge(&self, saved: Vec<(KnownLogin, Timestamp)>, now: Timestamp) -> Changes {
+        let younger_than = |age| {
+            let logins = saved.iter().filter(move |(_, seen_at)| now.since(*seen_at) < age);
+            logins.map(|(login, _)| login.clone())
+        };
+        let State { all, unsaved, fresh } = &mut *lock(&self.0);
+        *fresh = younger_than(RENEWAL_AGE).collect();
+        unsaved.0.retain(|login| !fresh.contains(login));
+        all.0 = younger_than(MAX_AGE).collect();
+        all.trim();
+        for login in &unsaved.0 {
+            all.push(login.clone());
+        }
+        let kept = HashSet::<&KnownLogin>::from_iter(&all.0);
+        unsaved.0.retain(|login| kept.contains(login));
+        fresh.retain(|login| kept.contains(login));
+        let removed = saved.iter().map(|(login, _)| login).filter(|login| !kept.contains(login));
+        Changes { recent: unsaved.0.clone(), removed: removed.take(MAX_CHANGES).cloned().collect() }
+    }
+
+    pub(crate) fn record(&self, user: &str, client: &Client) {
+        let login = KnownLogin { user: user.to_owned(), client: client.to_string() };
+        let mut state = lock(&self.0);
+        if !state.fresh.contains(&login) {
+            state.all.push(login.clone());
+            state.unsaved.push(login);
+        }
+    }
+
+    pub(crate) fn contains(&self, user: &str, client: &Client) -> bool {
+        let client = client.to_string();
+        lock(&self.0).all.0.iter().any(|login| login.client == client && login.user == user)
+    }
+
+    /// Returns one of the users who have logged in from `client`.
+    pub(crate) fn user_of(&self, client: &Client) -> Option<Arc<str>> {
+        let client = client.to_string();
+        let state = lock(&self.0);
+        let login = state.all.0.iter().find(|login| login.client == client)?;
+        Some(login.user.as_str().into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn address(number: usize) -> Client {
+        Client::Address(Ipv4Addr::from_bits(number as u32).into())
+    }
+
+    fn login(number: usize) -> KnownLogin {
+        KnownLogin { user: "app".into(), client: address(number).to_string() }
+    }
+
+    #[test]
+    fn user_with_many_addresses_displaces_only_its_own() {
+        for (victim, greedy) in [("ops", "app"), ("oidc:alice", "oidc:bob")] {
+            let known = KnownLogins::default();
+            known.record(victim, &address(0));
+            for number in 1..=MAX_KNOWN_LOGINS + 1 {
+                known.record(greedy, &address(number));
+            }
+            assert!(known.contains(victim, &address(0)));
+            assert!(!known.contains(greedy, &address(2)));
+            assert!(known.contains(greedy, &address(3)));
+            let recent = known.merge(Vec::new(), Timestamp::from_micros(0)).recent;
+            assert_eq!((recent.len(), recent[0].user.as_str()), (MAX_CHANGES, victim));
+        }
+    }
+
+    #[test]
+    fn oidc_users_do_not_displace_configured_users() {
+        let known = KnownLogins::default();
+        known.record("ops", &address(0));
+        for number in 1..=MAX_KNOWN_LOGINS {
+            known.record(&format!("oidc:{number}"), &address(number));
+        }
+        assert!(known.contains("ops", &address(0)));
+    }
+
+    #[test]
+    fn new_login_replaces_the_oldest_in_a_full_table() {
+        let now = Timestamp::from_micros(0);
+        let saved = Vec::from_iter((1..=MAX_KNOWN_LOGINS).map(|number| (login(number), now)));
+        let known = KnownLogins::default();
+        known.record("app", &address(0));
+        let expected = Changes { recent: vec![login(0)], removed: vec![login(1)] };
+        assert_eq!(known.merge(saved, now), expected);
+    }
+
+    #[test]
+    fn saved_login_is_renewed_after_a_day_or_expires() {
+        let start = Timestamp::from_micros(0);
+        let saved = || vec![(login(0), start), (login(1), start)];
+        let known = KnownLogins::default();
+        known.record("app", &address(0));
+        assert_eq!(known.merge(saved(), start), Changes::default());
+        known.record("app", &address(0));
+        assert_eq!(known.merge(saved(), start + RENEWAL_AGE), Changes::default());
+        assert!(known.contains("app", &address(1)));
+
+        known.record("app", &address(0));
+        let expected = Changes { recent: vec![login(0)], removed: vec![login(1)] };
+        assert_eq!(known.merge(saved(), start + MAX_AGE), expected);
+        assert!(!known.contains("app", &address(1)));
+    }
+}
