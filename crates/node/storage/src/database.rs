@@ -549,6 +549,8 @@ fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
     settings.push(("statement_timeout", millis(statement)));
     settings.push(("TimeZone", "UTC".into()));
     settings.push(("jit", "off".into()));
+    // Only a warning shows that a commit has not waited for the synchronous standby.
+    settings.push(("client_min_messages", "warning".into()));
     // A read after waiting for a lock must see the previous lock holder's changes.
     settings.push(("default_transaction_isolation", "read committed".into()));
     if matches!(purpose, ConnectionPurpose::Read | ConnectionPurpose::Write) {
@@ -604,6 +606,22 @@ impl FromStr for Options {
 mod tests {
     use super::*;
     use quorate_testkit::postgres::Postgres;
+
+    #[tokio::test]
+    async fn commit_of_an_aborted_transaction_fails() {
+        let server = Postgres::shared().unwrap();
+        let url = server.create_database("aborted").unwrap();
+        let database = Database::open(Options::new(url.parse().unwrap())).await.unwrap();
+        for is_chained in [false, true] {
+            let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
+            connection.begin().await.unwrap();
+            connection.script("SELECT 1 / 0").await.unwrap_err();
+            match is_chained {
+                true => connection.commit_and_chain().await.unwrap_err(),
+                false => connection.commit().await.unwrap_err(),
+            };
+        }
+    }
 
     /// Checks that PostgreSQL plans only ad hoc queries from their parameter values, and that the
     /// next query on the same connection uses a generic plan again.

@@ -441,14 +441,19 @@ impl Connection {
         Ok(())
     }
 
+    /// Commits the transaction. Fails if an earlier error has aborted it.
     pub(crate) async fn commit(&mut self) -> SqlResult<()> {
-        self.execute_static("COMMIT", Vec::new()).await.map(drop)
+        match self.engine() {
+            // In an aborted transaction, `COMMIT` alone rolls back and reports no error.
+            Engine::Postgres => self.script("SELECT; COMMIT").await,
+            Engine::Sqlite => self.execute_static("COMMIT", Vec::new()).await.map(drop),
+        }
     }
 
     /// Commits and starts the next transaction in one round trip. Use this only on PostgreSQL,
     /// where starting a transaction takes no locks.
     pub(crate) async fn commit_and_chain(&mut self) -> SqlResult<()> {
-        self.execute_static("COMMIT AND CHAIN", Vec::new()).await.map(drop)
+        self.script("SELECT; COMMIT AND CHAIN").await
     }
 
     pub(crate) async fn rollback(&mut self) -> SqlResult<()> {

@@ -18,6 +18,7 @@ use hashlink::LruCache;
 use quorate_runtime::tasks::error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::config::SslMode;
+use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::tls::NoTlsStream;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{
@@ -50,8 +51,13 @@ pub(crate) struct PostgresSession {
     statements: LruCache<Arc<str>, Statement>,
 }
 
-/// The driver's side of a connection. It is `None` once the connection has ended.
-struct Socket(Option<Box<tokio_postgres::Connection<Box<dyn Stream>, NoTlsStream>>>);
+/// The driver's side of a connection.
+struct Socket {
+    /// `None` once the connection has ended.
+    connection: Option<Box<tokio_postgres::Connection<Box<dyn Stream>, NoTlsStream>>>,
+    /// The error for a request that the server will report as successful.
+    failure: Option<DriverError>,
+}
 
 impl Socket {
     /// Exchanges data with the server until `request` finishes.
@@ -70,7 +76,11 @@ impl Socket {
             }
             Poll::Pending
         });
-        match result.await {
+        let result = result.await;
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
+        }
+        match result {
             Ok(value) => Ok(value),
             Err(error) if error.is_closed() => Err(cause.unwrap_or(error).into()),
             Err(error) => Err(error.into()),
@@ -83,20 +93,37 @@ impl Socket {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Option<tokio_postgres::Error>> {
-        let Some(connection) = &mut self.0 else { return Poll::Ready(None) };
+        let Some(connection) = &mut self.connection else { return Poll::Ready(None) };
         let end = loop {
             match std::task::ready!(connection.poll_message(context)) {
-                Some(Ok(AsyncMessage::Notice(notice))) if notice.severity() == "WARNING" => {
-                    warn!("PostgreSQL: {}", notice.message());
+                Some(Ok(AsyncMessage::Notice(notice)))
+                    if notice.parsed_severity() == Some(Severity::Warning) =>
+                {
+                    match unreplicated_commit(&notice) {
+                        Some(error) => self.failure = Some(error),
+                        None => warn!("PostgreSQL: {}", notice.message()),
+                    }
                 }
                 Some(Ok(_)) => {}
                 Some(Err(error)) => break Some(error),
                 None => break None,
             }
         };
-        self.0 = None;
+        self.connection = None;
         Poll::Ready(end)
     }
+}
+
+/// Returns an error if `warning` reports that a commit has stopped waiting for the synchronous
+/// standby, as it does after `pg_cancel_backend`. A failover could lose that commit, so its outcome
+/// is as unknown as after a broken connection.
+fn unreplicated_commit(warning: &DbError) -> Option<DriverError> {
+    // The warning has no SQLSTATE of its own, and its text depends on `lc_messages`.
+    (warning.routine() == Some("SyncRepWaitForLSN")).then(|| DriverError::Postgres {
+        code: SqlState::TRANSACTION_RESOLUTION_UNKNOWN.code().to_owned(),
+        message: warning.message().to_owned(),
+        constraint: None,
+    })
 }
 
 impl PostgresSession {
@@ -120,7 +147,7 @@ impl PostgresSession {
         // The server's rejection of an empty password is clearer than the driver's error.
         config.password(login.password.as_ref().map_or("", |password| password.expose()));
         let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(login_error)?;
-        let socket = Socket(Some(Box::new(connection)));
+        let socket = Socket { connection: Some(Box::new(connection)), failure: None };
         Ok(Self { client, socket, statements: LruCache::new(STATEMENT_CACHE) })
     }
 

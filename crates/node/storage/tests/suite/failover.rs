@@ -210,6 +210,29 @@ async fn commit_in_doubt_is_resolved_after_long_outage() {
     assert_eq!(node.writer.health().outage(), None);
 }
 
+/// PostgreSQL reports such a commit as successful, although only the primary has it.
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_wait_for_the_standby_is_not_acknowledged() {
+    let server = start_server();
+    server.set("client_min_messages", "error").unwrap();
+    let node = start_node(options(&[server.port()])).await;
+    server.set("synchronous_standby_names", "absent").unwrap();
+    let writer = node.writer.clone();
+    let commit = tokio::spawn(async move { writer.commit(start_and_send(1)).await });
+    let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    // The later waits are those of the writer's checks of the outcome.
+    for _ in 0..3 {
+        let is_cancelled = async || {
+            assert!(!commit.is_finished(), "the commit was acknowledged");
+            server.psql("node", cancel).unwrap().contains('t')
+        };
+        until("a wait is cancelled", is_cancelled).await;
+    }
+    server.set("synchronous_standby_names", "").unwrap();
+    commit.await.unwrap().unwrap();
+    assert_eq!(node.queued_after(0).await, 1);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: needs PgBouncer"]
 async fn pgbouncer_works_only_in_session_mode() {
