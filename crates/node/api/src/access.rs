@@ -561,10 +561,6 @@ struct Attempt {
 pub(crate) struct Authenticator {
     users: Arc<Users>,
     logins: Arc<Mutex<LoginLimiter>>,
-    /// Lets only one throttled login wait for `hashing`, so that guesses do not delay other clients.
-    throttled_hashing: Arc<tokio::sync::Mutex<()>>,
-    /// Does the same for logins from new addresses, which are not throttled at first.
-    new_address_hashing: Arc<tokio::sync::Mutex<()>>,
     /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
     hashing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -574,8 +570,6 @@ impl Authenticator {
         Self {
             users: Arc::new(users),
             logins: Arc::new(Mutex::new(LoginLimiter { known, ..LoginLimiter::default() })),
-            throttled_hashing: Arc::default(),
-            new_address_hashing: Arc::default(),
             hashing: Arc::default(),
         }
     }
@@ -677,15 +671,8 @@ impl Authenticator {
         &self,
         attempt: Attempt,
     ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
-        let is_new_address = matches!(attempt.source, Client::Address(_))
-            && !lock(&self.logins).known.contains(&attempt.user, &attempt.source);
-        let _turn = if attempt.was_delayed {
-            Some(self.throttled_hashing.lock().await)
-        } else if is_new_address {
-            Some(self.new_address_hashing.lock().await)
-        } else {
-            None
-        };
+        let queue = lock(&self.logins).hash_queue_for(&attempt);
+        let _turn = queue.lock().await;
         let hashing = Arc::clone(&self.hashing).lock_owned().await;
         // Earlier logins in the queue may have exhausted the rate limit.
         lock(&self.logins).check(&attempt)?;
@@ -769,12 +756,23 @@ enum RateLimitKey {
     Name(u16),
 }
 
-/// A queue of delayed logins.
+/// A queue of delayed logins, or of logins that wait for a hash.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Queue {
     Source(Client),
     NewAddresses(u16),
     KnownAddresses(u16),
+    Hash(HashQueue),
+}
+
+/// Logins of which only one at a time waits for [`Authenticator::hashing`], so that the guesses in
+/// one queue delay another queue by one hash.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum HashQueue {
+    Delayed,
+    NewAddresses,
+    KnownAddresses { user: String },
+    Certificate(SecureHash),
 }
 
 /// Maps user names to so few values that their limits need no eviction. Unknown names are treated
@@ -818,7 +816,6 @@ impl LoginLimiter {
     /// Returns the queues that a delayed login passes in turn. The source's is first, so that one
     /// source cannot fill the user's.
     fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
-        self.queues.retain(|_, queue| queue.strong_count() > 0);
         let mut keys = vec![Queue::Source(source.clone())];
         if matches!(source, Client::Address(_)) {
             keys.push(match self.known.contains(user, source) {
@@ -826,12 +823,26 @@ impl LoginLimiter {
                 false => Queue::NewAddresses(name_slot(user)),
             });
         }
-        let queues = keys.into_iter().map(|key| {
-            let queue = self.queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-            self.queues.insert(key, Arc::downgrade(&queue));
-            queue
-        });
-        queues.collect()
+        keys.into_iter().map(|key| self.queue(key)).collect()
+    }
+
+    fn hash_queue_for(&mut self, attempt: &Attempt) -> Arc<tokio::sync::Mutex<()>> {
+        let Attempt { user, source, was_delayed, .. } = attempt;
+        self.queue(Queue::Hash(match source {
+            Client::Certificate(hash) => HashQueue::Certificate(*hash),
+            _ if *was_delayed => HashQueue::Delayed,
+            _ if self.known.contains(user, source) => {
+                HashQueue::KnownAddresses { user: user.clone() }
+            }
+            _ => HashQueue::NewAddresses,
+        }))
+    }
+
+    fn queue(&mut self, key: Queue) -> Arc<tokio::sync::Mutex<()>> {
+        self.queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = self.queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        self.queues.insert(key, Arc::downgrade(&queue));
+        queue
     }
 
     /// Returns how long this login stays above a rate limit.
@@ -1208,28 +1219,40 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn known_address_does_not_wait_for_the_hashes_of_guessers() {
-        let hash = PasswordHash::generate("secret").unwrap().to_string();
-        let authenticator = &hashed_user(&hash).unwrap();
-        let user = authenticator.connection_from("10.0.0.1:1");
-        user.known.record("ops", &user.source);
-        let now = Instant::now();
-        let guessers = (0..20).map(async |number| {
-            let guesser = authenticator.connection_from(&format!("11.0.0.{number}:1"));
-            authenticator.log_in(&guesser, "ops", "guess", GRPC_INTERFACE, now).await.unwrap_err();
-        });
-        let login = authenticator.log_in(&user, "ops", "secret", GRPC_INTERFACE, now);
-        let hashing = authenticator.hashing.try_lock().unwrap();
-        let count_earlier_guesses = async {
-            drop(hashing);
-            // The lock is fair, so this turn follows the user's.
-            let _hashing = authenticator.hashing.lock().await;
-            let logins = lock(&authenticator.logins);
-            logins.order.iter().filter(|key| matches!(key, RateLimitKey::Source(_))).count()
-        };
-        let guessers = tokio::task::unconstrained(futures::future::join_all(guessers));
-        let (_, login, earlier_guesses) = tokio::join!(guessers, login, count_earlier_guesses);
-        login.unwrap();
-        assert_eq!(earlier_guesses, 1);
+        let hash = Password::new(PasswordHash::generate("secret").unwrap().to_string());
+        // An anonymous client guesses the user's password, or another user guesses their own.
+        for guessed in ["ops", "app"] {
+            let users =
+                ["ops", "app"].map(|name| RpcUser { password: hash.clone(), ..user(name, &[]) });
+            let authenticator = &Authenticator::with_users(Users::new(users).unwrap());
+            let known_connection = |user, address: &str| {
+                let connection = authenticator.connection_from(address);
+                connection.known.record(user, &connection.source);
+                connection
+            };
+            let now = Instant::now();
+            let guessers = (0..5).map(async |number| {
+                let guesser = known_connection("app", &format!("11.0.0.{number}:1"));
+                authenticator
+                    .log_in(&guesser, guessed, "x", GRPC_INTERFACE, now)
+                    .await
+                    .unwrap_err();
+            });
+            let connection = known_connection("ops", "10.0.0.1:1");
+            let login = authenticator.log_in(&connection, "ops", "secret", GRPC_INTERFACE, now);
+            let hashing = authenticator.hashing.try_lock().unwrap();
+            let count_earlier_guesses = async {
+                drop(hashing);
+                // The lock is fair, so this turn follows the user's.
+                let _hashing = authenticator.hashing.lock().await;
+                let logins = lock(&authenticator.logins);
+                logins.order.iter().filter(|key| !matches!(key, RateLimitKey::Source(_))).count()
+            };
+            let guessers = futures::future::join_all(guessers);
+            let (_, login, earlier_guesses) = tokio::join!(guessers, login, count_earlier_guesses);
+            login.unwrap();
+            assert_eq!(earlier_guesses, 1, "{guessed}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -18,6 +18,7 @@ use quorate_runtime::{Shutdown, Tasks, http};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tower::Layer as _;
 
 use super::access::{Caller, Connection};
 use super::dispatcher::{RpcDispatcher, ServerState, log_call, log_failed_login};
@@ -96,8 +97,9 @@ impl ConsoleHost {
         let is_tls = received.first() == Some(&TLS_HANDSHAKE);
         let tls = self.backend.get().and_then(|backend| backend.tls.as_ref()).filter(|_| is_tls);
         let stream = handshake(Box::new(stream), tls, &mut connection).await.ok()?;
-        let router = router.layer(Extension(http::ClientAddress(connection.peer)));
-        Some((stream, router.layer(Extension(connection))))
+        // `Router::layer` would copy every route for each connection.
+        let extensions = (Extension(http::ClientAddress(connection.peer)), Extension(connection));
+        Some((stream, Router::new().fallback_service(extensions.layer(router))))
     }
 
     /// Connects the pages to the node. `dispatcher` serves the calls from the operations port.

@@ -28,6 +28,7 @@ use tonic::server::Grpc;
 use tonic::service::Routes;
 use tonic::{Response, Status, Streaming};
 use tonic_prost::ProstCodec;
+use tower::Layer as _;
 use tower::service_fn;
 
 use super::GRPC_INTERFACE;
@@ -82,7 +83,7 @@ impl RpcServer {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
         self.port.serve(&owner, known, move |stream, connection| {
-            let router = router.clone().layer(Extension(connection));
+            let router = Extension(connection).layer(router.clone());
             http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
         });
     }

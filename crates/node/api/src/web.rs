@@ -31,6 +31,7 @@ use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, api
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
 use serde_json::Value;
+use tower::Layer as _;
 
 use super::WEB_INTERFACE;
 use super::access::Caller;
@@ -84,7 +85,7 @@ impl WebServer {
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         self.port.serve(&owner, known, move |stream, connection| {
-            let router = router.clone().layer(Extension(connection));
+            let router = Extension(connection).layer(router.clone());
             http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
         });
     }

@@ -18,6 +18,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tower::Layer as _;
 
 use crate::listener::{Listener, Slot, Slots};
 use crate::{Shutdown, Tasks};
@@ -109,7 +110,8 @@ where
     let Some((stream, router)) = shutdown.run(handshake).await.flatten() else {
         return Ok(());
     };
-    let router = router.layer(Extension(ClientAddress(peer)));
+    // `Router::layer` would copy every route for each connection.
+    let router = Extension(ClientAddress(peer)).layer(router);
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)

@@ -155,6 +155,8 @@ pub async fn accept_loop<S, P, A, F>(
         if let Some(connection) = admit(stream, peer) {
             tasks.spawn(name, connection);
         }
+        // A burst of connections would otherwise evict those that have not been served yet.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -261,7 +263,7 @@ impl<T> Slots<T> {
                 tracing::warn!(
                     %client, connections, limit,
                     "a port has too many connections, and closes those of the client with the \
-                     most; block that client if it is flooding the port{suppressed}"
+                     most; if this is a flood, restrict who can reach the port{suppressed}"
                 );
             }
         }
