@@ -89,7 +89,7 @@ pub(crate) struct Database {
     control: Arc<Pool>,
     spares: Spares,
     scans: Semaphore,
-    /// Held by a write about logins. Each opens a connection, which the server may be short of.
+    /// Serialises the writes to the login tables, because each opens a connection.
     pub(crate) login_write: tokio::sync::Mutex<()>,
     name: String,
     overload: Mutex<Overload>,

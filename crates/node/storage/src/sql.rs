@@ -443,17 +443,27 @@ impl Connection {
 
     /// Commits the transaction. Fails if an earlier error has aborted it.
     pub(crate) async fn commit(&mut self) -> SqlResult<()> {
-        match self.engine() {
-            // In an aborted transaction, `COMMIT` alone rolls back and reports no error.
-            Engine::Postgres => self.script("SELECT; COMMIT").await,
-            Engine::Sqlite => self.execute_static("COMMIT", Vec::new()).await.map(drop),
-        }
+        self.commit_with("COMMIT").await
     }
 
     /// Commits and starts the next transaction in one round trip. Use this only on PostgreSQL,
     /// where starting a transaction takes no locks.
     pub(crate) async fn commit_and_chain(&mut self) -> SqlResult<()> {
-        self.script("SELECT; COMMIT AND CHAIN").await
+        self.commit_with("COMMIT AND CHAIN").await
+    }
+
+    async fn commit_with(&mut self, sql: &'static str) -> SqlResult<()> {
+        let result = match self.start_request() {
+            Session::Postgres(session, watchdog) => {
+                // In an aborted transaction, `COMMIT` alone rolls back and reports no error.
+                guarded(watchdog, Box::pin(session.script(&format!("SELECT; {sql}")))).await
+            }
+            Session::Sqlite(session) => session
+                .execute(expand_placeholders(Engine::Sqlite, sql), Vec::new())
+                .await
+                .map(drop),
+        };
+        self.finish_request(result)
     }
 
     pub(crate) async fn rollback(&mut self) -> SqlResult<()> {

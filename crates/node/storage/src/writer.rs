@@ -804,7 +804,7 @@ impl WriterService {
         started: Instant,
     ) -> Result<BatchResults, AttemptError> {
         let reason = error_chain(&commit.error);
-        warn!("the connection broke during a commit: {reason}");
+        warn!("the outcome of a commit is unknown: {reason}");
         let retry_timeout = self.retry_timeout(&commit.error);
         let mut retries = 0;
         loop {

@@ -105,6 +105,24 @@ async fn commits_resume_after_silent_primary_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn commit_notices_the_replacement_of_a_silent_primary() {
+    let old = start_server();
+    let new = old.start_replica(ReplicationMode::Synchronous).unwrap();
+    let proxy = Proxy::start(old.port()).unwrap();
+    let node = start_node(options(&[proxy.port(), new.port()])).await;
+    old.set("synchronous_standby_names", "absent").unwrap();
+    let writer = node.writer.clone();
+    let commit = tokio::spawn(async move { writer.commit(start_and_send(1)).await });
+    let waiting = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    until("the commit waits", async || old.psql("node", waiting).unwrap() == "1").await;
+    proxy.silence();
+    block_in_place(|| old.kill().and_then(|()| new.promote())).unwrap();
+    // The writer's own timeout is a minute.
+    tokio::time::timeout(RESUME_LIMIT * 10, commit).await.unwrap().unwrap().unwrap();
+    assert_eq!(node.queued_after(0).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: recreates a replica several times"]
 async fn commits_survive_repeated_failovers() {
     fail_over_under_load(6).await;
