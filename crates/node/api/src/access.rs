@@ -24,7 +24,7 @@ use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
 use quorate_runtime::tasks::{blocking, lock};
 
 use super::known_logins::KnownLogins;
-use super::shares::{Client, ConnectionHolder, Standing};
+use super::shares::{Client, ConnectionHolder, TrustLevel};
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
 const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
@@ -478,7 +478,7 @@ impl Connection {
 
     /// Records that the peer is a trusted proxy.
     pub(crate) fn set_trusted_proxy(&self) {
-        lock(&self.holder).standing = Standing::Trusted;
+        lock(&self.holder).trust = TrustLevel::Trusted;
     }
 
     /// Records the client that a PROXY header or a certificate has identified.
@@ -496,7 +496,7 @@ impl Connection {
         interface: &'static str,
     ) -> Caller {
         let holder =
-            ConnectionHolder { client: Client::User(user.clone()), standing: Standing::LoggedIn };
+            ConnectionHolder { client: Client::User(user.clone()), trust: TrustLevel::LoggedIn };
         let previous = std::mem::replace(&mut *lock(&self.holder), holder);
         if previous.client != Client::User(user.clone()) {
             // Until its handshake ends, a client with a certificate has only its address.
@@ -532,17 +532,17 @@ impl Connection {
     }
 
     pub(crate) fn has_logged_in(&self) -> bool {
-        self.holder().standing == Standing::LoggedIn
+        self.holder().trust == TrustLevel::LoggedIn
     }
 }
 
 /// Returns the holder of a connection from `client` on which no user has logged in yet.
 fn anonymous_holder(client: Client, known: &KnownLogins) -> ConnectionHolder {
-    let standing = match client {
-        Client::Certificate(_) => Standing::Trusted,
-        _ => known.user_of(&client).map_or(Standing::Unknown, Standing::UsedBy),
+    let trust = match client {
+        Client::Certificate(_) => TrustLevel::Trusted,
+        _ => known.user_of(&client).map_or(TrustLevel::Unknown, TrustLevel::KnownAddressOf),
     };
-    ConnectionHolder { client, standing }
+    ConnectionHolder { client, trust }
 }
 
 /// A login whose password is not yet verified.
@@ -769,9 +769,8 @@ enum Queue {
 /// one queue delay another queue by one hash.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum HashQueue {
-    Delayed,
-    NewAddresses,
-    KnownAddresses { user: String },
+    NewAddresses { was_delayed: bool },
+    KnownAddresses { user: String, was_delayed: bool },
     Certificate(SecureHash),
 }
 
@@ -830,11 +829,10 @@ impl LoginLimiter {
         let Attempt { user, source, was_delayed, .. } = attempt;
         self.queue(Queue::Hash(match source {
             Client::Certificate(hash) => HashQueue::Certificate(*hash),
-            _ if *was_delayed => HashQueue::Delayed,
             _ if self.known.contains(user, source) => {
-                HashQueue::KnownAddresses { user: user.clone() }
+                HashQueue::KnownAddresses { user: user.clone(), was_delayed: *was_delayed }
             }
-            _ => HashQueue::NewAddresses,
+            _ => HashQueue::NewAddresses { was_delayed: *was_delayed },
         }))
     }
 
@@ -1148,17 +1146,17 @@ mod tests {
     #[test]
     fn login_makes_the_address_known() {
         let authenticator = authenticator_for(&["ops"]);
-        let standing = |address| authenticator.connection_from(address).holder().standing;
+        let trust = |address| authenticator.connection_from(address).holder().trust;
         let mut certified = authenticator.connection_from("10.0.0.1:1");
         certified.set_source(Client::Certificate(SecureHash::sha256(b"certificate")));
-        assert_eq!(certified.holder().standing, Standing::Trusted);
-        assert_eq!(standing("10.0.0.1:2"), Standing::Unknown);
+        assert_eq!(certified.holder().trust, TrustLevel::Trusted);
+        assert_eq!(trust("10.0.0.1:2"), TrustLevel::Unknown);
         authenticator.resume(&certified, "ops").unwrap();
-        assert_eq!(standing("10.0.0.1:2"), Standing::UsedBy("ops".into()));
+        assert_eq!(trust("10.0.0.1:2"), TrustLevel::KnownAddressOf("ops".into()));
 
         let connection = authenticator.connection_from("10.0.0.2:1");
         connection.caller("oidc:alice".into(), Arc::default(), GRPC_INTERFACE);
-        assert_eq!(standing("10.0.0.2:2"), Standing::UsedBy("oidc:alice".into()));
+        assert_eq!(trust("10.0.0.2:2"), TrustLevel::KnownAddressOf("oidc:alice".into()));
     }
 
     #[test]

@@ -38,11 +38,11 @@ impl fmt::Display for Client {
 
 /// What the node knows about the client of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Standing {
+pub(crate) enum TrustLevel {
     /// No user has logged in from its address.
     Unknown,
     /// This user has logged in from its address before.
-    UsedBy(Arc<str>),
+    KnownAddressOf(Arc<str>),
     /// It has a valid certificate, or is a trusted proxy that has not named its client.
     Trusted,
     LoggedIn,
@@ -52,7 +52,7 @@ pub(crate) enum Standing {
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionHolder {
     pub(crate) client: Client,
-    pub(crate) standing: Standing,
+    pub(crate) trust: TrustLevel,
 }
 
 /// Chooses the connection to evict from a full port, given each connection's holder, oldest first.
@@ -65,17 +65,17 @@ pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
     let mut known = Vec::new();
     let mut unknown = Vec::new();
     for (index, holder) in holders.iter().enumerate() {
-        match holder.standing {
-            Standing::LoggedIn => users.push(index),
-            Standing::UsedBy(_) | Standing::Trusted => known.push(index),
-            Standing::Unknown => unknown.push(index),
+        match holder.trust {
+            TrustLevel::LoggedIn => users.push(index),
+            TrustLevel::KnownAddressOf(_) | TrustLevel::Trusted => known.push(index),
+            TrustLevel::Unknown => unknown.push(index),
         }
     }
     let group = if known.len() + unknown.len() <= holders.len() / 4 {
         users
     } else if known.len() > unknown.len() {
-        // One user can make many addresses known, so these share one part.
-        largest_share(known, |index| &holders[*index].standing)
+        // One user can make many addresses known, so all of a user's addresses share one part.
+        largest_share(known, |index| &holders[*index].trust)
     } else {
         unknown
     };
@@ -167,13 +167,13 @@ mod tests {
     fn evicted(holders: &str) -> usize {
         let address = |number: u8| Client::Address([10, 0, 0, number].into());
         let holders = holders.split(' ').map(|text| {
-            let (client, standing) = match *text.as_bytes() {
-                [b'*'] => (Client::Certificate(SecureHash::sha256(b"")), Standing::Trusted),
-                [number @ b'0'..=b'9'] => (address(number), Standing::Unknown),
-                [number, _] => (address(number), Standing::UsedBy(text[1..].into())),
-                _ => (Client::User(text.into()), Standing::LoggedIn),
+            let (client, trust) = match *text.as_bytes() {
+                [b'*'] => (Client::Certificate(SecureHash::sha256(b"")), TrustLevel::Trusted),
+                [number @ b'0'..=b'9'] => (address(number), TrustLevel::Unknown),
+                [number, _] => (address(number), TrustLevel::KnownAddressOf(text[1..].into())),
+                _ => (Client::User(text.into()), TrustLevel::LoggedIn),
             };
-            ConnectionHolder { client, standing }
+            ConnectionHolder { client, trust }
         });
         connection_to_evict(&Vec::from_iter(holders)).index
     }
