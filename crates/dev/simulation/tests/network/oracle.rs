@@ -230,8 +230,7 @@ fn check_effects(history: &Record, ledger: &Ledger<'_>, request: &Request) {
 /// outcome unknown.
 pub(crate) fn check_results(world: &World, workload: &Workload) {
     for request in workload.requests.borrow().iter().filter(|it| !it.node.is_hostile) {
-        let parties = || world.nodes.iter().filter(|node| request.involves(node));
-        let is_disturbed = parties().any(|node| node.is_hostile || node.has_lost_flows.get());
+        let is_disturbed = is_disturbed(world, request);
         for outcome in request.outcomes.borrow().iter() {
             let is_expected = match outcome {
                 Outcome::Finished(row) if row.status == "COMPLETED" => {
@@ -249,6 +248,17 @@ pub(crate) fn check_results(world: &World, workload: &Workload) {
             );
         }
     }
+}
+
+/// Returns whether a client waits for a flow that [`check_results`] does not allow to time out.
+pub(crate) fn awaits_undisturbed_flow(world: &World, workload: &Workload) -> bool {
+    let requests = workload.requests.borrow();
+    requests.iter().any(|it| it.waiting_clients.get() > 0 && !is_disturbed(world, it))
+}
+
+fn is_disturbed(world: &World, request: &Request) -> bool {
+    let mut parties = world.nodes.iter().filter(|node| request.involves(node));
+    parties.any(|node| node.is_hostile || node.has_lost_flows.get())
 }
 
 fn is_correct(world: &World, request: &Request, row: &FlowRow) -> bool {

@@ -99,7 +99,7 @@ impl Scenario {
         let mut next_skip = Instant::now() + interval;
         while let Err(pending) = check().await {
             assert!(Instant::now() < deadline, "timed out until {goal}: {pending}");
-            if Instant::now() >= next_skip && self.world.hostile_member().is_some() {
+            if Instant::now() >= next_skip && self.may_skip() {
                 tracing::info!("{pending}");
                 self.skip_time().await;
                 deadline += SKIPPED_TIME;
@@ -109,6 +109,12 @@ impl Scenario {
             sleep(CHECK_INTERVAL).await;
         }
         event!("{goal}");
+    }
+
+    /// A skip would make a flow among honest parties time out.
+    fn may_skip(&self) -> bool {
+        self.world.hostile_member().is_some()
+            && !oracle::awaits_undisturbed_flow(&self.world, &self.workload)
     }
 
     async fn skip_time(&self) {
