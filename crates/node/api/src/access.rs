@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_flow::FlowTrace;
-use quorate_identity::SecureHash;
 use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
+use quorate_identity::{HmacKey, SecureHash};
 use quorate_ledger::Timestamp;
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
@@ -24,7 +24,7 @@ use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
 use quorate_runtime::tasks::{blocking, lock};
 
 use super::known_logins::KnownLogins;
-use super::shares::{Client, ConnectionHolder, TrustLevel};
+use super::shares::{AddressGroup, Client, ConnectionHolder, TrustLevel};
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
 const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
@@ -38,6 +38,7 @@ const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration:
 const PER_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The limit on a user's failed logins from all new addresses together, which may be forged. One
 /// address cannot exhaust it.
+/// The addresses that have used only a former password have a separate limit of the same size.
 const PER_NAME_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
 /// entry is evicted first.
@@ -398,6 +399,16 @@ impl Users {
         self.users.values().any(|entry| entry.hash.is_some())
     }
 
+    /// Returns a keyed hash of each user's configured password, which changes with the password.
+    /// Without `key`, the hashes do not help to guess a password.
+    pub fn password_tags(&self, key: &HmacKey) -> HashMap<String, Vec<u8>> {
+        let tags = self.users.iter().map(|(name, entry)| {
+            let tag = key.hash(&[entry.configured.as_bytes(), name.as_bytes()].concat());
+            (name.to_string(), tag.as_bytes().to_vec())
+        });
+        tags.collect()
+    }
+
     pub(crate) fn password_digest(&self, user: &str) -> Option<SecureHash> {
         self.users.get(user).map(|entry| entry.configured)
     }
@@ -538,9 +549,10 @@ impl Connection {
 
 /// Returns the holder of a connection from `client` on which no user has logged in yet.
 fn anonymous_holder(client: Client, known: &KnownLogins) -> ConnectionHolder {
-    let trust = match client {
-        Client::Certificate(_) => TrustLevel::Trusted,
-        _ => known.user_of(&client).map_or(TrustLevel::Unknown, TrustLevel::KnownAddressOf),
+    let trust = match (&client, known.groups(&client)) {
+        (Client::Certificate(_), _) => TrustLevel::Trusted,
+        (_, Some(groups)) => TrustLevel::KnownAddress(groups),
+        (_, None) => TrustLevel::Unknown,
     };
     ConnectionHolder { client, trust }
 }
@@ -754,6 +766,8 @@ enum RateLimitKey {
     Source(Client),
     /// A [`name_slot`] at any new address.
     Name(u16),
+    /// A configured user at any address that has logged in only with a former password.
+    FormerPassword(Arc<str>),
 }
 
 /// A queue of delayed logins, or of logins that wait for a hash.
@@ -761,7 +775,7 @@ enum RateLimitKey {
 enum Queue {
     Source(Client),
     NewAddresses(u16),
-    KnownAddresses(u16),
+    KnownAddresses(AddressGroup),
     Hash(HashQueue),
 }
 
@@ -770,7 +784,7 @@ enum Queue {
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum HashQueue {
     NewAddresses { was_delayed: bool },
-    KnownAddresses { user: String, was_delayed: bool },
+    KnownAddresses { group: AddressGroup, was_delayed: bool },
     Certificate(SecureHash),
 }
 
@@ -798,9 +812,13 @@ struct LoginLimiter {
 impl LoginLimiter {
     /// Returns the keys and rate limits that apply to a login of `user` from `source`.
     fn limits_for(&self, user: &str, source: &Client) -> Vec<(RateLimitKey, RateLimit)> {
-        if self.known.contains(user, source) {
+        if let Some(group) = self.known.group(user, source) {
             let key = RateLimitKey::KnownUser(user.to_owned(), source.clone());
-            return vec![(key, KNOWN_ADDRESS_LIMIT)];
+            let mut limits = vec![(key, KNOWN_ADDRESS_LIMIT)];
+            if group.is_former && matches!(source, Client::Address(_)) {
+                limits.push((RateLimitKey::FormerPassword(group.user), PER_NAME_LIMIT));
+            }
+            return limits;
         }
         let any_address = RateLimitKey::Name(name_slot(user));
         let user = RateLimitKey::User(SecureHash::sha256(user.as_bytes()), source.clone());
@@ -817,9 +835,9 @@ impl LoginLimiter {
     fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
         let mut keys = vec![Queue::Source(source.clone())];
         if matches!(source, Client::Address(_)) {
-            keys.push(match self.known.contains(user, source) {
-                true => Queue::KnownAddresses(name_slot(user)),
-                false => Queue::NewAddresses(name_slot(user)),
+            keys.push(match self.known.group(user, source) {
+                Some(group) => Queue::KnownAddresses(group),
+                None => Queue::NewAddresses(name_slot(user)),
             });
         }
         keys.into_iter().map(|key| self.queue(key)).collect()
@@ -827,12 +845,11 @@ impl LoginLimiter {
 
     fn hash_queue_for(&mut self, attempt: &Attempt) -> Arc<tokio::sync::Mutex<()>> {
         let Attempt { user, source, was_delayed, .. } = attempt;
-        self.queue(Queue::Hash(match source {
-            Client::Certificate(hash) => HashQueue::Certificate(*hash),
-            _ if self.known.contains(user, source) => {
-                HashQueue::KnownAddresses { user: user.clone(), was_delayed: *was_delayed }
-            }
-            _ => HashQueue::NewAddresses { was_delayed: *was_delayed },
+        let was_delayed = *was_delayed;
+        self.queue(Queue::Hash(match (source, self.known.group(user, source)) {
+            (Client::Certificate(hash), _) => HashQueue::Certificate(*hash),
+            (_, Some(group)) => HashQueue::KnownAddresses { group, was_delayed },
+            (_, None) => HashQueue::NewAddresses { was_delayed },
         }))
     }
 
@@ -867,7 +884,8 @@ impl LoginLimiter {
 
     fn record_failure(&mut self, user: &str, source: &Client, now: Instant) {
         for (key, limit) in self.limits_for(user, source) {
-            if !matches!(key, RateLimitKey::Name(_)) && !self.failures.contains_key(&key) {
+            let is_bounded = matches!(key, RateLimitKey::Name(_) | RateLimitKey::FormerPassword(_));
+            if !is_bounded && !self.failures.contains_key(&key) {
                 while self.order.len() >= MAX_FAILURE_ENTRIES
                     && let Some(oldest) = self.order.pop_front()
                 {
@@ -1147,16 +1165,51 @@ mod tests {
     fn login_makes_the_address_known() {
         let authenticator = authenticator_for(&["ops"]);
         let trust = |address| authenticator.connection_from(address).holder().trust;
+        let known = |user: &str| {
+            let group = AddressGroup { user: user.into(), is_former: false };
+            TrustLevel::KnownAddress(Arc::new([group].into()))
+        };
         let mut certified = authenticator.connection_from("10.0.0.1:1");
         certified.set_source(Client::Certificate(SecureHash::sha256(b"certificate")));
         assert_eq!(certified.holder().trust, TrustLevel::Trusted);
         assert_eq!(trust("10.0.0.1:2"), TrustLevel::Unknown);
         authenticator.resume(&certified, "ops").unwrap();
-        assert_eq!(trust("10.0.0.1:2"), TrustLevel::KnownAddressOf("ops".into()));
+        assert_eq!(trust("10.0.0.1:2"), known("ops"));
 
         let connection = authenticator.connection_from("10.0.0.2:1");
         connection.caller("oidc:alice".into(), Arc::default(), GRPC_INTERFACE);
-        assert_eq!(trust("10.0.0.2:2"), TrustLevel::KnownAddressOf("oidc:alice".into()));
+        assert_eq!(trust("10.0.0.2:2"), known("oidc:alice"));
+    }
+
+    #[test]
+    fn addresses_with_a_former_password_share_a_limit_and_queues_of_their_own() {
+        let mut logins = LoginLimiter::default();
+        let address = |number| Client::Address([10, 0, 0, number].into());
+        (0..=200).for_each(|number| logins.known.record("ops", &address(number)));
+        let certificate = Client::Certificate(SecureHash::sha256(b"certificate"));
+        logins.known.record("ops", &certificate);
+        logins.known.set_password_tag("ops", "new");
+        logins.known.record("ops", &address(0));
+
+        let now = Instant::now();
+        (1..200).for_each(|number| logins.record_failure("ops", &address(number), now));
+        let [user, thief] = [0, 200].map(|number| Attempt {
+            user: "ops".into(),
+            password: Password::from("guess"),
+            source: address(number),
+            now,
+            was_delayed: false,
+        });
+        assert!(logins.check(&user).is_ok());
+        assert!(logins.check(&thief).is_err());
+        assert!(logins.time_until_refill("ops", &certificate, now).is_zero());
+
+        let [of_user, of_thief] = [user, thief].map(|attempt| {
+            let mut queues = logins.queues_for("ops", &attempt.source);
+            queues.push(logins.hash_queue_for(&attempt));
+            queues
+        });
+        assert!(of_user.iter().zip(&of_thief).all(|(left, right)| !Arc::ptr_eq(left, right)));
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! Remembers the clients from which each user has logged in.
 //!
-//! Guesses and connection floods from other addresses do not affect these clients. The instances
+//! Guesses and connection floods from unknown addresses cannot lock them out. The instances
 //! share the list through the database, because all users reconnect after a restart or a failover.
+//!
+//! The clients that used a former password form a separate [`AddressGroup`]. A thief of that password
+//! then cannot lock out the clients with the new one, and a routine change exposes no client to floods.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,9 +17,9 @@ use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{Error, KnownLogin, Store};
 
 use super::OIDC_USER_PREFIX;
-use super::shares::Client;
+use super::shares::{AddressGroup, Client};
 
-/// The maximum number of (user, client) pairs.
+/// The maximum number of distinct [`KnownLogin`]s.
 const MAX_KNOWN_LOGINS: usize = 1024;
 /// The maximum number of rows that one transaction saves or deletes. On SQLite, it blocks all other
 /// writes.
@@ -34,11 +37,41 @@ pub struct KnownLogins(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
+    passwords: PasswordTags,
     all: LoginList<MAX_KNOWN_LOGINS>,
     /// The logins that this instance has yet to save.
     unsaved: LoginList<MAX_CHANGES>,
     /// The saved logins that are younger than [`RENEWAL_AGE`].
     fresh: HashSet<KnownLogin>,
+    /// The groups of known clients, so that the connections from an address with many users share
+    /// one set. Cleared when `all` changes.
+    cached_groups: HashMap<Client, Arc<BTreeSet<AddressGroup>>>,
+}
+
+impl State {
+    /// Returns the groups that contain `client`. A user who has been removed has none.
+    fn groups(&self, client: &Client) -> impl Iterator<Item = AddressGroup> {
+        let client = client.to_string();
+        self.all.0.iter().filter(move |login| login.client == client).filter_map(|login| {
+            let is_former = self.passwords.is_former(login);
+            let is_removed = is_former && !self.passwords.0.contains_key(&login.user);
+            (!is_removed).then(|| AddressGroup { user: login.user.as_str().into(), is_former })
+        })
+    }
+}
+
+/// The tag of each configured user's password.
+#[derive(Debug, Default)]
+struct PasswordTags(HashMap<String, Vec<u8>>);
+
+impl PasswordTags {
+    fn of(&self, user: &str) -> &[u8] {
+        self.0.get(user).map_or(&[], Vec::as_slice)
+    }
+
+    fn is_former(&self, login: &KnownLogin) -> bool {
+        login.password_tag != self.of(&login.user)
+    }
 }
 
 /// At most `LIMIT` distinct logins, oldest first.
@@ -47,21 +80,23 @@ struct LoginList<const LIMIT: usize>(Vec<KnownLogin>);
 
 impl<const LIMIT: usize> LoginList<LIMIT> {
     /// Makes `login` the latest.
-    fn push(&mut self, login: KnownLogin) {
+    fn push(&mut self, login: KnownLogin, passwords: &PasswordTags) {
         self.0.retain(|known| *known != login);
         self.0.push(login);
-        self.trim();
+        self.trim(passwords);
     }
 
     /// Removes the oldest login of the user with the most, so that no user can displace the others.
-    /// OIDC users can be numerous, so they cannot displace configured users together either.
-    fn trim(&mut self) {
+    /// OIDC users can be numerous, so they cannot displace configured users together either. A user's
+    /// logins with a former password go first.
+    fn trim(&mut self, passwords: &PasswordTags) {
         while self.0.len() > LIMIT {
             let user = |index: &usize| self.0[*index].user.as_str();
             let indices = Vec::from_iter(0..self.0.len());
             let kind = largest_share(indices, |index| user(index).starts_with(OIDC_USER_PREFIX));
-            let oldest = largest_share(kind, user)[0];
-            self.0.remove(oldest);
+            let of_user = largest_share(kind, user);
+            let former = of_user.iter().find(|index| passwords.is_former(&self.0[**index]));
+            self.0.remove(*former.unwrap_or(&of_user[0]));
         }
     }
 }
@@ -74,9 +109,17 @@ struct Changes {
 }
 
 impl KnownLogins {
-    /// Reads the saved logins. Fails if the database cannot be read.
-    pub async fn load(store: &Store, clock: &Clock) -> Result<Self, Error> {
+    /// Reads the saved logins. `password_tags` comes from [`Users::password_tags`]. Fails if the
+    /// database cannot be read.
+    ///
+    /// [`Users::password_tags`]: crate::Users::password_tags
+    pub async fn load(
+        store: &Store,
+        clock: &Clock,
+        password_tags: HashMap<String, Vec<u8>>,
+    ) -> Result<Self, Error> {
         let known = Self::default();
+        lock(&known.0).passwords = PasswordTags(password_tags);
         known.merge(store.known_logins().await?, Timestamp::from_micros(clock.now_micros()));
         Ok(known)
     }
@@ -116,13 +159,14 @@ impl KnownLogins {
             let logins = saved.iter().filter(move |(_, seen_at)| now.since(*seen_at) < age);
             logins.map(|(login, _)| login.clone())
         };
-        let State { all, unsaved, fresh } = &mut *lock(&self.0);
+        let State { passwords, all, unsaved, fresh, cached_groups } = &mut *lock(&self.0);
+        cached_groups.clear();
         *fresh = younger_than(RENEWAL_AGE).collect();
         unsaved.0.retain(|login| !fresh.contains(login));
         all.0 = younger_than(MAX_AGE).collect();
-        all.trim();
+        all.trim(passwords);
         for login in &unsaved.0 {
-            all.push(login.clone());
+            all.push(login.clone(), passwords);
         }
         let kept = HashSet::<&KnownLogin>::from_iter(&all.0);
         unsaved.0.retain(|login| kept.contains(login));
@@ -132,25 +176,41 @@ impl KnownLogins {
     }
 
     pub(crate) fn record(&self, user: &str, client: &Client) {
-        let login = KnownLogin { user: user.to_owned(), client: client.to_string() };
-        let mut state = lock(&self.0);
-        if !state.fresh.contains(&login) {
-            state.all.push(login.clone());
-            state.unsaved.push(login);
+        let State { passwords, all, unsaved, fresh, cached_groups } = &mut *lock(&self.0);
+        let password_tag = passwords.of(user).to_vec();
+        let login = KnownLogin { user: user.to_owned(), client: client.to_string(), password_tag };
+        if !fresh.contains(&login) {
+            cached_groups.clear();
+            all.push(login.clone(), passwords);
+            unsaved.push(login, passwords);
         }
     }
 
     pub(crate) fn contains(&self, user: &str, client: &Client) -> bool {
-        let client = client.to_string();
-        lock(&self.0).all.0.iter().any(|login| login.client == client && login.user == user)
+        self.group(user, client).is_some()
     }
 
-    /// Returns one of the users who have logged in from `client`.
-    pub(crate) fn user_of(&self, client: &Client) -> Option<Arc<str>> {
-        let client = client.to_string();
+    /// Returns the group of `user` that contains `client`, preferring the current password.
+    pub(crate) fn group(&self, user: &str, client: &Client) -> Option<AddressGroup> {
         let state = lock(&self.0);
-        let login = state.all.0.iter().find(|login| login.client == client)?;
-        Some(login.user.as_str().into())
+        state.groups(client).filter(|group| *group.user == *user).min_by_key(|it| it.is_former)
+    }
+
+    /// Returns the groups of all users that contain `client`, or `None` if it is unknown.
+    pub(crate) fn groups(&self, client: &Client) -> Option<Arc<BTreeSet<AddressGroup>>> {
+        let mut state = lock(&self.0);
+        if !state.cached_groups.contains_key(client) {
+            let groups = BTreeSet::from_iter(state.groups(client));
+            if !groups.is_empty() {
+                state.cached_groups.insert(client.clone(), Arc::new(groups));
+            }
+        }
+        state.cached_groups.get(client).cloned()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn set_password_tag(&self, user: &str, tag: &str) {
+        lock(&self.0).passwords.0.insert(user.to_owned(), tag.into());
     }
 }
 
@@ -165,7 +225,27 @@ mod tests {
     }
 
     fn login(number: usize) -> KnownLogin {
-        KnownLogin { user: "app".into(), client: address(number).to_string() }
+        let client = address(number).to_string();
+        KnownLogin { user: "app".into(), client, password_tag: Vec::new() }
+    }
+
+    #[test]
+    fn logins_with_a_former_password_form_their_own_group_and_are_removed_first() {
+        let now = Timestamp::from_micros(0);
+        let saved =
+            |number, tag: &str| (KnownLogin { password_tag: tag.into(), ..login(number) }, now);
+        let mut table = Vec::from_iter((2..=MAX_KNOWN_LOGINS).map(|number| saved(number, "new")));
+        table.extend([saved(0, "stolen"), saved(1, "stolen")]);
+
+        let known = KnownLogins::default();
+        known.set_password_tag("app", "new");
+        assert_eq!(known.merge(table.clone(), now).removed, [saved(0, "stolen").0]);
+        assert!(known.group("app", &address(1)).unwrap().is_former);
+        assert!(!known.group("app", &address(2)).unwrap().is_former);
+
+        let without_user = KnownLogins::default();
+        without_user.merge(table, now);
+        assert_eq!(without_user.groups(&address(5)), None);
     }
 
     #[test]
@@ -182,6 +262,20 @@ mod tests {
             let recent = known.merge(Vec::new(), Timestamp::from_micros(0)).recent;
             assert_eq!((recent.len(), recent[0].user.as_str()), (MAX_CHANGES, victim));
         }
+    }
+
+    #[test]
+    fn connections_share_the_groups_of_an_address_until_they_change() {
+        let known = KnownLogins::default();
+        let groups = || known.groups(&address(0)).unwrap();
+        known.record("app", &address(0));
+        assert!(Arc::ptr_eq(&groups(), &groups()));
+        known.record("ops", &address(0));
+        assert_eq!(groups().len(), 2);
+
+        let now = Timestamp::from_micros(0);
+        known.merge(vec![(KnownLogin { user: "audit".into(), ..login(0) }, now)], now);
+        assert_eq!(groups().len(), 3);
     }
 
     #[test]

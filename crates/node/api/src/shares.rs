@@ -1,6 +1,6 @@
 //! Divides the limits on connections and requests among clients, so that none can exhaust them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -36,13 +36,21 @@ impl fmt::Display for Client {
     }
 }
 
+/// The addresses from which a user has logged in. They share their queues and connections.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct AddressGroup {
+    pub(crate) user: Arc<str>,
+    /// Whether the logins used a former password, which may have been stolen.
+    pub(crate) is_former: bool,
+}
+
 /// What the node knows about the client of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TrustLevel {
     /// No user has logged in from its address.
     Unknown,
-    /// This user has logged in from its address before.
-    KnownAddressOf(Arc<str>),
+    /// Users have logged in from its address before, so it belongs to these groups.
+    KnownAddress(Arc<BTreeSet<AddressGroup>>),
     /// It has a valid certificate, or is a trusted proxy that has not named its client.
     Trusted,
     LoggedIn,
@@ -59,7 +67,8 @@ pub(crate) struct ConnectionHolder {
 ///
 /// Three quarters of the port are reserved for users. Half of the remainder is reserved for unknown
 /// clients, and half for known ones. Within the group that exceeds its part, the client with
-/// the most connections loses its oldest.
+/// the most connections loses its oldest. Of the known clients, only [`largest_address_group`] is
+/// considered.
 pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
     let mut users = Vec::new();
     let mut known = Vec::new();
@@ -67,15 +76,14 @@ pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
     for (index, holder) in holders.iter().enumerate() {
         match holder.trust {
             TrustLevel::LoggedIn => users.push(index),
-            TrustLevel::KnownAddressOf(_) | TrustLevel::Trusted => known.push(index),
+            TrustLevel::KnownAddress(_) | TrustLevel::Trusted => known.push(index),
             TrustLevel::Unknown => unknown.push(index),
         }
     }
     let group = if known.len() + unknown.len() <= holders.len() / 4 {
         users
     } else if known.len() > unknown.len() {
-        // One user can make many addresses known, so all of a user's addresses share one part.
-        largest_share(known, |index| &holders[*index].trust)
+        largest_address_group(holders, known)
     } else {
         unknown
     };
@@ -84,6 +92,31 @@ pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
         index,
         client: holders[index].client.to_string(),
         connections: share.len(),
+    })
+}
+
+/// Returns the connections among `known` that belong to the largest [`AddressGroup`], because one
+/// user can make many addresses known. The trusted connections count as one more group.
+///
+/// An address that several users have used belongs to the group with the fewest connections.
+/// Otherwise one of those users could evict the others from elsewhere.
+fn largest_address_group(holders: &[ConnectionHolder], known: Vec<usize>) -> Vec<usize> {
+    let mut addresses = BTreeMap::new();
+    for holder in known.iter().map(|index| &holders[*index]) {
+        if let TrustLevel::KnownAddress(groups) = &holder.trust {
+            addresses.entry(&holder.client).or_insert((groups, 0)).1 += 1;
+        }
+    }
+    let mut connections = BTreeMap::<&AddressGroup, usize>::new();
+    for (groups, count) in addresses.values() {
+        groups.iter().for_each(|group| *connections.entry(group).or_default() += count);
+    }
+    let smallest = BTreeMap::from_iter(addresses.iter().map(|(client, (groups, _))| {
+        (*client, groups.iter().min_by_key(|group| connections[group]))
+    }));
+    largest_share(known, |index| {
+        let holder = &holders[*index];
+        smallest.get(&holder.client).filter(|_| holder.trust != TrustLevel::Trusted)
     })
 }
 
@@ -162,15 +195,19 @@ mod tests {
         assert!(lock(&shares.usage).by_client.is_empty());
     }
 
-    /// Returns the index of the evicted connection. `a` is user a, `1` an unknown address, `1a` an
-    /// address from which user a has logged in, and `*` a client with a certificate.
+    /// Returns the index of the evicted connection. `a` is user a, `1` an unknown address, `1ab` an
+    /// address from which users a and b have logged in, and `*` a client with a certificate.
     fn evicted(holders: &str) -> usize {
         let address = |number: u8| Client::Address([10, 0, 0, number].into());
         let holders = holders.split(' ').map(|text| {
             let (client, trust) = match *text.as_bytes() {
                 [b'*'] => (Client::Certificate(SecureHash::sha256(b"")), TrustLevel::Trusted),
                 [number @ b'0'..=b'9'] => (address(number), TrustLevel::Unknown),
-                [number, _] => (address(number), TrustLevel::KnownAddressOf(text[1..].into())),
+                [number @ b'0'..=b'9', ..] => {
+                    let users = text[1..].chars().map(|user| user.to_string().into());
+                    let groups = users.map(|user| AddressGroup { user, is_former: false });
+                    (address(number), TrustLevel::KnownAddress(Arc::new(groups.collect())))
+                }
                 _ => (Client::User(text.into()), TrustLevel::LoggedIn),
             };
             ConnectionHolder { client, trust }
@@ -189,6 +226,12 @@ mod tests {
     fn flood_from_many_addresses_spares_known_clients() {
         assert_eq!(evicted("* * 1a 1a 2 3 4 5"), 4);
         assert_eq!(evicted("* 1a 1a 2b 3b 4b 5b 6"), 3);
+    }
+
+    #[test]
+    fn flood_from_one_user_spares_an_address_that_is_shared_with_another() {
+        assert_eq!(evicted("1ab 2a 3a 4a 5a 6a 7a 8a"), 1);
+        assert_eq!(evicted("1ab 2b 3b 4b 5b 6b 7b 8b"), 1);
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub struct KnownLogin {
     pub user: String,
     /// The client's address or certificate, as text.
     pub client: String,
+    /// A keyed hash of the password that was configured at the login. Empty for an OIDC user.
+    pub password_tag: Vec<u8>,
 }
 
 impl Store {
@@ -65,11 +67,13 @@ impl Store {
 
     /// Returns the saved logins and their times, oldest first.
     pub async fn known_logins(&self) -> Result<Vec<(KnownLogin, Timestamp)>, Error> {
-        let sql = "SELECT username, client, seen_at FROM known_logins
-                   ORDER BY seen_at, username, client";
+        let sql = "SELECT username, client, password_tag, seen_at FROM known_logins
+                   ORDER BY seen_at, username, client, password_tag";
         let rows = self.fetch_rows("reading the known logins", sql, values![]).await?;
         let logins = rows.iter().map(|row| {
-            Ok((KnownLogin { user: row.text(0)?, client: row.text(1)? }, row.timestamp(2)?))
+            let password_tag = row.bytes(2)?;
+            let login = KnownLogin { user: row.text(0)?, client: row.text(1)?, password_tag };
+            Ok((login, row.timestamp(3)?))
         });
         logins.collect()
     }
@@ -85,14 +89,19 @@ impl Store {
         let operation = "saving the known logins";
         let _turn = self.database().login_write.lock().await;
         let mut connection = begin(self, LOCK_TIMEOUT).await?;
-        for KnownLogin { user, client } in removed {
-            let sql = "DELETE FROM known_logins WHERE username = $1 AND client = $2";
-            connection.execute(operation, sql, values![user.as_str(), client.as_str()]).await?;
+        for KnownLogin { user, client, password_tag } in removed {
+            let sql = "DELETE FROM known_logins
+                       WHERE username = $1 AND client = $2 AND password_tag = $3";
+            let parameters = values![user.as_str(), client.as_str(), password_tag.clone()];
+            connection.execute(operation, sql, parameters).await?;
         }
-        for KnownLogin { user, client } in recent {
-            let sql = "INSERT INTO known_logins (username, client, seen_at) VALUES ($1, $2, $3)
-                       ON CONFLICT (username, client) DO UPDATE SET seen_at = excluded.seen_at";
-            let parameters = values![user.as_str(), client.as_str(), now.as_micros()];
+        for KnownLogin { user, client, password_tag } in recent {
+            let sql = "INSERT INTO known_logins (username, client, password_tag, seen_at)
+                       VALUES ($1, $2, $3, $4)
+                       ON CONFLICT (username, client, password_tag)
+                       DO UPDATE SET seen_at = excluded.seen_at";
+            let parameters =
+                values![user.as_str(), client.as_str(), password_tag.clone(), now.as_micros()];
             connection.execute(operation, sql, parameters).await?;
         }
         connection.commit().await.context(operation)?;

@@ -76,8 +76,19 @@ impl DepositKey {
     /// Derives the key of the node's client tags, so that they survive the loss of its database.
     #[must_use]
     pub fn client_tag_key(&self) -> HmacKey {
+        self.hmac_key(b"client tags")
+    }
+
+    /// Derives the key with which the node tags its users' passwords in its database. All instances
+    /// have this key, but a reader of the database cannot use the tags to test guesses.
+    #[must_use]
+    pub fn password_tag_key(&self) -> HmacKey {
+        self.hmac_key(b"password tags")
+    }
+
+    fn hmac_key(&self, purpose: &[u8]) -> HmacKey {
         let mut secret = zeroize::Zeroizing::new([0; 32]);
-        let info = [b"client tags".as_slice()];
+        let info = [purpose];
         let derived =
             self.0.expand(&info, HKDF_SHA256).and_then(|key| key.fill(secret.as_mut_slice()));
         derived.expect("HKDF can derive 32 bytes");

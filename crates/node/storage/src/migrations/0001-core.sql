@@ -520,8 +520,9 @@ CREATE TABLE revoked_logins (
 CREATE TABLE known_logins (
     username {text} NOT NULL,
     client {text} NOT NULL,
+    password_tag {bytes} NOT NULL,
     seen_at BIGINT NOT NULL,
-    PRIMARY KEY (username, client)
+    PRIMARY KEY (username, client, password_tag)
 );
 
 -- The packages that the operator has installed. The setting `apps` lists them.

@@ -12,7 +12,11 @@ use crate::support::new_node;
 async fn known_logins_are_ordered_by_their_last_save(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let store = &node.store;
-    let [a, b, c] = ["a", "b", "c"].map(|it| KnownLogin { user: "app".into(), client: it.into() });
+    let [a, b, c] = [("a", "old"), ("a", "new"), ("c", "")].map(|(client, tag)| KnownLogin {
+        user: "app".into(),
+        client: client.into(),
+        password_tag: tag.into(),
+    });
     let [first, second] = [1, 2].map(Timestamp::from_micros);
     store.save_known_logins(&[a.clone(), b.clone(), c.clone()], &[], first).await.unwrap();
     store.save_known_logins(std::slice::from_ref(&a), &[b], second).await.unwrap();

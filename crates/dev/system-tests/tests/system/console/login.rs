@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::Result;
-use quorate_devtools::local_network::{Engine, NodeSpec, RPC_USER, run};
+use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec, RPC_USER, run};
 use quorate_testkit::poll::{TIMEOUT, within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -13,6 +13,9 @@ use super::{VIEWER, log_in};
 use crate::faults::support::network::{Network, party_b_pair};
 
 const CREDENTIALS: [(&str, &str); 2] = [("user", RPC_USER), ("password", RPC_USER)];
+/// The address of an honest user.
+const USER: &str = "10.0.0.1";
+const OPERATIONS_PROXY: &str = r#"operations.trustedProxies = ["127.0.0.1"]"#;
 
 async fn has_session(client: &ConsoleClient, port: u16) -> Result<bool> {
     let client = ConsoleClient { port, ..client.clone() };
@@ -128,6 +131,11 @@ async fn log_in_from(port: u16, address: &str, password: &str) -> Result<u16> {
     status_of(&mut connect_for(port, address).await?, &login_request(password)).await
 }
 
+fn is_saved(node: &LocalNode, address: &str) -> bool {
+    let rows = node.run_database(&["query", "SELECT client FROM known_logins"]);
+    rows.is_ok_and(|rows| rows.contains(address))
+}
+
 /// Returns whether more failed logins are tolerated from `address` than from a new address.
 async fn is_known(port: u16, address: &str) -> Result<bool> {
     for _ in 0..4 {
@@ -138,45 +146,21 @@ async fn is_known(port: u16, address: &str) -> Result<bool> {
     Ok(true)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn known_address_survives_a_failover_a_restart_and_a_flood() -> Result<()> {
-    const USER: &str = "10.0.0.1";
+fn flood_address(number: usize) -> String {
+    format!("11.0.{}.{}", number / 256, number % 256)
+}
+
+/// Fills the operations port from many addresses, and then logs in from [`USER`]. The user's
+/// connection is the oldest, and no client has more than one.
+async fn log_in_during_flood(node: &LocalNode, password: &str) -> Result<()> {
     const PROBE: &str = "HEAD /version HTTP/1.1\r\nHost: node\r\n\r\n";
-    let mut network = Network::launch(Engine::Postgres, &[party_b_pair()]).await?;
-    let active = network.node("PartyB-1").ports.clone();
-    let standby = network.node("PartyB-2").ports.clone();
-    assert_eq!(log_in_from(active.web, USER, RPC_USER).await?, 303);
-    // The proxies of RPC are not trusted on the operations port.
-    assert_eq!(log_in_from(active.operations, USER, RPC_USER).await?, 400);
-
-    let node = network.node("PartyB-1");
-    let is_saved = async || {
-        let rows = node.run_database(&["query", "SELECT client FROM known_logins"]);
-        rows.is_ok_and(|rows| rows.contains(USER))
-    };
-    within(TIMEOUT, "the login is saved", is_saved).await?;
-    node.kill()?;
-    network.node("PartyB-2").wait_until_active().await?;
-    let has_learned = async || is_known(standby.web, USER).await.unwrap_or(false);
-    within(TIMEOUT, "the other instance knows the address", has_learned).await?;
-
-    let node = network.node("PartyB-1");
-    node.configure(&format!(
-        "{}\noperations.trustedProxies = [\"127.0.0.1\"]",
-        node.configuration
-    ))?;
-    node.start_standby().await?;
-    assert!(is_known(active.operations, USER).await?);
-    assert!(!is_known(active.operations, "10.0.0.2").await?);
-
-    // The user's connection is the oldest, and no client has more than one.
-    let mut user = connect_for(active.operations, USER).await?;
+    let port = node.ports.operations;
+    let mut user = connect_for(port, USER).await?;
     assert_eq!(status_of(&mut user, PROBE).await?, 200);
     let mut flood = Vec::new();
     let is_full = async || {
         for _ in 0..64 {
-            let address = format!("11.0.{}.{}", flood.len() / 256, flood.len() % 256);
-            let mut stream = connect_for(active.operations, &address).await.unwrap();
+            let mut stream = connect_for(port, &flood_address(flood.len())).await.unwrap();
             status_of(&mut stream, PROBE).await.unwrap();
             flood.push(stream);
             // The node closes a connection that is idle for ten seconds.
@@ -185,7 +169,57 @@ async fn known_address_survives_a_failover_a_restart_and_a_flood() -> Result<()>
         node.log().contains("a port has too many connections")
     };
     within(TIMEOUT, "the port is full", is_full).await?;
-    assert_eq!(status_of(&mut user, &login_request(RPC_USER)).await?, 303);
+    assert_eq!(status_of(&mut user, &login_request(password)).await?, 303);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn known_address_survives_a_failover_a_restart_and_a_flood() -> Result<()> {
+    let mut network = Network::launch(Engine::Postgres, &[party_b_pair()]).await?;
+    let active = network.node("PartyB-1").ports.clone();
+    let standby = network.node("PartyB-2").ports.clone();
+    assert_eq!(log_in_from(active.web, USER, RPC_USER).await?, 303);
+    // The proxies of RPC are not trusted on the operations port.
+    assert_eq!(log_in_from(active.operations, USER, RPC_USER).await?, 400);
+
+    let node = network.node("PartyB-1");
+    within(TIMEOUT, "the login is saved", async || is_saved(node, USER)).await?;
+    node.kill()?;
+    network.node("PartyB-2").wait_until_active().await?;
+    let has_learned = async || is_known(standby.web, USER).await.unwrap_or(false);
+    within(TIMEOUT, "the other instance knows the address", has_learned).await?;
+
+    let node = network.node("PartyB-1");
+    node.configure(&format!("{}\n{OPERATIONS_PROXY}", node.configuration))?;
+    node.start_standby().await?;
+    assert!(is_known(active.operations, USER).await?);
+    assert!(!is_known(active.operations, "10.0.0.2").await?);
+
+    log_in_during_flood(node, RPC_USER).await?;
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thief_of_a_former_password_cannot_evict_the_user() -> Result<()> {
+    /// More than half of the operations port.
+    const STOLEN_LOGINS: usize = 200;
+    let nodes = [NodeSpec::single("PartyA").with_config(OPERATIONS_PROXY)];
+    let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
+    let node = network.node("PartyA");
+    let port = node.ports.web;
+    for number in 0..STOLEN_LOGINS {
+        assert_eq!(log_in_from(port, &flood_address(number), RPC_USER).await?, 303);
+    }
+    assert_eq!(log_in_from(port, USER, RPC_USER).await?, 303);
+    within(TIMEOUT, "the logins are saved", async || is_saved(node, USER)).await?;
+
+    node.kill()?;
+    let old_password = format!("password = \"{RPC_USER}\"");
+    node.configure(&node.configuration.replace(&old_password, "password = new"))?;
+    node.start().await?;
+    assert!(is_known(port, USER).await?);
+    assert_eq!(log_in_from(port, USER, "new").await?, 303);
+    log_in_during_flood(node, "new").await?;
     network.finish().await
 }
 
