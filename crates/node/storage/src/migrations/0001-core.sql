@@ -69,7 +69,7 @@ SELECT id, 0 FROM ids;
 -- number, term: the last turn, and the lease term that took it.
 -- The other columns hold the last turn that changed each topic.
 CREATE TABLE write_turn (
-    singleton BIGINT NOT NULL PRIMARY KEY,
+    singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     number BIGINT NOT NULL,
     term {bytes},
     inbox BIGINT NOT NULL,
@@ -122,7 +122,7 @@ CREATE TABLE instance_requests (
 -- quarantine: why no instance may use the database, or NULL.
 -- timeline, synchronous: how a notary last saw the PostgreSQL server replicate.
 CREATE TABLE database_state (
-    singleton BIGINT NOT NULL PRIMARY KEY,
+    singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     database_id {bytes} NOT NULL,
     incarnation BIGINT NOT NULL,
     valid_from BIGINT NOT NULL,
@@ -473,14 +473,14 @@ CREATE TABLE notary_rivals (
 
 -- version: the number of commits that have changed the replica. No row means version 0.
 CREATE TABLE notary_replica (
-    singleton BIGINT NOT NULL PRIMARY KEY,
+    singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     version BIGINT NOT NULL,
     checkpoint {bytes}
 );
 
 -- What verifies the channel's next block. It is large and rarely changes, so it has its own row.
 CREATE TABLE notary_log_configuration (
-    singleton BIGINT NOT NULL PRIMARY KEY,
+    singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     configuration {bytes} NOT NULL
 );
 

@@ -204,6 +204,22 @@ async fn dump_of_another_schema_version_is_refused() {
     assert!(migrate::check_current(&store).await.is_err(), "no table was created");
 }
 
+/// The node reads only the row with the key 1, so it would not see the quarantine in another.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn database_state_with_another_key_is_refused(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let mut bytes = golden();
+    // The row's length, the tag of `Some`, and the first byte of the key.
+    let start = [0x50, 0, 0, 0, 1, 1];
+    let row = bytes.windows(start.len()).position(|it| it == start).unwrap();
+    bytes[row + 5] = 2;
+    let before = dump(&store).await;
+    restore(&store, &bytes, OVERWRITE).await.unwrap_err();
+    assert_eq!(dump(&store).await, before);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(tier::scale(2, 50)))]
 
