@@ -38,7 +38,7 @@ const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration:
 const PER_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The limit on a user's failed logins from all new addresses together, which may be forged. One
 /// address cannot exhaust it.
-/// The addresses that have used only a former password have a separate limit of the same size.
+/// Each [`AddressGroup`] with only former passwords has a separate limit of the same size.
 const PER_NAME_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
 /// entry is evicted first.
@@ -506,13 +506,14 @@ impl Connection {
         permissions: Arc<Permissions>,
         interface: &'static str,
     ) -> Caller {
-        let holder =
-            ConnectionHolder { client: Client::User(user.clone()), trust: TrustLevel::LoggedIn };
-        let previous = std::mem::replace(&mut *lock(&self.holder), holder);
-        if previous.client != Client::User(user.clone()) {
+        let client = Client::User(user.clone());
+        if self.holder().client != client {
             // Until its handshake ends, a client with a certificate has only its address.
             self.known.record(&user, &Client::at(self.peer));
             self.known.record(&user, &self.source);
+            let group = self.known.group(&user, &self.source);
+            let trust = TrustLevel::LoggedIn { source: self.source.clone(), group };
+            *lock(&self.holder) = ConnectionHolder { client, trust };
         }
         Caller {
             user,
@@ -543,7 +544,7 @@ impl Connection {
     }
 
     pub(crate) fn has_logged_in(&self) -> bool {
-        self.holder().trust == TrustLevel::LoggedIn
+        matches!(self.holder().trust, TrustLevel::LoggedIn { .. })
     }
 }
 
@@ -766,14 +767,16 @@ enum RateLimitKey {
     Source(Client),
     /// A [`name_slot`] at any new address.
     Name(u16),
-    /// A configured user at any address that has logged in only with a former password.
-    FormerPassword(Arc<str>),
+    /// A configured user at any address of a group that has used only former passwords.
+    FormerPassword(AddressGroup),
 }
 
 /// A queue of delayed logins, or of logins that wait for a hash.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Queue {
     Source(Client),
+    /// A [`name_slot`] at the new addresses of one [`Client::network`].
+    NewNetwork(u16, Client),
     NewAddresses(u16),
     KnownAddresses(AddressGroup),
     Hash(HashQueue),
@@ -816,7 +819,7 @@ impl LoginLimiter {
             let key = RateLimitKey::KnownUser(user.to_owned(), source.clone());
             let mut limits = vec![(key, KNOWN_ADDRESS_LIMIT)];
             if group.is_former && matches!(source, Client::Address(_)) {
-                limits.push((RateLimitKey::FormerPassword(group.user), PER_NAME_LIMIT));
+                limits.push((RateLimitKey::FormerPassword(group), PER_NAME_LIMIT));
             }
             return limits;
         }
@@ -830,15 +833,19 @@ impl LoginLimiter {
         limits
     }
 
-    /// Returns the queues that a delayed login passes in turn. The source's is first, so that one
-    /// source cannot fill the user's.
+    /// Returns the queues that a delayed login passes in turn. The source's and its network's are
+    /// first, so that neither can fill the user's.
     fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
         let mut keys = vec![Queue::Source(source.clone())];
         if matches!(source, Client::Address(_)) {
-            keys.push(match self.known.group(user, source) {
-                Some(group) => Queue::KnownAddresses(group),
-                None => Queue::NewAddresses(name_slot(user)),
-            });
+            match self.known.group(user, source) {
+                Some(group) => keys.push(Queue::KnownAddresses(group)),
+                None => {
+                    let slot = name_slot(user);
+                    keys.push(Queue::NewNetwork(slot, source.network()));
+                    keys.push(Queue::NewAddresses(slot));
+                }
+            }
         }
         keys.into_iter().map(|key| self.queue(key)).collect()
     }
@@ -1166,7 +1173,8 @@ mod tests {
         let authenticator = authenticator_for(&["ops"]);
         let trust = |address| authenticator.connection_from(address).holder().trust;
         let known = |user: &str| {
-            let group = AddressGroup { user: user.into(), is_former: false };
+            let passwords = SecureHash::sha256(b"");
+            let group = AddressGroup { user: user.into(), passwords, is_former: false };
             TrustLevel::KnownAddress(Arc::new([group].into()))
         };
         let mut certified = authenticator.connection_from("10.0.0.1:1");

@@ -3,13 +3,14 @@
 //! Guesses and connection floods from unknown addresses cannot lock them out. The instances
 //! share the list through the database, because all users reconnect after a restart or a failover.
 //!
-//! The clients that used a former password form a separate [`AddressGroup`]. A thief of that password
-//! then cannot lock out the clients with the new one, and a routine change exposes no client to floods.
+//! The clients that have used the same passwords form an [`AddressGroup`]. A thief of a password then
+//! cannot lock out the clients that have used another, and a routine change exposes no client to floods.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
 use quorate_runtime::listener::largest_share;
 use quorate_runtime::tasks::{error_chain, lock};
@@ -49,15 +50,34 @@ struct State {
 }
 
 impl State {
-    /// Returns the groups that contain `client`. A user who has been removed has none.
+    /// Returns each user's group that contains `client`. A user who has been removed has none.
     fn groups(&self, client: &Client) -> impl Iterator<Item = AddressGroup> {
         let client = client.to_string();
-        self.all.0.iter().filter(move |login| login.client == client).filter_map(|login| {
-            let is_former = self.passwords.is_former(login);
-            let is_removed = is_former && !self.passwords.0.contains_key(&login.user);
-            (!is_removed).then(|| AddressGroup { user: login.user.as_str().into(), is_former })
+        let logins = self.all.0.iter().filter(|login| login.client == client);
+        let tags = tags_by(logins, |login| &login.user);
+        tags.into_iter().filter_map(|(user, tags)| {
+            let is_former = !tags.contains(self.passwords.of(user));
+            let is_removed = is_former && !self.passwords.0.contains_key(user);
+            let passwords = digest(&tags);
+            (!is_removed).then(|| AddressGroup { user: user.into(), passwords, is_former })
         })
     }
+}
+
+/// Collects the password tags of the logins that have the same `key`.
+fn tags_by<'a>(
+    logins: impl Iterator<Item = &'a KnownLogin>,
+    key: fn(&KnownLogin) -> &str,
+) -> BTreeMap<&'a str, BTreeSet<&'a [u8]>> {
+    let mut tags = BTreeMap::<_, BTreeSet<_>>::new();
+    for login in logins {
+        tags.entry(key(login)).or_default().insert(login.password_tag.as_slice());
+    }
+    tags
+}
+
+fn digest(tags: &BTreeSet<&[u8]>) -> SecureHash {
+    SecureHash::sha256(&Vec::from_iter(tags.iter().copied()).concat())
 }
 
 /// The tag of each configured user's password.
@@ -68,10 +88,6 @@ impl PasswordTags {
     fn of(&self, user: &str) -> &[u8] {
         self.0.get(user).map_or(&[], Vec::as_slice)
     }
-
-    fn is_former(&self, login: &KnownLogin) -> bool {
-        login.password_tag != self.of(&login.user)
-    }
 }
 
 /// At most `LIMIT` distinct logins, oldest first.
@@ -80,23 +96,24 @@ struct LoginList<const LIMIT: usize>(Vec<KnownLogin>);
 
 impl<const LIMIT: usize> LoginList<LIMIT> {
     /// Makes `login` the latest.
-    fn push(&mut self, login: KnownLogin, passwords: &PasswordTags) {
+    fn push(&mut self, login: KnownLogin) {
         self.0.retain(|known| *known != login);
         self.0.push(login);
-        self.trim(passwords);
+        self.trim();
     }
 
     /// Removes the oldest login of the user with the most, so that no user can displace the others.
-    /// OIDC users can be numerous, so they cannot displace configured users together either. A user's
-    /// logins with a former password go first.
-    fn trim(&mut self, passwords: &PasswordTags) {
+    /// OIDC users can be numerous, so they cannot displace configured users together either. Only the
+    /// user's [`AddressGroup`] with the most logins is considered, so that a thief displaces its own.
+    fn trim(&mut self) {
         while self.0.len() > LIMIT {
             let user = |index: &usize| self.0[*index].user.as_str();
             let indices = Vec::from_iter(0..self.0.len());
             let kind = largest_share(indices, |index| user(index).starts_with(OIDC_USER_PREFIX));
             let of_user = largest_share(kind, user);
-            let former = of_user.iter().find(|index| passwords.is_former(&self.0[**index]));
-            self.0.remove(*former.unwrap_or(&of_user[0]));
+            let tags = tags_by(of_user.iter().map(|index| &self.0[*index]), |login| &login.client);
+            let of_group = largest_share(of_user, |index| &tags[self.0[*index].client.as_str()]);
+            self.0.remove(of_group[0]);
         }
     }
 }
@@ -159,14 +176,14 @@ impl KnownLogins {
             let logins = saved.iter().filter(move |(_, seen_at)| now.since(*seen_at) < age);
             logins.map(|(login, _)| login.clone())
         };
-        let State { passwords, all, unsaved, fresh, cached_groups } = &mut *lock(&self.0);
+        let State { all, unsaved, fresh, cached_groups, .. } = &mut *lock(&self.0);
         cached_groups.clear();
         *fresh = younger_than(RENEWAL_AGE).collect();
         unsaved.0.retain(|login| !fresh.contains(login));
         all.0 = younger_than(MAX_AGE).collect();
-        all.trim(passwords);
+        all.trim();
         for login in &unsaved.0 {
-            all.push(login.clone(), passwords);
+            all.push(login.clone());
         }
         let kept = HashSet::<&KnownLogin>::from_iter(&all.0);
         unsaved.0.retain(|login| kept.contains(login));
@@ -181,8 +198,8 @@ impl KnownLogins {
         let login = KnownLogin { user: user.to_owned(), client: client.to_string(), password_tag };
         if !fresh.contains(&login) {
             cached_groups.clear();
-            all.push(login.clone(), passwords);
-            unsaved.push(login, passwords);
+            all.push(login.clone());
+            unsaved.push(login);
         }
     }
 
@@ -190,10 +207,9 @@ impl KnownLogins {
         self.group(user, client).is_some()
     }
 
-    /// Returns the group of `user` that contains `client`, preferring the current password.
+    /// Returns the group of `user` that contains `client`.
     pub(crate) fn group(&self, user: &str, client: &Client) -> Option<AddressGroup> {
-        let state = lock(&self.0);
-        state.groups(client).filter(|group| *group.user == *user).min_by_key(|it| it.is_former)
+        lock(&self.0).groups(client).find(|group| *group.user == *user)
     }
 
     /// Returns the groups of all users that contain `client`, or `None` if it is unknown.
@@ -230,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn logins_with_a_former_password_form_their_own_group_and_are_removed_first() {
+    fn logins_with_a_former_password_form_their_own_group() {
         let now = Timestamp::from_micros(0);
         let saved =
             |number, tag: &str| (KnownLogin { password_tag: tag.into(), ..login(number) }, now);
@@ -239,13 +255,48 @@ mod tests {
 
         let known = KnownLogins::default();
         known.set_password_tag("app", "new");
-        assert_eq!(known.merge(table.clone(), now).removed, [saved(0, "stolen").0]);
+        assert_eq!(known.merge(table.clone(), now).removed, [saved(2, "new").0]);
         assert!(known.group("app", &address(1)).unwrap().is_former);
-        assert!(!known.group("app", &address(2)).unwrap().is_former);
+        assert!(!known.group("app", &address(3)).unwrap().is_former);
 
         let without_user = KnownLogins::default();
         without_user.merge(table, now);
         assert_eq!(without_user.groups(&address(5)), None);
+    }
+
+    #[test]
+    fn address_that_has_used_another_password_stays_apart_from_a_thief() {
+        let (user, thief) = (address(0), address(1));
+        for stolen in ["first", "second"] {
+            let known = KnownLogins::default();
+            for current in ["first", "second", "third"] {
+                known.set_password_tag("app", current);
+                if current == stolen {
+                    known.record("app", &thief);
+                }
+                if current != "third" {
+                    known.record("app", &user);
+                }
+                if current != "first" {
+                    let [of_user, of_thief] = [&user, &thief].map(|it| known.group("app", it));
+                    assert_ne!(of_user.unwrap(), of_thief.unwrap(), "{stolen} {current}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn logins_with_a_stolen_password_do_not_displace_those_with_another() {
+        let known = KnownLogins::default();
+        known.set_password_tag("app", "first");
+        known.record("app", &address(0));
+        known.set_password_tag("app", "stolen");
+        (1..=MAX_KNOWN_LOGINS).for_each(|number| known.record("app", &address(number)));
+        known.set_password_tag("app", "third");
+        known.record("app", &address(MAX_KNOWN_LOGINS + 1));
+        assert!(known.contains("app", &address(0)));
+        assert!(known.contains("app", &address(MAX_KNOWN_LOGINS + 1)));
+        assert!(!known.contains("app", &address(2)));
     }
 
     #[test]

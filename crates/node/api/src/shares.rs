@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use quorate_identity::SecureHash;
@@ -23,6 +23,20 @@ impl Client {
     pub(crate) fn at(peer: SocketAddr) -> Self {
         Self::Address(listener::client(peer.ip()))
     }
+
+    /// Returns the IPv4 /24 or IPv6 /48 prefix of an address, which is the usual allocation to one site.
+    /// Any other client is its own network.
+    pub(crate) fn network(&self) -> Self {
+        match self {
+            Self::Address(IpAddr::V4(it)) => {
+                Self::Address(Ipv4Addr::from_bits(it.to_bits() >> 8 << 8).into())
+            }
+            Self::Address(IpAddr::V6(it)) => {
+                Self::Address(Ipv6Addr::from_bits(it.to_bits() >> 80 << 80).into())
+            }
+            _ => self.clone(),
+        }
+    }
 }
 
 /// The database stores this text.
@@ -36,11 +50,14 @@ impl fmt::Display for Client {
     }
 }
 
-/// The addresses from which a user has logged in. They share their queues and connections.
+/// The addresses from which a user has logged in with the same set of passwords. They share their
+/// queues and connections. A thief cannot join a group unless it has stolen all of those passwords.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct AddressGroup {
     pub(crate) user: Arc<str>,
-    /// Whether the logins used a former password, which may have been stolen.
+    /// A digest of the passwords' tags.
+    pub(crate) passwords: SecureHash,
+    /// Whether the current password is not among them.
     pub(crate) is_former: bool,
 }
 
@@ -53,7 +70,8 @@ pub(crate) enum TrustLevel {
     KnownAddress(Arc<BTreeSet<AddressGroup>>),
     /// It has a valid certificate, or is a trusted proxy that has not named its client.
     Trusted,
-    LoggedIn,
+    /// A user has logged in on it from `source`.
+    LoggedIn { source: Client, group: Option<AddressGroup> },
 }
 
 /// The client whose share of the connection limit a connection uses.
@@ -66,28 +84,33 @@ pub(crate) struct ConnectionHolder {
 /// Chooses the connection to evict from a full port, given each connection's holder, oldest first.
 ///
 /// Three quarters of the port are reserved for users. Half of the remainder is reserved for unknown
-/// clients, and half for known ones. Within the group that exceeds its part, the client with
-/// the most connections loses its oldest. Of the known clients, only [`largest_address_group`] is
-/// considered.
+/// clients, and half for known ones. Within the part that is exceeded, the choice narrows to the user,
+/// the [`AddressGroup`], the network and the address with the most connections, in that order.
 pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
     let mut users = Vec::new();
     let mut known = Vec::new();
     let mut unknown = Vec::new();
     for (index, holder) in holders.iter().enumerate() {
         match holder.trust {
-            TrustLevel::LoggedIn => users.push(index),
+            TrustLevel::LoggedIn { .. } => users.push(index),
             TrustLevel::KnownAddress(_) | TrustLevel::Trusted => known.push(index),
             TrustLevel::Unknown => unknown.push(index),
         }
     }
+    let login = |index: &usize| match &holders[*index].trust {
+        TrustLevel::LoggedIn { source, group } => (source, group.as_ref()),
+        _ => (&holders[*index].client, None),
+    };
     let group = if known.len() + unknown.len() <= holders.len() / 4 {
-        users
+        let of_user = largest_share(users, |index| &holders[*index].client);
+        largest_share(of_user, |index| login(index).1)
     } else if known.len() > unknown.len() {
         largest_address_group(holders, known)
     } else {
         unknown
     };
-    let share = largest_share(group, |index| &holders[*index].client);
+    let of_network = largest_share(group, |index| login(index).0.network());
+    let share = largest_share(of_network, |index| login(index).0);
     share.first().map_or_else(Eviction::default, |&index| Eviction {
         index,
         client: holders[index].client.to_string(),
@@ -95,10 +118,11 @@ pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
     })
 }
 
-/// Returns the connections among `known` that belong to the largest [`AddressGroup`], because one
-/// user can make many addresses known. The trusted connections count as one more group.
+/// Returns the connections among `known` that belong to the largest [`AddressGroup`] of the user with
+/// the most, because one user can make many addresses known. The trusted connections count as one
+/// more user.
 ///
-/// An address that several users have used belongs to the group with the fewest connections.
+/// An address that several users have used belongs to the user with the fewest connections.
 /// Otherwise one of those users could evict the others from elsewhere.
 fn largest_address_group(holders: &[ConnectionHolder], known: Vec<usize>) -> Vec<usize> {
     let mut addresses = BTreeMap::new();
@@ -107,17 +131,19 @@ fn largest_address_group(holders: &[ConnectionHolder], known: Vec<usize>) -> Vec
             addresses.entry(&holder.client).or_insert((groups, 0)).1 += 1;
         }
     }
-    let mut connections = BTreeMap::<&AddressGroup, usize>::new();
+    let mut connections = BTreeMap::<&str, usize>::new();
     for (groups, count) in addresses.values() {
-        groups.iter().for_each(|group| *connections.entry(group).or_default() += count);
+        groups.iter().for_each(|group| *connections.entry(&group.user).or_default() += count);
     }
     let smallest = BTreeMap::from_iter(addresses.iter().map(|(client, (groups, _))| {
-        (*client, groups.iter().min_by_key(|group| connections[group]))
+        (*client, groups.iter().min_by_key(|group| connections[&*group.user]))
     }));
-    largest_share(known, |index| {
+    let group = |index: &usize| {
         let holder = &holders[*index];
-        smallest.get(&holder.client).filter(|_| holder.trust != TrustLevel::Trusted)
-    })
+        *smallest.get(&holder.client).filter(|_| holder.trust != TrustLevel::Trusted)?
+    };
+    let of_user = largest_share(known, |index| group(index).map(|group| &group.user));
+    largest_share(of_user, group)
 }
 
 /// A limit on concurrent requests, of which a client may use half of what the others leave free.
@@ -196,23 +222,59 @@ mod tests {
     }
 
     /// Returns the index of the evicted connection. `a` is user a, `1` an unknown address, `1ab` an
-    /// address from which users a and b have logged in, and `*` a client with a certificate.
+    /// address from which users a and b have logged in, and `*` a client with a certificate. `a@1` is
+    /// user a at an address. A suffix such as `:x` names the passwords that the address has used.
     fn evicted(holders: &str) -> usize {
         let address = |number: u8| Client::Address([10, 0, 0, number].into());
         let holders = holders.split(' ').map(|text| {
+            let (text, passwords) = text.split_once(':').unwrap_or((text, ""));
+            let group = |user: char| AddressGroup {
+                user: user.to_string().into(),
+                passwords: SecureHash::sha256(passwords.as_bytes()),
+                is_former: false,
+            };
             let (client, trust) = match *text.as_bytes() {
                 [b'*'] => (Client::Certificate(SecureHash::sha256(b"")), TrustLevel::Trusted),
                 [number @ b'0'..=b'9'] => (address(number), TrustLevel::Unknown),
                 [number @ b'0'..=b'9', ..] => {
-                    let users = text[1..].chars().map(|user| user.to_string().into());
-                    let groups = users.map(|user| AddressGroup { user, is_former: false });
-                    (address(number), TrustLevel::KnownAddress(Arc::new(groups.collect())))
+                    let groups = text[1..].chars().map(group).collect();
+                    (address(number), TrustLevel::KnownAddress(Arc::new(groups)))
                 }
-                _ => (Client::User(text.into()), TrustLevel::LoggedIn),
+                ref bytes => {
+                    let source = address(*bytes.get(2).unwrap_or(&0));
+                    let group = Some(group(bytes[0].into()));
+                    (Client::User(text[..1].into()), TrustLevel::LoggedIn { source, group })
+                }
             };
             ConnectionHolder { client, trust }
         });
         connection_to_evict(&Vec::from_iter(holders)).index
+    }
+
+    #[test]
+    fn thief_of_a_password_loses_its_own_connections() {
+        assert_eq!(evicted("a@1 a@2 a@2 a@2"), 1);
+        assert_eq!(evicted("a@1:xy a@1:xy a@2:y a@3:y a@4:y"), 2);
+        assert_eq!(evicted("1a:xy 1a:xy 2a:y 3a:y 4a:y"), 2);
+    }
+
+    #[test]
+    fn user_gains_nothing_from_many_groups() {
+        assert_eq!(evicted("1b 1b 2a:x 3a:y 4a:xy"), 2);
+    }
+
+    #[test]
+    fn flood_from_one_network_spares_the_others() {
+        for addresses in [
+            ["10.0.1.1", "10.0.0.1", "10.0.0.2"],
+            ["2001:db8:1::", "2001:db8:0:100::", "2001:db8:0:200::"],
+        ] {
+            let holders = addresses.map(|address| ConnectionHolder {
+                client: Client::Address(address.parse().unwrap()),
+                trust: TrustLevel::Unknown,
+            });
+            assert_eq!(connection_to_evict(&holders).index, 1, "{addresses:?}");
+        }
     }
 
     #[test]

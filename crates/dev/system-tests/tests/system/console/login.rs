@@ -146,8 +146,9 @@ async fn is_known(port: u16, address: &str) -> Result<bool> {
     Ok(true)
 }
 
+/// Each address is in another network, because a flood from one network evicts only itself.
 fn flood_address(number: usize) -> String {
-    format!("11.0.{}.{}", number / 256, number % 256)
+    format!("11.{}.{}.1", number / 256, number % 256)
 }
 
 /// Fills the operations port from many addresses, and then logs in from [`USER`]. The user's
@@ -157,6 +158,8 @@ async fn log_in_during_flood(node: &LocalNode, password: &str) -> Result<()> {
     let port = node.ports.operations;
     let mut user = connect_for(port, USER).await?;
     assert_eq!(status_of(&mut user, PROBE).await?, 200);
+    let warnings = || node.log().matches("a port has too many connections").count();
+    let earlier_warnings = warnings();
     let mut flood = Vec::new();
     let is_full = async || {
         for _ in 0..64 {
@@ -166,7 +169,7 @@ async fn log_in_during_flood(node: &LocalNode, password: &str) -> Result<()> {
             // The node closes a connection that is idle for ten seconds.
             status_of(&mut user, PROBE).await.expect("the user's connection is open");
         }
-        node.log().contains("a port has too many connections")
+        warnings() > earlier_warnings
     };
     within(TIMEOUT, "the port is full", is_full).await?;
     assert_eq!(status_of(&mut user, &login_request(password)).await?, 303);
@@ -199,6 +202,13 @@ async fn known_address_survives_a_failover_a_restart_and_a_flood() -> Result<()>
     network.finish().await
 }
 
+async fn restart_with_password(node: &mut LocalNode, password: &str) -> Result<()> {
+    let setting = |password| format!("password = \"{password}\"");
+    node.kill()?;
+    node.configure(&node.configuration.replace(&setting(RPC_USER), &setting(password)))?;
+    node.start().await.map(drop)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn thief_of_a_former_password_cannot_evict_the_user() -> Result<()> {
     /// More than half of the operations port.
@@ -213,13 +223,16 @@ async fn thief_of_a_former_password_cannot_evict_the_user() -> Result<()> {
     assert_eq!(log_in_from(port, USER, RPC_USER).await?, 303);
     within(TIMEOUT, "the logins are saved", async || is_saved(node, USER)).await?;
 
-    node.kill()?;
-    let old_password = format!("password = \"{RPC_USER}\"");
-    node.configure(&node.configuration.replace(&old_password, "password = new"))?;
-    node.start().await?;
+    restart_with_password(node, "second").await?;
     assert!(is_known(port, USER).await?);
-    assert_eq!(log_in_from(port, USER, "new").await?, 303);
-    log_in_during_flood(node, "new").await?;
+    assert_eq!(log_in_from(port, USER, "second").await?, 303);
+    log_in_during_flood(node, "second").await?;
+
+    // The node saves logins in order, so the user's is saved when this one is.
+    assert_eq!(log_in_from(port, "10.0.0.2", "second").await?, 303);
+    within(TIMEOUT, "the logins are saved", async || is_saved(node, "10.0.0.2")).await?;
+    restart_with_password(node, "third").await?;
+    log_in_during_flood(node, "third").await?;
     network.finish().await
 }
 
