@@ -64,10 +64,10 @@ impl World {
             history: Arc::default(),
             effects: Arc::default(),
         };
+        let hostile = MEMBERS.last().copied().filter(|_| has_hostile_member);
         for name in MEMBERS.iter().chain(notary.nodes()) {
-            let is_hostile = has_hostile_member && MEMBERS.last() == Some(name);
             let template = notary.template(templates).join(name);
-            world.nodes.push(Rc::new(Node::new(&world, name, is_hostile, &template, directory)));
+            world.nodes.push(Rc::new(Node::new(&world, name, hostile, &template, directory)));
         }
         world
     }
@@ -104,6 +104,8 @@ pub(crate) struct Node {
     pub(crate) name: &'static str,
     pub(crate) role: Role,
     pub(crate) is_hostile: bool,
+    /// The name of the network's hostile member, if it has one.
+    pub(crate) hostile_member: Option<&'static str>,
     /// `None` for a single instance.
     pub(crate) mode: Option<Mode>,
     pub(crate) instances: Vec<Rc<Instance>>,
@@ -173,10 +175,11 @@ impl Node {
     fn new(
         world: &World,
         name: &'static str,
-        is_hostile: bool,
+        hostile_member: Option<&'static str>,
         template: &Path,
         directory: &Path,
     ) -> Self {
+        let is_hostile = hostile_member == Some(name);
         let role = match (MEMBERS.contains(&name), world.notary.is_cluster) {
             (true, _) => Role::Member,
             (false, false) => Role::Notary,
@@ -220,6 +223,7 @@ impl Node {
             name,
             role,
             is_hostile,
+            hostile_member,
             mode,
             instances,
             database: Database::new(

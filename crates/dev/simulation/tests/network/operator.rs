@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_node_admin::notary::{self, Acceptance};
-use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
+use quorate_node_admin::recovery::{RecoveryOptions, RecoveryReport, recover_node};
 use quorate_runtime::tasks::error_chain;
 use tokio::time::sleep;
 
 use crate::nodes::{Node, Role};
-use crate::random;
 use crate::trace::event;
+use crate::{random, template};
 
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -50,7 +50,10 @@ pub(crate) async fn recover(node: &Node) {
 async fn recover_member(node: &Node) {
     let mut options = RecoveryOptions { member_timeout: MEMBER_TIMEOUT, ..Default::default() };
     loop {
-        let command = async |_, node| recover_node(node, &options, &|_, _, _| {}).await;
+        let command = async |_, offline| {
+            let report = recover_node(offline, &options, &|_, _, _| {}).await;
+            report.map(|report| without_hostile_offers(node, report))
+        };
         match node.run_command(command).await {
             Some(Ok(report)) if !report.can_fetch_more() => return,
             Some(Ok(report)) => {
@@ -71,6 +74,16 @@ async fn recover_member(node: &Node) {
         }
         sleep(random::millis(100..=1_000)).await;
     }
+}
+
+/// A hostile member can list a transaction that it never supplies in full, so another attempt would
+/// not help. The oracle still checks that the node has what it is owed.
+fn without_hostile_offers(node: &Node, mut report: RecoveryReport) -> RecoveryReport {
+    let hostile = node.hostile_member.map(template::legal_name);
+    for member in report.members.iter_mut().filter(|it| Some(&it.name) == hostile.as_ref()) {
+        member.unrecovered = Default::default();
+    }
+    report
 }
 
 async fn recover_notary(node: &Node) {
