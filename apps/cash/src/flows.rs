@@ -339,7 +339,8 @@ impl Flow for IssueAndPay {
                 issued.tx
             )),
         };
-        // The new state is locked before it is committed, so no other flow can select it.
+        // The new state is locked before it is committed, so no other flow can select it. The lock
+        // fails only if an operator has completed the issuance first.
         let coins = Coins::lock_exact(&ctx, &notary, vec![issued.state]).await;
         let coins = coins
             .map_err(name_issuance)?

@@ -136,10 +136,11 @@ fn payment_with_change() {
 
 #[test]
 fn issue_and_pay_takes_four_steps_at_the_payer() {
-    for mut net in [net(), crashing_net()] {
+    // The issuance before its deposit, the offer, the notarisation request and the result. A replayed
+    // flow needs another to lock the issued state, which may have been spent meanwhile.
+    for (mut net, steps) in [(net(), 4), (crashing_net(), 5)] {
         net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob"))).unwrap();
-        // The issuance before its deposit, the offer, the notarisation request and the result.
-        assert_eq!(net.node("Alice").statistics().commits, 4);
+        assert_eq!(net.node("Alice").statistics().commits, steps);
         assert_eq!(balance(&net, "Bob"), "5.00 GBP");
     }
 }

@@ -436,10 +436,19 @@ impl MockNode {
             return None;
         }
         self.interrupted.remove(&flow);
+        if step.locked.keys().any(|state| self.store.transactions.contains_key(&state.tx)) {
+            return Some(Event::StepOutdated { flow });
+        }
         if step.outcome.is_some() {
             self.process().waiting.retain(|it| it.flow != flow);
         }
         env.send(self.store.commit(step, self.key.public(), env.now()));
+        // A real node attempts the lock in the same commit. The flow's own request then repeats it.
+        if let Some((sequence, body @ HostRequest::Lock(_))) =
+            self.process().machine.pending_lock(flow)
+        {
+            self.execute(Request { flow, sequence, body, deadline: env.now() }, env);
+        }
         if env.crash_after_commits && may_crash {
             self.crash(env);
             return None;

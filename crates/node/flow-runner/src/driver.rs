@@ -800,6 +800,12 @@ impl FlowDriver {
                     self.request_start(request);
                 }
             }
+            (Some(flow), Err(CommitError::Rejected(reason)))
+                if matches!(*reason, RejectionError::AlreadyProduced(_)) =>
+            {
+                tracing::info!(%flow, %reason, "repeating a flow step");
+                self.handle_event(Event::StepOutdated { flow });
+            }
             (Some(flow), Err(CommitError::Rejected(reason))) => {
                 // A scheduled flow can lose a race with the consumption of its state.
                 let is_expected = matches!(*reason, RejectionError::NotScheduled(_));

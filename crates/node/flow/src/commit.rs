@@ -372,7 +372,9 @@ pub struct StepCommit {
     pub client_tag: Option<ClientTag>,
     /// The outputs of `recordings` that the flow has soft-locked, each with the number of the
     /// operation that locked it. The store writes the locks together with the states, so that no
-    /// other flow can select them. It ignores them if the flow ends in the same commit.
+    /// other flow can select them. It ignores them if the flow ends in the same commit. If the
+    /// transaction is already final, it rejects the step: see
+    /// [`Event::StepOutdated`](crate::Event::StepOutdated).
     pub locked: BTreeMap<StateRef, u32>,
     /// The exchanges of transactions with peers that the flow completed in this step.
     pub distributions: Vec<Distribution>,

@@ -157,7 +157,6 @@ impl Context {
     pub async fn entropy(&self) -> Result<[u8; 32], FlowError> {
         let reply = self.operation(Request::Entropy).await?;
         let entropy = expect_reply!(reply, Reply::Entropy, "entropy")?;
-        *self.state.lock().unshared_entropy() = Some(entropy);
         Ok(*entropy.as_bytes())
     }
 

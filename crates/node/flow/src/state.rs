@@ -175,7 +175,7 @@ struct StepOutput {
     staged: Option<StagedWrites>,
     progress: Option<String>,
     timeline: Vec<TimelineEvent>,
-    /// The random values that the flow has drawn. They are secret until the step is committed.
+    /// The random values that the flow has drawn in this step, or has kept secret until this step.
     entropy: Vec<SecureHash>,
     /// See [`StepCommit::locked`].
     locked: BTreeMap<StateRef, u32>,
@@ -256,17 +256,15 @@ impl FlowState {
         &mut self.undecided
     }
 
-    /// Returns the flow's last random value, unless the flow has sent or deposited anything since. A
-    /// replay rebuilds it.
+    /// Returns the flow's last random value, unless the flow has sent or deposited anything since, or
+    /// the value came from the journal. A recovery may have used it while the node was stopped.
     pub(crate) fn unshared_entropy(&mut self) -> &mut Option<SecureHash> {
         &mut self.unshared_entropy
     }
 
     /// Treats a random value as drawn in the current step.
     pub(crate) fn note_secret(&mut self, entropy: SecureHash) {
-        if self.replay.is_empty() {
-            self.output.entropy.push(entropy);
-        }
+        self.output.entropy.push(entropy);
     }
 
     pub(crate) fn network(&self) -> &NetworkView {
@@ -693,6 +691,7 @@ impl FlowState {
             Request::Entropy => {
                 let entropy = self.entropy(b"quorate flow entropy", sequence);
                 self.output.entropy.push(entropy);
+                self.unshared_entropy = Some(entropy);
                 Reply::Entropy(entropy)
             }
             Request::EnterSubFlow(_) | Request::Round => Reply::Done,

@@ -531,6 +531,10 @@ pub enum RejectionError {
     /// A scheduled flow cannot start, because its state is consumed or has already started a flow.
     #[error("the state {0} is consumed or has already started its scheduled flow")]
     NotScheduled(StateRef),
+    /// A state in [`StepCommit::locked`] is not new, because another flow has made its
+    /// transaction final. The flow must repeat the step, and request the lock from the store.
+    #[error("the state {0} was in the vault before the step that locks it")]
+    AlreadyProduced(StateRef),
     /// A setting does not have the value in [`UnitOfWork::expected_settings`].
     #[error("another instance has just changed the setting '{0}'; try again")]
     SettingChanged(String),

@@ -60,7 +60,8 @@ impl Context {
             backoff.pause(self).await?;
         }
         // A commit for the deposit has put no output into the vault. The flow can therefore still
-        // lock the outputs of its new issuance before any other flow sees them.
+        // lock the outputs of its new issuance before any other flow sees them. If `RecoverFinality`
+        // has completed it meanwhile, the store rejects the step, and its replay asks the store.
         if let Some(salt) = unshared.filter(|it| it.as_bytes() == wire.privacy_salt()) {
             self.state.lock().note_secret(salt);
         }

@@ -238,6 +238,12 @@ pub enum Event {
         /// The reason why the store rejected the flow's checkpoint.
         reason: String,
     },
+    /// Reports that the store rejected the flow's latest [`Action::Commit`], because it locks a state
+    /// that was already in the vault. The flow is replayed, and then requests the lock from the store.
+    StepOutdated {
+        /// The ID of the flow whose step the store rejected.
+        flow: FlowId,
+    },
     /// Fires the flow timers that are due: sleeps, receive timeouts and retries of failed requests.
     Tick,
     /// Kills a flow at an operator's request. If the flow has [`FlowView::commitments`], its outcome
@@ -268,6 +274,7 @@ impl Event {
             | Self::HostResult { flow, .. }
             | Self::Committed { flow }
             | Self::CommitFailed { flow, .. }
+            | Self::StepOutdated { flow }
             | Self::Kill { flow }
             | Self::Pause { flow }
             | Self::Retry { flow } => Some(*flow),

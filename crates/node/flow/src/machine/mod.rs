@@ -2,16 +2,16 @@
 //!
 //! The caller passes the current time and an [`Event`] to [`Machine::handle`], and carries out the
 //! returned [`Action`]s in order. For each [`Action::Commit`], the caller reports
-//! [`Event::Committed`] once the commit is durable, or [`Event::CommitFailed`]. The flow makes no
-//! progress until then. A step's messages are sent only after its commit, so an uncommitted step is
-//! never visible to peers. [`Machine::next_wakeup`] returns the time at which to send
-//! [`Event::Tick`].
+//! [`Event::Committed`] once the commit is durable, or else [`Event::CommitFailed`] or
+//! [`Event::StepOutdated`]. The flow makes no progress until then. A step's messages are sent only
+//! after its commit, so an uncommitted step is never visible to peers. [`Machine::next_wakeup`]
+//! returns the time at which to send [`Event::Tick`].
 //!
 //! # Flow hospital
 //!
 //! A host request that fails transiently is retried with backoff, and the flow is hospitalised
 //! after [`RetryPolicy::attempts`] attempts. A flow is also hospitalised if its code panics, is not
-//! deterministic or requests an operator, or if the store rejects its step. A hospitalised flow
+//! deterministic or requests an operator, or if its commit fails. A hospitalised flow
 //! keeps its durable state, loses only the failed step, and continues to queue incoming messages
 //! until it is retried or killed. Restarting the node retries it. A flow with an unreadable
 //! checkpoint is held in the same way, with its messages, and does not prevent other flows from
@@ -375,7 +375,10 @@ impl Machine {
         let owned = self.env.owned;
         if event.flow().is_none_or(|flow| owned.contains_flow(flow)) {
             self.apply(event);
-        } else if matches!(event, Event::Committed { .. } | Event::CommitFailed { .. }) {
+        } else if matches!(
+            event,
+            Event::Committed { .. } | Event::CommitFailed { .. } | Event::StepOutdated { .. }
+        ) {
             // The flow is being released. The next owner repeats its remaining work, but would not
             // know of an operator's command that waited for this commit.
             self.apply(event);
@@ -430,6 +433,10 @@ impl Machine {
             Event::CommitFailed { flow, reason } => {
                 let lifecycle =
                     flows.update(flow, |instance| instance.on_commit_failed(&reason, env));
+                self.remove_if_ended(flow, lifecycle);
+            }
+            Event::StepOutdated { flow } => {
+                let lifecycle = flows.update(flow, |instance| instance.on_step_outdated(env));
                 self.remove_if_ended(flow, lifecycle);
             }
             Event::Tick => self.on_tick(),

@@ -129,6 +129,7 @@ impl StepOutput {
     ///
     /// That is true of a transaction whose salt is entropy that the flow drew in this step, because
     /// nothing of the step has left the flow. Any other transaction may already be in the store.
+    /// A new issuance also counts after its deposit. The store checks that it is not final by then.
     fn lock(
         &mut self,
         refs: &[StateRef],

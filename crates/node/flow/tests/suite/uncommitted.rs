@@ -1,6 +1,8 @@
 //! Requests that follow recordings which the flow has not committed yet.
 
-use quorate_flow::{Action, Event, Finality, HostRequest, Reply, StatesToRecord};
+use quorate_flow::{
+    Action, Event, Finality, FlowId, FlowStatus, HostRequest, Reply, StatesToRecord,
+};
 
 use crate::harness::{Harness, Op, only_commit, only_request, transaction};
 
@@ -52,12 +54,50 @@ fn issuance_is_locked_in_the_commit_that_makes_it_final() {
 
         harness.steps.clear();
         let next = harness.run_reply(&deposit, Ok(Reply::Done));
-        assert!(matches!(only_request(&next).1, HostRequest::SideEffect { .. }), "{case}");
         let step = &harness.steps[0];
         assert_eq!(step.recordings[0].finality, Finality::Final, "{case}");
         let locked = Vec::from_iter(step.locked.keys().map(|state| state.tx));
-        assert_eq!(locked, [in_flight.transaction.id()], "{case}");
+        if replays {
+            // The output may be in the vault by now, so the store decides in the same commit.
+            assert_eq!(locked, [], "{case}");
+            assert!(harness.machine.pending_lock(flow).is_some(), "{case}");
+        } else {
+            assert_eq!(locked, [in_flight.transaction.id()], "{case}");
+            assert!(matches!(only_request(&next).1, HostRequest::SideEffect { .. }), "{case}");
+        }
     }
+}
+
+/// Runs an issuance up to the commit that makes it final and locks its output.
+fn issuance_before_its_lock() -> (Harness, FlowId) {
+    let mut harness = Harness::new();
+    harness.auto_deposit = false;
+    let ops = [Op::IssueAndLock, Op::Effect];
+    let (flow, verification) = harness.start(1, &ops);
+    let rollback_check = harness.run_reply(&verification, Ok(Reply::Done));
+    let deposit = harness.run_reply(&rollback_check, Ok(Reply::Done));
+    let sequence = only_request(&deposit).0;
+    let commit = harness.handle(Event::HostResult { flow, sequence, result: Ok(Reply::Done) });
+    assert_eq!(only_commit(&commit).locked.len(), 1);
+    (harness, flow)
+}
+
+#[test]
+fn outdated_lock_is_requested_from_the_store() {
+    let (mut harness, flow) = issuance_before_its_lock();
+    assert_eq!(harness.handle(Event::StepOutdated { flow }), [Action::Load { flow }]);
+    let deposit = harness.run_restore(flow);
+    let lock = harness.run_reply(&deposit, Ok(Reply::Done));
+    assert!(matches!(only_request(&lock).1, HostRequest::Lock(_)), "{lock:?}");
+    assert!(harness.steps.iter().all(|step| step.locked.is_empty()));
+}
+
+#[test]
+fn kill_during_an_outdated_step_takes_effect() {
+    let (mut harness, flow) = issuance_before_its_lock();
+    assert_eq!(harness.handle(Event::Kill { flow }), []);
+    let actions = harness.handle(Event::StepOutdated { flow });
+    assert_eq!(only_commit(&actions).status, FlowStatus::Killed);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use quorate_node::acknowledge;
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::deposits::parcel::{self, Item, Piece};
 use quorate_rpc::api::{ClientId, FlowKey};
-use quorate_rpc::{Client, ErrorCode};
+use quorate_rpc::{Client, ErrorCode, RunningFlow};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
@@ -405,28 +405,83 @@ async fn issuance_and_acceptance_wait_for_the_notary() {
     stop_all([a, b, notary]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn force_killed_issuance_is_deposited_and_completed() {
-    let world = party_and_notary().await;
+/// Starts PartyA and a flow whose issuance is then in flight, but not deposited. The notary is down.
+async fn start_undeposited_issuance(
+    world: &TestNetwork,
+    class: &str,
+    arguments: Value,
+) -> (ActiveNode, RunningFlow) {
     let notary = world.start("Notary").await;
-    let a = start_repaired(&world, 1).await;
+    let a = start_repaired(world, 1).await;
     notary.stop().await;
     let stand_in = NotaryStandIn::without_deposits(world.node_options("Notary")).await;
     let client = a.client().await;
-    let id = ClientId::new("killed").unwrap();
-    let started = client.start_flow_with_client_id(id.clone(), "cash.Issue", five_pounds());
-    let flow = started.await.unwrap().id().clone();
+    let started = client.start_flow_with_client_id(issuance_id(), class, arguments);
+    let flow = started.await.unwrap();
     let sql = "SELECT 1 FROM transactions";
-    until("the issuance is in flight", async || rows(&world, "PartyA", sql).await.len() == 1).await;
+    until("the issuance is in flight", async || rows(world, "PartyA", sql).await.len() == 1).await;
     stand_in.stop().await;
     wait_until_deposit_fails(&client).await;
+    (a, flow)
+}
+
+fn issuance_id() -> ClientId {
+    ClientId::new("issuance").unwrap()
+}
+
+/// The store rejects the flow's next step, which must not hospitalise it. The statement stands in for a
+/// `RecoverFinality` that wins the race with the flow, which a test cannot arrange.
+#[tokio::test(flavor = "multi_thread")]
+async fn running_flow_pays_with_an_issuance_that_has_become_final_meanwhile() {
+    let specs = vec![node_spec("PartyA").on_postgres(), node_spec("Notary").notary()];
+    let world = TestNetwork::new(specs).await;
+    let arguments = payment("5", "PartyA");
+    let (a, flow) = start_undeposited_issuance(&world, "cash.IssueAndPay", arguments).await;
+    world.sql("PartyA", "UPDATE transactions SET status = 1").await;
+
+    let notary = world.start("Notary").await;
+    flow.result(TIMEOUT).await.unwrap();
+    assert_eq!(balance(&a.client().await).await, 500);
+    stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resumed_flow_notices_that_its_issuance_has_been_spent() {
+    let world = party_and_notary().await;
+    let arguments = payment("5", "PartyA");
+    let (a, flow) = start_undeposited_issuance(&world, "cash.IssueAndPay", arguments).await;
+    let client = a.client().await;
+    assert!(client.pause_flow(flow.id().clone()).await.unwrap());
+    let refusal = client.kill_flow(flow.id().clone()).await.unwrap_err().to_string();
+    let tx: TxId = refusal.split(' ').find_map(|word| word.parse().ok()).expect(&refusal);
+
+    let notary = world.start("Notary").await;
+    until("the issuance is final", async || {
+        run_ok(&client, "quorate.RecoverFinality", json!({ "transaction": tx })).await;
+        balance(&client).await == 500
+    })
+    .await;
+    run_ok(&client, "cash.Payment", payment("5", "PartyA")).await;
+
+    assert!(client.retry_flow(flow.id().clone()).await.unwrap());
+    assert_contains(&flow.result(TIMEOUT).await.unwrap_err(), "cannot lock the issued state");
+    assert_eq!(balance(&client).await, 500);
+    stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_killed_issuance_is_deposited_and_completed() {
+    let world = party_and_notary().await;
+    let (a, flow) = start_undeposited_issuance(&world, "cash.Issue", five_pounds()).await;
+    let client = a.client().await;
+    let flow = flow.id().clone();
 
     let refusal = client.kill_flow(flow.clone()).await.unwrap_err();
     assert_eq!(refusal.code(), Some(ErrorCode::Conflict));
     let refusal = refusal.to_string();
     let tx: TxId = refusal.split(' ').find_map(|word| word.parse().ok()).expect(&refusal);
     assert!(client.force_kill_flow(flow).await.unwrap());
-    let status = client.flow_status(FlowKey::Client(id), TIMEOUT).await.unwrap();
+    let status = client.flow_status(FlowKey::Client(issuance_id()), TIMEOUT).await.unwrap();
     assert_contains(&status.error.unwrap(), "outcome unknown");
     assert_eq!(balance(&client).await, 0);
 

@@ -2,7 +2,8 @@
 //! flow.
 //!
 //! Requests with the same condition share one read of the available states. States are assigned in
-//! memory in request order, and one statement writes all the locks. A request that can use a
+//! memory, and one statement writes all the locks. Requests in which the flow names the states are
+//! served first, because no other states would do, and the others in request order. A request that can use a
 //! selection index chooses states by amount ([`by_amount`]). Other requests take the oldest first.
 //!
 //! The work here delays every commit, so it is bounded, and a request may fail although the states
@@ -100,7 +101,9 @@ pub(super) async fn apply(
         .collect();
     let mut taken: BTreeSet<StateRef> = BTreeSet::new();
     let mut rows = Vec::new();
-    for index in 0..requests.len() {
+    let mut order = Vec::from_iter(0..requests.len());
+    order.sort_by_key(|index| requests[*index].is_selection);
+    for index in order {
         if results[index].is_some() {
             continue;
         }

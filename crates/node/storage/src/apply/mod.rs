@@ -373,7 +373,7 @@ async fn lock_states(
     separate: &[Arc<PreparedLock>],
     committed: &mut [Committed],
 ) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, BatchError> {
-    // A separate request comes first, because it has usually failed once as part of a unit.
+    // A separate selection precedes those of units, because it has usually failed once in a unit.
     let of_units = units.iter().flat_map(|unit| &unit.lock);
     let requests: Vec<Arc<PreparedLock>> = separate.iter().chain(of_units).cloned().collect();
     let owned = requests.iter().filter(|request| batch.owns(request.flow));

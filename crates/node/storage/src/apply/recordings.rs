@@ -253,10 +253,6 @@ async fn store_transactions<'a>(
     read: ReadHandle,
 ) -> Result<(Vec<VaultEffect<'a>>, Owed), BatchError> {
     let operation = "recording transactions";
-    let mut recordings = Vec::new();
-    for (index, unit) in units.iter().enumerate() {
-        recordings.extend(unit.recordings.iter().map(|recording| (index, recording)));
-    }
     let mut stored: BTreeMap<TxId, TransactionRow> = BTreeMap::new();
     for row in batch.rows(read).await? {
         let existing = TransactionRow {
@@ -272,21 +268,25 @@ async fn store_transactions<'a>(
     let mut effects = Vec::new();
     let mut owed = Owed::new();
     let mut void_rows = Vec::new();
-    for (unit, recording) in recordings {
-        if recording.finality == Finality::Void
-            && let Some(notary) = recording.transaction.wire().notary()
-        {
-            void_rows.extend(values![&notary.name, &recording.tx]);
-        }
-        let effect = merge(unit, recording, &mut stored);
-        effects.extend(effect.map_err(|rejection| BatchError::Unit(unit, rejection))?);
-        if let Some(row) = stored.get(&recording.tx)
-            && row.status == FINAL
-            && row.visibility < visibility_code(row.accepted)
-        {
-            let transaction = recording.transaction.clone();
-            let rest = Recording { transaction, states: row.accepted, finality: Finality::Final };
-            owed.insert(recording.tx, (unit, rest));
+    for (unit, prepared) in units.iter().enumerate() {
+        let rejected = |rejection| BatchError::Unit(unit, rejection);
+        check_step_locks(prepared, &stored).map_err(rejected)?;
+        for recording in &prepared.recordings {
+            if recording.finality == Finality::Void
+                && let Some(notary) = recording.transaction.wire().notary()
+            {
+                void_rows.extend(values![&notary.name, &recording.tx]);
+            }
+            effects.extend(merge(unit, recording, &mut stored).map_err(rejected)?);
+            if let Some(row) = stored.get(&recording.tx)
+                && row.status == FINAL
+                && row.visibility < visibility_code(row.accepted)
+            {
+                let transaction = recording.transaction.clone();
+                let states = row.accepted;
+                let rest = Recording { transaction, states, finality: Finality::Final };
+                owed.insert(recording.tx, (unit, rest));
+            }
         }
     }
     let mut rows = Vec::new();
@@ -312,6 +312,18 @@ async fn store_transactions<'a>(
     batch.write(operation, &WRITE_VOID, &[], void_rows).await?;
     batch.write(operation, &FORGET_TRANSACTIONS, &[], voided).await?;
     Ok((effects, owed))
+}
+
+/// Rejects a step that has locked an output which other flows could already lock or spend.
+fn check_step_locks(
+    unit: &PreparedUnit,
+    stored: &BTreeMap<TxId, TransactionRow>,
+) -> Result<(), RejectionError> {
+    let mut locked = unit.steps.iter().flat_map(|step| step.locked.keys());
+    match locked.find(|state| stored.get(&state.tx).is_some_and(|row| row.status == FINAL)) {
+        Some(state) => Err(RejectionError::AlreadyProduced(*state)),
+        None => Ok(()),
+    }
 }
 
 /// Applies a request to record a transaction to the stored rows, and returns any vault changes.

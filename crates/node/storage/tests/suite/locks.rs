@@ -176,3 +176,46 @@ async fn flow_that_locks_and_ends_in_one_commit_leaves_no_lock(
     node.commit(unit).await;
     assert_eq!(amounts(&node.lock(lock_request(2, 0, sum(5))).await), [5]);
 }
+
+/// `RecoverFinality` can complete an issuance while its flow waits for the deposit.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn step_cannot_lock_its_output_once_that_is_in_the_vault(
+    #[values(Sqlite, Postgres)] engine: Engine,
+    #[values(false, true)] is_spent: bool,
+) {
+    let node = new_node(engine).await;
+    let issued = transaction(&[], [coin(5, "USD", &us())]);
+    let record = |it: &_| recording(it, StatesToRecord::OnlyRelevant, Finality::Final);
+    node.commit(record(&issued)).await;
+    if is_spent {
+        node.commit(record(&transaction(&[output(&issued, 0)], []))).await;
+    }
+
+    let mut late = start(flow(1), None);
+    late.recordings = record(&issued).recordings;
+    late.locked.insert(output(&issued, 0), 0);
+    let error = node.commit_error(UnitOfWork::step(late)).await;
+    let is_outdated = |it: &RejectionError| matches!(it, RejectionError::AlreadyProduced(_));
+    assert!(matches!(&error, CommitError::Rejected(it) if is_outdated(it)), "{error}");
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn named_state_is_locked_before_an_earlier_request_can_select_it(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let issued = transaction(&[], [coin(5, "USD", &us())]);
+    let mut issuer = start(flow(2), None);
+    issuer.recordings =
+        recording(&issued, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
+    let named = LockTarget::References(vec![output(&issued, 0)]);
+    let with_lock = |step, request| UnitOfWork { lock: Some(request), ..UnitOfWork::step(step) };
+    let (other, issuer) = tokio::join!(
+        node.commit(with_lock(start(flow(1), None), lock_request(1, 0, sum(5)))),
+        node.commit(with_lock(issuer, lock_request(2, 0, named))),
+    );
+    assert_eq!(other.locked, None);
+    assert_eq!(amounts(&issuer.locked.unwrap()), [5]);
+}

@@ -468,16 +468,36 @@ impl FlowInstance {
         Lifecycle::Continues
     }
 
-    pub(super) fn on_commit_failed(&mut self, reason: &str, env: &mut Environment) -> Lifecycle {
-        let Some((after, lost_sessions)) = self.commits.fail() else {
-            return Lifecycle::Continues;
-        };
+    /// Returns what was to follow the rejected commit, or `None` if no commit was in progress.
+    fn discard_commit(&mut self, env: &mut Environment) -> Option<AfterCommit> {
+        let (after, lost_sessions) = self.commits.fail()?;
         self.body.with_mailboxes(Mailboxes::commit_failed);
         // Release the quota that was charged for the rejected journal entries.
         self.charge_storage(env);
         for session in lost_sessions {
             env.routes.remove(&session);
         }
+        Some(after)
+    }
+
+    pub(super) fn on_step_outdated(&mut self, env: &mut Environment) -> Lifecycle {
+        if !self.commits.is_stored() {
+            // Without a journal, the flow would only repeat the same step.
+            return self.on_commit_failed("its new transaction is already final", env);
+        }
+        if self.discard_commit(env).is_some() {
+            self.unload();
+            self.set_status(FlowStatus::Runnable, env);
+            let command = self.commits.take_deferred().unwrap_or(Command::Retry);
+            self.on_command(command, env);
+        }
+        Lifecycle::Continues
+    }
+
+    pub(super) fn on_commit_failed(&mut self, reason: &str, env: &mut Environment) -> Lifecycle {
+        let Some(after) = self.discard_commit(env) else {
+            return Lifecycle::Continues;
+        };
         if !self.commits.is_stored() && !self.is_responder() {
             // The start failed, and the requester is notified of that.
             return Lifecycle::Ended;
