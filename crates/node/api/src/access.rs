@@ -775,8 +775,6 @@ enum RateLimitKey {
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Queue {
     Source(Client),
-    /// A [`name_slot`] at the new addresses of one [`Client::network`].
-    NewNetwork(u16, Client),
     NewAddresses(u16),
     KnownAddresses(AddressGroup),
     Hash(HashQueue),
@@ -833,19 +831,15 @@ impl LoginLimiter {
         limits
     }
 
-    /// Returns the queues that a delayed login passes in turn. The source's and its network's are
-    /// first, so that neither can fill the user's.
+    /// Returns the queues that a delayed login passes in turn. The source's is first, so that one
+    /// source cannot fill the user's.
     fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
         let mut keys = vec![Queue::Source(source.clone())];
         if matches!(source, Client::Address(_)) {
-            match self.known.group(user, source) {
-                Some(group) => keys.push(Queue::KnownAddresses(group)),
-                None => {
-                    let slot = name_slot(user);
-                    keys.push(Queue::NewNetwork(slot, source.network()));
-                    keys.push(Queue::NewAddresses(slot));
-                }
-            }
+            keys.push(match self.known.group(user, source) {
+                Some(group) => Queue::KnownAddresses(group),
+                None => Queue::NewAddresses(name_slot(user)),
+            });
         }
         keys.into_iter().map(|key| self.queue(key)).collect()
     }

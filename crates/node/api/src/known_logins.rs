@@ -4,7 +4,7 @@
 //! share the list through the database, because all users reconnect after a restart or a failover.
 //!
 //! The clients that have used the same passwords form an [`AddressGroup`]. A thief of a password then
-//! cannot lock out the clients that have used another, and a routine change exposes no client to floods.
+//! cannot lock out the clients with a row for another, and a routine change exposes no client to floods.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -50,12 +50,16 @@ struct State {
 }
 
 impl State {
-    /// Returns each user's group that contains `client`. A user who has been removed has none.
-    fn groups(&self, client: &Client) -> impl Iterator<Item = AddressGroup> {
+    /// Returns the groups that contain `client`, of the users that `is_wanted` accepts. A user who has
+    /// been removed has none.
+    fn groups(
+        &self,
+        client: &Client,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = AddressGroup> {
         let client = client.to_string();
-        let logins = self.all.0.iter().filter(|login| login.client == client);
-        let tags = tags_by(logins, |login| &login.user);
-        tags.into_iter().filter_map(|(user, tags)| {
+        let logins = self.all.0.iter().filter(|it| it.client == client && is_wanted(&it.user));
+        tags_by_user_and_client(logins).into_iter().filter_map(|((user, _), tags)| {
             let is_former = !tags.contains(self.passwords.of(user));
             let is_removed = is_former && !self.passwords.0.contains_key(user);
             let passwords = digest(&tags);
@@ -64,14 +68,12 @@ impl State {
     }
 }
 
-/// Collects the password tags of the logins that have the same `key`.
-fn tags_by<'a>(
+fn tags_by_user_and_client<'a>(
     logins: impl Iterator<Item = &'a KnownLogin>,
-    key: fn(&KnownLogin) -> &str,
-) -> BTreeMap<&'a str, BTreeSet<&'a [u8]>> {
+) -> BTreeMap<(&'a str, &'a str), BTreeSet<&'a [u8]>> {
     let mut tags = BTreeMap::<_, BTreeSet<_>>::new();
-    for login in logins {
-        tags.entry(key(login)).or_default().insert(login.password_tag.as_slice());
+    for KnownLogin { user, client, password_tag } in logins {
+        tags.entry((user.as_str(), client.as_str())).or_default().insert(password_tag.as_slice());
     }
     tags
 }
@@ -95,10 +97,10 @@ impl PasswordTags {
 struct LoginList<const LIMIT: usize>(Vec<KnownLogin>);
 
 impl<const LIMIT: usize> LoginList<LIMIT> {
-    /// Makes `login` the latest.
-    fn push(&mut self, login: KnownLogin) {
-        self.0.retain(|known| *known != login);
-        self.0.push(login);
+    /// Makes `logins` the latest.
+    fn extend(&mut self, logins: &[KnownLogin]) {
+        self.0.retain(|known| !logins.contains(known));
+        self.0.extend_from_slice(logins);
         self.trim();
     }
 
@@ -106,14 +108,19 @@ impl<const LIMIT: usize> LoginList<LIMIT> {
     /// OIDC users can be numerous, so they cannot displace configured users together either. Only the
     /// user's [`AddressGroup`] with the most logins is considered, so that a thief displaces its own.
     fn trim(&mut self) {
+        if self.0.len() <= LIMIT {
+            return;
+        }
+        let tags = tags_by_user_and_client(self.0.iter());
+        let passwords = |it: &KnownLogin| digest(&tags[&(it.user.as_str(), it.client.as_str())]);
+        let mut passwords = Vec::from_iter(self.0.iter().map(passwords));
         while self.0.len() > LIMIT {
             let user = |index: &usize| self.0[*index].user.as_str();
             let indices = Vec::from_iter(0..self.0.len());
             let kind = largest_share(indices, |index| user(index).starts_with(OIDC_USER_PREFIX));
-            let of_user = largest_share(kind, user);
-            let tags = tags_by(of_user.iter().map(|index| &self.0[*index]), |login| &login.client);
-            let of_group = largest_share(of_user, |index| &tags[self.0[*index].client.as_str()]);
-            self.0.remove(of_group[0]);
+            let oldest = largest_share(largest_share(kind, user), |index| passwords[*index])[0];
+            self.0.remove(oldest);
+            passwords.remove(oldest);
         }
     }
 }
@@ -181,10 +188,7 @@ impl KnownLogins {
         *fresh = younger_than(RENEWAL_AGE).collect();
         unsaved.0.retain(|login| !fresh.contains(login));
         all.0 = younger_than(MAX_AGE).collect();
-        all.trim();
-        for login in &unsaved.0 {
-            all.push(login.clone());
-        }
+        all.extend(&unsaved.0);
         let kept = HashSet::<&KnownLogin>::from_iter(&all.0);
         unsaved.0.retain(|login| kept.contains(login));
         fresh.retain(|login| kept.contains(login));
@@ -198,8 +202,9 @@ impl KnownLogins {
         let login = KnownLogin { user: user.to_owned(), client: client.to_string(), password_tag };
         if !fresh.contains(&login) {
             cached_groups.clear();
-            all.push(login.clone());
-            unsaved.push(login);
+            let logins = [login];
+            all.extend(&logins);
+            unsaved.extend(&logins);
         }
     }
 
@@ -209,14 +214,14 @@ impl KnownLogins {
 
     /// Returns the group of `user` that contains `client`.
     pub(crate) fn group(&self, user: &str, client: &Client) -> Option<AddressGroup> {
-        lock(&self.0).groups(client).find(|group| *group.user == *user)
+        lock(&self.0).groups(client, |it| it == user).next()
     }
 
     /// Returns the groups of all users that contain `client`, or `None` if it is unknown.
     pub(crate) fn groups(&self, client: &Client) -> Option<Arc<BTreeSet<AddressGroup>>> {
         let mut state = lock(&self.0);
         if !state.cached_groups.contains_key(client) {
-            let groups = BTreeSet::from_iter(state.groups(client));
+            let groups = BTreeSet::from_iter(state.groups(client, |_| true));
             if !groups.is_empty() {
                 state.cached_groups.insert(client.clone(), Arc::new(groups));
             }

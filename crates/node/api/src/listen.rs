@@ -1,6 +1,6 @@
 //! Accepts connections for the gRPC and HTTP servers, with TLS if configured.
 //!
-//! The number of connections is limited, and the client with the most loses one to admit a new
+//! The number of connections is limited, and `shares` chooses one to close for a new
 //! one. Slow handshakes, clients that do not log in and clients that stop reading time out. A load
 //! balancer's plain TCP probe is cheap and causes no warning in the log.
 
@@ -49,7 +49,7 @@ pub struct ListenOptions {
     /// The networks whose connections may name the client's address with the PROXY protocol.
     pub trusted_proxies: Vec<IpNet>,
     /// The maximum number of open connections, including those in the TLS handshake. At the limit,
-    /// a new connection evicts one of the client that has the most.
+    /// a new connection evicts one from the busiest user, network and address.
     pub max_connections: usize,
     /// How long a client may leave sent data unread before its connection is closed.
     pub unread_timeout: Duration,

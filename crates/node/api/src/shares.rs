@@ -24,16 +24,14 @@ impl Client {
         Self::Address(listener::client(peer.ip()))
     }
 
-    /// Returns the IPv4 /24 or IPv6 /48 prefix of an address, which is the usual allocation to one site.
-    /// Any other client is its own network.
-    pub(crate) fn network(&self) -> Self {
+    /// Returns the prefix of an address that is usually allocated to one site. Any other client is its
+    /// own network.
+    fn network(&self) -> Self {
+        const IPV4_MASK: Ipv4Addr = Ipv4Addr::new(255, 255, 255, 0);
+        const IPV6_MASK: Ipv6Addr = Ipv6Addr::new(0xffff, 0xffff, 0xffff, 0, 0, 0, 0, 0);
         match self {
-            Self::Address(IpAddr::V4(it)) => {
-                Self::Address(Ipv4Addr::from_bits(it.to_bits() >> 8 << 8).into())
-            }
-            Self::Address(IpAddr::V6(it)) => {
-                Self::Address(Ipv6Addr::from_bits(it.to_bits() >> 80 << 80).into())
-            }
+            Self::Address(IpAddr::V4(address)) => Self::Address((address & IPV4_MASK).into()),
+            Self::Address(IpAddr::V6(address)) => Self::Address((address & IPV6_MASK).into()),
             _ => self.clone(),
         }
     }
@@ -81,6 +79,23 @@ pub(crate) struct ConnectionHolder {
     pub(crate) trust: TrustLevel,
 }
 
+impl ConnectionHolder {
+    /// Returns the address or certificate from which the connection comes.
+    fn source(&self) -> &Client {
+        match &self.trust {
+            TrustLevel::LoggedIn { source, .. } => source,
+            _ => &self.client,
+        }
+    }
+
+    fn group_of_login(&self) -> Option<&AddressGroup> {
+        match &self.trust {
+            TrustLevel::LoggedIn { group, .. } => group.as_ref(),
+            _ => None,
+        }
+    }
+}
+
 /// Chooses the connection to evict from a full port, given each connection's holder, oldest first.
 ///
 /// Three quarters of the port are reserved for users. Half of the remainder is reserved for unknown
@@ -97,24 +112,20 @@ pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
             TrustLevel::Unknown => unknown.push(index),
         }
     }
-    let login = |index: &usize| match &holders[*index].trust {
-        TrustLevel::LoggedIn { source, group } => (source, group.as_ref()),
-        _ => (&holders[*index].client, None),
-    };
-    let group = if known.len() + unknown.len() <= holders.len() / 4 {
+    let candidates = if known.len() + unknown.len() <= holders.len() / 4 {
         let of_user = largest_share(users, |index| &holders[*index].client);
-        largest_share(of_user, |index| login(index).1)
+        largest_share(of_user, |index| holders[*index].group_of_login())
     } else if known.len() > unknown.len() {
         largest_address_group(holders, known)
     } else {
         unknown
     };
-    let of_network = largest_share(group, |index| login(index).0.network());
-    let share = largest_share(of_network, |index| login(index).0);
-    share.first().map_or_else(Eviction::default, |&index| Eviction {
-        index,
-        client: holders[index].client.to_string(),
-        connections: share.len(),
+    let of_network = largest_share(candidates, |index| holders[*index].source().network());
+    let of_source = largest_share(of_network, |index| holders[*index].source());
+    of_source.first().map_or_else(Eviction::default, |&index| {
+        let client = &holders[index].client;
+        let connections = holders.iter().filter(|it| it.client == *client).count();
+        Eviction { index, client: client.to_string(), connections }
     })
 }
 
@@ -122,8 +133,9 @@ pub(crate) fn connection_to_evict(holders: &[ConnectionHolder]) -> Eviction {
 /// the most, because one user can make many addresses known. The trusted connections count as one
 /// more user.
 ///
-/// An address that several users have used belongs to the user with the fewest connections.
-/// Otherwise one of those users could evict the others from elsewhere.
+/// An address that several users have used belongs to the least busy of them. Otherwise one of those
+/// users could evict the others from elsewhere. The measure is the product of the user's and the group's
+/// connections, because a flood can keep either of the two small, but not both.
 fn largest_address_group(holders: &[ConnectionHolder], known: Vec<usize>) -> Vec<usize> {
     let mut addresses = BTreeMap::new();
     for holder in known.iter().map(|index| &holders[*index]) {
@@ -131,19 +143,22 @@ fn largest_address_group(holders: &[ConnectionHolder], known: Vec<usize>) -> Vec
             addresses.entry(&holder.client).or_insert((groups, 0)).1 += 1;
         }
     }
-    let mut connections = BTreeMap::<&str, usize>::new();
+    let mut of_user = BTreeMap::<&str, usize>::new();
+    let mut of_group = BTreeMap::<&AddressGroup, usize>::new();
     for (groups, count) in addresses.values() {
-        groups.iter().for_each(|group| *connections.entry(&group.user).or_default() += count);
+        for group in groups.iter() {
+            *of_user.entry(&group.user).or_default() += count;
+            *of_group.entry(group).or_default() += count;
+        }
     }
     let smallest = BTreeMap::from_iter(addresses.iter().map(|(client, (groups, _))| {
-        (*client, groups.iter().min_by_key(|group| connections[&*group.user]))
+        (*client, groups.iter().min_by_key(|group| of_user[&*group.user] * of_group[group]))
     }));
     let group = |index: &usize| {
         let holder = &holders[*index];
         *smallest.get(&holder.client).filter(|_| holder.trust != TrustLevel::Trusted)?
     };
-    let of_user = largest_share(known, |index| group(index).map(|group| &group.user));
-    largest_share(of_user, group)
+    largest_share(largest_share(known, |index| group(index).map(|group| &group.user)), group)
 }
 
 /// A limit on concurrent requests, of which a client may use half of what the others leave free.
@@ -223,14 +238,14 @@ mod tests {
 
     /// Returns the index of the evicted connection. `a` is user a, `1` an unknown address, `1ab` an
     /// address from which users a and b have logged in, and `*` a client with a certificate. `a@1` is
-    /// user a at an address. A suffix such as `:x` names the passwords that the address has used.
+    /// user a at an address. A suffix such as `:x` names the passwords that user a has used there.
     fn evicted(holders: &str) -> usize {
         let address = |number: u8| Client::Address([10, 0, 0, number].into());
         let holders = holders.split(' ').map(|text| {
             let (text, passwords) = text.split_once(':').unwrap_or((text, ""));
             let group = |user: char| AddressGroup {
                 user: user.to_string().into(),
-                passwords: SecureHash::sha256(passwords.as_bytes()),
+                passwords: SecureHash::sha256(if user == 'a' { passwords.as_bytes() } else { b"" }),
                 is_former: false,
             };
             let (client, trust) = match *text.as_bytes() {
@@ -261,6 +276,12 @@ mod tests {
     #[test]
     fn user_gains_nothing_from_many_groups() {
         assert_eq!(evicted("1b 1b 2a:x 3a:y 4a:xy"), 2);
+        assert_eq!(evicted("1ab:v 2b 3a:w 4a:x 5a:y 6a:z"), 2);
+    }
+
+    #[test]
+    fn thief_of_two_users_passwords_spares_an_address_that_has_used_another() {
+        assert_eq!(evicted("1ab:xy 2ab:x 3ab:x 4ab:x 5a:x"), 1);
     }
 
     #[test]
