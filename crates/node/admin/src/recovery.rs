@@ -347,7 +347,7 @@ async fn predict(
     on_progress: OnProgress<'_>,
 ) -> Result<RecoveryReport, RecoveryError> {
     let findings = Findings::load(&node.prepared.store).await?;
-    ledger::dry_run(node, async |ledger| {
+    ledger::dry_run(node, options.fetch_only, async |ledger| {
         Box::pin(fetch(ledger, &findings, options, on_progress)).await
     })
     .await
@@ -376,7 +376,7 @@ async fn recover(
         // What only members return has no deposit yet.
         let workers = Vec::from_iter(repair::all_workers(&node.prepared.network.borrow()));
         repair::note_missed::<RecoveryError>(store, &writer, &workers).await?;
-        let ledger = Ledger::new(node, &writer);
+        let ledger = Ledger::new(node, &writer, options.fetch_only);
         let mut report = Box::pin(fetch(&ledger, &findings, options, on_progress)).await?;
         report.ended_flows = ended_flows;
         // Reading the deposits may have added to them.

@@ -257,7 +257,7 @@ impl FlowState {
     }
 
     /// Returns the flow's last random value, unless the flow has sent or deposited anything since, or
-    /// the value came from the journal. A recovery may have used it while the node was stopped.
+    /// the value came from the journal. A replay must not repeat an outdated step.
     pub(crate) fn unshared_entropy(&mut self) -> &mut Option<SecureHash> {
         &mut self.unshared_entropy
     }

@@ -190,10 +190,11 @@ impl<'a> DepositRecovery<'a> {
         let untagged = self.untagged(&deposits).await?;
         for deposit in deposits {
             let is_missing = match held.get(&deposit.transaction.id()) {
+                Some(held) if !held.is_final => {
+                    !self.ledger.is_left_to_flow(&deposit.transaction).await?
+                }
                 Some(held) => {
-                    !held.is_final
-                        || held.states < deposit.states
-                        || untagged.contains(&deposit.transaction.id())
+                    held.states < deposit.states || untagged.contains(&deposit.transaction.id())
                 }
                 None => !self.is_void(&deposit.transaction).await?,
             };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::Audience;
 use quorate_identity::X500Name;
-use quorate_ledger::{AttachmentId, StateRef, TxId};
+use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId};
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{LEASE_RESOURCE, OfflineNode};
 use quorate_node_flow_runner::contracts::Contracts;
@@ -25,6 +25,8 @@ pub(super) struct Ledger<'a> {
     pub(super) contracts: Contracts,
     pub(super) forgeries: Box<Forgeries>,
     temporary: Option<&'a Store>,
+    /// Whether the node's unfinished flows continue after the recovery.
+    keeps_flows: bool,
 }
 
 /// Creates a temporary directory for confidential transactions.
@@ -38,6 +40,7 @@ pub(super) fn private_directory() -> Result<tempfile::TempDir, RecoveryError> {
 /// Runs `work` without writing to the node's database.
 pub(super) async fn dry_run<T>(
     node: &OfflineNode,
+    keeps_flows: bool,
     work: impl AsyncFnOnce(&Ledger<'_>) -> Result<T, RecoveryError>,
 ) -> Result<T, RecoveryError> {
     let directory = private_directory()?;
@@ -53,7 +56,7 @@ pub(super) async fn dry_run<T>(
     // The writer service exits when the writer is dropped.
     let working = async move {
         let writer = writer;
-        work(&Ledger { temporary, ..Ledger::new(node, &writer) }).await
+        work(&Ledger { temporary, ..Ledger::new(node, &writer, keeps_flows) }).await
     };
     let result = tokio::join!(Box::pin(working), Box::pin(service.run())).0;
     store.close().await;
@@ -61,14 +64,14 @@ pub(super) async fn dry_run<T>(
 }
 
 impl<'a> Ledger<'a> {
-    pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer) -> Self {
+    pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer, keeps_flows: bool) -> Self {
         let contracts = node.prepared.contracts(writer, node.peers());
         let forgeries = Box::new(Forgeries::new(
             node.prepared.store.clone(),
             node.prepared.network.clone(),
             None,
         ));
-        Self { node, writer, contracts, forgeries, temporary: None }
+        Self { node, writer, contracts, forgeries, temporary: None, keeps_flows }
     }
 
     /// Returns the temporary database, if this is a dry run.
@@ -79,6 +82,15 @@ impl<'a> Ledger<'a> {
     /// Returns the node's database, followed by the temporary one in a dry run.
     pub(super) fn stores(&self) -> Vec<&'a Store> {
         std::iter::once(&self.node.prepared.store).chain(self.temporary).collect()
+    }
+
+    /// Returns whether an in-flight transaction is an issuance that its flow will complete. That flow
+    /// may spend the outputs, so no other flow must see them first.
+    pub(super) async fn is_left_to_flow(&self, tx: &SignedTransaction) -> Result<bool, Error> {
+        Ok(self.keeps_flows
+            && !tx.wire().needs_notary()
+            && tx.missing_signers().is_empty()
+            && !self.node.prepared.store.is_abandoned(tx.id()).await?)
     }
 
     /// Returns those of `states` that a dry run has consumed.

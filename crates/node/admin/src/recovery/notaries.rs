@@ -84,6 +84,10 @@ impl Comparison<'_> {
             let mut by_notary: BTreeMap<Option<Party>, Vec<SignedTransaction>> = BTreeMap::new();
             let stored = self.ledger.transactions(&ids).await?;
             for stored in stored.into_values().filter(|it| !it.is_final) {
+                if self.ledger.is_left_to_flow(&stored.transaction).await? {
+                    self.report.in_flight += 1;
+                    continue;
+                }
                 let wire = stored.transaction.wire();
                 let notary = wire.notary().filter(|_| wire.needs_notary());
                 let group = by_notary.entry(notary.cloned());

@@ -445,6 +445,26 @@ async fn running_flow_pays_with_an_issuance_that_has_become_final_meanwhile() {
     stop_all([a, notary]).await;
 }
 
+/// Otherwise another flow could spend the output before the issuing flow has resumed.
+#[tokio::test(flavor = "multi_thread")]
+async fn fetch_leaves_an_issuance_to_its_flow() {
+    let world = party_and_notary().await;
+    let arguments = payment("5", "PartyA");
+    let (a, _) = start_undeposited_issuance(&world, "cash.IssueAndPay", arguments).await;
+    a.stop().await;
+    let notary = world.start("Notary").await;
+    let fetch_only = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    assert_eq!(recover(&world, "PartyA", fetch_only).await.notaries.in_flight, 1);
+    assert!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.is_empty());
+
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    let status = client.flow_status(FlowKey::Client(issuance_id()), TIMEOUT).await.unwrap();
+    assert_eq!(status.error, None);
+    assert_eq!(balance(&client).await, 500);
+    stop_all([a, notary]).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_flow_notices_that_its_issuance_has_been_spent() {
     let world = party_and_notary().await;
