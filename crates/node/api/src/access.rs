@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -24,6 +24,7 @@ use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
 use quorate_runtime::tasks::{blocking, lock};
 
 use super::known_logins::KnownLogins;
+use super::login_queue::{LoginQueue, WeakMap};
 use super::shares::{AddressGroup, Client, ConnectionHolder, TrustLevel};
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
@@ -45,11 +46,11 @@ const PER_NAME_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from
 const MAX_FAILURE_ENTRIES: usize = 4096;
 /// The maximum length of a user name or password, in bytes.
 pub const MAX_CREDENTIAL_BYTES: usize = 1024;
-/// How long a login above a rate limit waits before its password is verified. It is well below the
-/// connect timeout of clients.
+/// How long a login above a limit of its own address waits before it joins the queues. It is well
+/// below the connect timeout of clients.
 const THROTTLE_DELAY: Duration = Duration::from_secs(2);
 /// The minimum interval between the delayed logins of one [`Queue`]. A port full of guessers
-/// delays a user by ten seconds. Guessing a strong password takes too long anyway.
+/// can hold a user in one queue for about 15 seconds. Guessing a strong password takes too long anyway.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum duration of a failed login if any password is hashed. It hides whether the user
 /// exists only if the hash, including its time in the queue, takes less than this.
@@ -565,7 +566,7 @@ struct Attempt {
     password: Password,
     source: Client,
     now: Instant,
-    /// Whether the login has waited for [`THROTTLE_DELAY`], which exempts it from the rate limits.
+    /// Whether the login has passed [`Authenticator::delay`], which exempts it from the rate limits.
     was_delayed: bool,
 }
 
@@ -574,7 +575,7 @@ struct Attempt {
 pub(crate) struct Authenticator {
     users: Arc<Users>,
     logins: Arc<Mutex<LoginLimiter>>,
-    /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
+    /// Held while a hash is computed, which limits these logins to one CPU and the memory of one hash.
     hashing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -656,11 +657,14 @@ impl Authenticator {
 
     /// Waits until a throttled login may be verified. A cancelled login leaves its queues.
     async fn delay(&self, attempt: &Attempt) {
-        tokio::time::sleep(THROTTLE_DELAY).await;
+        // Guessers elsewhere can exhaust a shared limit, so only the queues enforce it.
+        if lock(&self.logins).exceeds_limit_of_address(attempt) {
+            tokio::time::sleep(THROTTLE_DELAY).await;
+        }
         let queues = lock(&self.logins).queues_for(&attempt.user, &attempt.source);
         // A login that kept its turn while it waits for the next one would multiply the delays.
         for queue in &queues {
-            let _turn = queue.lock().await;
+            let _turn = queue.wait_for_turn(&attempt.source).await;
             tokio::time::sleep(THROTTLE_INTERVAL).await;
         }
     }
@@ -685,7 +689,7 @@ impl Authenticator {
         attempt: Attempt,
     ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
         let queue = lock(&self.logins).hash_queue_for(&attempt);
-        let _turn = queue.lock().await;
+        let _turn = queue.wait_for_turn(&attempt.source).await;
         let hashing = Arc::clone(&self.hashing).lock_owned().await;
         // Earlier logins in the queue may have exhausted the rate limit.
         lock(&self.logins).check(&attempt)?;
@@ -771,6 +775,14 @@ enum RateLimitKey {
     FormerPassword(AddressGroup),
 }
 
+impl RateLimitKey {
+    /// Returns whether the key counts the failures of many addresses. The number of such keys is
+    /// bounded.
+    fn is_shared(&self) -> bool {
+        matches!(self, Self::Name(_) | Self::FormerPassword(_))
+    }
+}
+
 /// A queue of delayed logins, or of logins that wait for a hash.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Queue {
@@ -807,7 +819,7 @@ struct LoginLimiter {
     order: VecDeque<RateLimitKey>,
     known: KnownLogins,
     /// The waiting logins own the queues, so the connection limits bound their number.
-    queues: HashMap<Queue, Weak<tokio::sync::Mutex<()>>>,
+    queues: WeakMap<Queue, LoginQueue>,
 }
 
 impl LoginLimiter {
@@ -833,7 +845,7 @@ impl LoginLimiter {
 
     /// Returns the queues that a delayed login passes in turn. The source's is first, so that one
     /// source cannot fill the user's.
-    fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<tokio::sync::Mutex<()>>> {
+    fn queues_for(&mut self, user: &str, source: &Client) -> Vec<Arc<LoginQueue>> {
         let mut keys = vec![Queue::Source(source.clone())];
         if matches!(source, Client::Address(_)) {
             keys.push(match self.known.group(user, source) {
@@ -841,41 +853,36 @@ impl LoginLimiter {
                 None => Queue::NewAddresses(name_slot(user)),
             });
         }
-        keys.into_iter().map(|key| self.queue(key)).collect()
+        keys.into_iter().map(|key| self.queues.get_or_default(key)).collect()
     }
 
-    fn hash_queue_for(&mut self, attempt: &Attempt) -> Arc<tokio::sync::Mutex<()>> {
+    fn hash_queue_for(&mut self, attempt: &Attempt) -> Arc<LoginQueue> {
         let Attempt { user, source, was_delayed, .. } = attempt;
         let was_delayed = *was_delayed;
-        self.queue(Queue::Hash(match (source, self.known.group(user, source)) {
+        self.queues.get_or_default(Queue::Hash(match (source, self.known.group(user, source)) {
             (Client::Certificate(hash), _) => HashQueue::Certificate(*hash),
             (_, Some(group)) => HashQueue::KnownAddresses { group, was_delayed },
             (_, None) => HashQueue::NewAddresses { was_delayed },
         }))
     }
 
-    fn queue(&mut self, key: Queue) -> Arc<tokio::sync::Mutex<()>> {
-        self.queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = self.queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-        self.queues.insert(key, Arc::downgrade(&queue));
-        queue
+    /// Returns the keys whose limits this login exceeds.
+    fn exceeded_limits(&self, attempt: &Attempt) -> impl Iterator<Item = RateLimitKey> {
+        let limits = self.limits_for(&attempt.user, &attempt.source).into_iter();
+        limits.filter_map(|(key, limit)| {
+            let remaining = self.failures.get(&key)?.saturating_duration_since(attempt.now);
+            (remaining > limit.refill * (limit.burst - 1)).then_some(key)
+        })
     }
 
-    /// Returns how long this login stays above a rate limit.
-    fn time_until_refill(&self, user: &str, source: &Client, now: Instant) -> Duration {
-        let limits = self.limits_for(user, source).into_iter();
-        let delays = limits.filter_map(|(key, limit)| {
-            let remaining = self.failures.get(&key)?.saturating_duration_since(now);
-            Some(remaining.saturating_sub(limit.refill * (limit.burst - 1)))
-        });
-        delays.max().unwrap_or_default()
+    fn exceeds_limit_of_address(&self, attempt: &Attempt) -> bool {
+        self.exceeded_limits(attempt).any(|key| !key.is_shared())
     }
 
     /// Returns an error if this login must be delayed. The client receives the error only if the
     /// password is wrong.
     fn check(&self, attempt: &Attempt) -> Result<(), RpcError> {
-        let wait = self.time_until_refill(&attempt.user, &attempt.source, attempt.now);
-        if attempt.was_delayed || wait.is_zero() {
+        if attempt.was_delayed || self.exceeded_limits(attempt).next().is_none() {
             return Ok(());
         }
         let message = "the user name or the password is wrong, after too many failed logins";
@@ -885,8 +892,7 @@ impl LoginLimiter {
 
     fn record_failure(&mut self, user: &str, source: &Client, now: Instant) {
         for (key, limit) in self.limits_for(user, source) {
-            let is_bounded = matches!(key, RateLimitKey::Name(_) | RateLimitKey::FormerPassword(_));
-            if !is_bounded && !self.failures.contains_key(&key) {
+            if !key.is_shared() && !self.failures.contains_key(&key) {
                 while self.order.len() >= MAX_FAILURE_ENTRIES
                     && let Some(oldest) = self.order.pop_front()
                 {
@@ -1204,7 +1210,7 @@ mod tests {
         });
         assert!(logins.check(&user).is_ok());
         assert!(logins.check(&thief).is_err());
-        assert!(logins.time_until_refill("ops", &certificate, now).is_zero());
+        assert!(logins.check(&Attempt { source: certificate, ..thief.clone() }).is_ok());
 
         let [of_user, of_thief] = [user, thief].map(|attempt| {
             let mut queues = logins.queues_for("ops", &attempt.source);
@@ -1320,16 +1326,18 @@ mod tests {
         assert!(start.elapsed() >= THROTTLE_DELAY * 10);
     }
 
-    /// Sends 500 concurrent guesses, and returns how many are answered within 5 s.
+    /// Sends 500 concurrent guesses, and returns how many are answered in the first 3 s of their
+    /// queues, which they join after `delay`.
     async fn answered_guesses(
         authenticator: &Authenticator,
         now: Instant,
+        delay: Duration,
         user_and_address: fn(usize) -> (String, String),
     ) -> usize {
         let guesses = (0..500).map(user_and_address).map(|(user, address)| async move {
             let connection = authenticator.connection_from(&address);
             let guess = authenticator.log_in(&connection, &user, "guess", GRPC_INTERFACE, now);
-            tokio::time::timeout(Duration::from_secs(5), guess).await.ok()
+            tokio::time::timeout(delay + Duration::from_secs(3), guess).await.ok()
         });
         futures::future::join_all(guesses).await.into_iter().flatten().count()
     }
@@ -1351,6 +1359,31 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(10)).await;
                 let login = log_in("10.0.0.1:2".to_owned(), "pa:ss");
                 tokio::time::timeout(Duration::from_secs(5), login).await
+            };
+            tokio::select! {
+                _ = futures::future::join_all(guessers) => panic!("a guess was right"),
+                login = user => drop(login.unwrap().unwrap()),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn guessers_in_one_network_barely_delay_a_first_login() {
+        let ipv4_network = |n: usize| format!("11.0.0.{}:1", n % 256);
+        let ipv6_network = |n: usize| format!("[2001:db8:0:{n}::1]:1");
+        for address_of in [ipv4_network as fn(usize) -> String, ipv6_network] {
+            let authenticator = &authenticator_for(&["ops"]);
+            let now = Instant::now();
+            let log_in = async |address: String, password| {
+                let connection = authenticator.connection_from(&address);
+                authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now).await
+            };
+            let guessers =
+                (0..1000).map(async |n| while log_in(address_of(n), "guess").await.is_err() {});
+            let user = async {
+                tokio::time::sleep(Duration::from_secs(15)).await;
+                let login = log_in("10.0.0.1:1".to_owned(), "pa:ss");
+                tokio::time::timeout(THROTTLE_INTERVAL * 15, login).await
             };
             tokio::select! {
                 _ = futures::future::join_all(guessers) => panic!("a guess was right"),
@@ -1391,7 +1424,7 @@ mod tests {
         let authenticator = authenticator_for(&["ops"]);
         let now = Instant::now();
         let one_prefix = |n: usize| (format!("user{n}"), format!("[2001:db8::{n}]:1"));
-        let answered = answered_guesses(&authenticator, now, one_prefix).await;
+        let answered = answered_guesses(&authenticator, now, THROTTLE_DELAY, one_prefix).await;
         assert!((101..=400).contains(&answered), "{answered}");
         login(&authenticator, "10.0.0.1", "ops", "pa:ss", now).unwrap();
     }
@@ -1407,7 +1440,7 @@ mod tests {
             login(&authenticator, "10.0.0.2", "ops", "guess", now).unwrap_err();
         }
         let forged = |n: usize| ("ops".to_owned(), format!("[2001:db8:{n}::1]:1"));
-        let answered = answered_guesses(&authenticator, now, forged).await;
+        let answered = answered_guesses(&authenticator, now, Duration::ZERO, forged).await;
         assert!((101..=400).contains(&answered), "{answered}");
 
         // Filling the table of failures resets neither limit.

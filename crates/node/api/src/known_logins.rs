@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn address_that_has_used_another_password_stays_apart_from_a_thief() {
-        let (user, thief) = (address(0), address(1));
+        let user = address(0);
+        let thief = address(1);
         for stolen in ["first", "second"] {
             let known = KnownLogins::default();
             for current in ["first", "second", "third"] {

@@ -23,6 +23,7 @@ pub mod fuzzing;
 mod grpc;
 mod known_logins;
 mod listen;
+mod login_queue;
 pub mod logins;
 mod oidc;
 mod openapi;

@@ -26,7 +26,7 @@ impl Client {
 
     /// Returns the prefix of an address that is usually allocated to one site. Any other client is its
     /// own network.
-    fn network(&self) -> Self {
+    pub(crate) fn network(&self) -> Self {
         const IPV4_MASK: Ipv4Addr = Ipv4Addr::new(255, 255, 255, 0);
         const IPV6_MASK: Ipv6Addr = Ipv6Addr::new(0xffff, 0xffff, 0xffff, 0, 0, 0, 0, 0);
         match self {

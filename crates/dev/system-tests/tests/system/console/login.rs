@@ -1,12 +1,16 @@
 //! Login sessions, CSRF protection and rate limiting.
 
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Result;
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec, RPC_USER, run};
+use quorate_identity::password_hash::PasswordHash;
 use quorate_testkit::poll::{TIMEOUT, within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::client::ConsoleClient;
 use super::{VIEWER, log_in};
@@ -233,6 +237,38 @@ async fn thief_of_a_former_password_cannot_evict_the_user() -> Result<()> {
     within(TIMEOUT, "the logins are saved", async || is_saved(node, "10.0.0.2")).await?;
     restart_with_password(node, "third").await?;
     log_in_during_flood(node, "third").await?;
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: computes more than a hundred password hashes"]
+async fn first_login_overtakes_the_hashes_of_one_network() -> Result<()> {
+    const GUESSERS: usize = 600;
+    let mut network = Network::launch(Engine::Sqlite, &[NodeSpec::single("PartyA")]).await?;
+    let node = network.node("PartyA");
+    restart_with_password(node, &PasswordHash::generate("secret").unwrap().to_string()).await?;
+    let port = node.ports.web;
+    let throttled = Arc::new(AtomicUsize::new(0));
+    let mut guessers = JoinSet::new();
+    for number in 0..GUESSERS {
+        let throttled = throttled.clone();
+        let address = format!("11.0.0.{}", number % 256);
+        guessers.spawn(async move {
+            loop {
+                if log_in_from(port, &address, "guess").await.is_ok_and(|status| status == 429) {
+                    throttled.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        });
+    }
+    let count = || throttled.load(Ordering::Relaxed);
+    within(TIMEOUT, "the guesses are throttled", async || count() >= 20).await?;
+
+    let before = count();
+    assert_eq!(log_in_from(port, USER, "secret").await?, 303);
+    let ahead = count() - before;
+    assert!(ahead < GUESSERS / 3, "the login has waited for {ahead} guesses");
+    guessers.shutdown().await;
     network.finish().await
 }
 
