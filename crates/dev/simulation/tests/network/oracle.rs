@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_flow::standard::KEEP_COPY;
 use quorate_flow::{Flow as _, FlowError, FlowId};
 use quorate_identity::SecureHash;
 use quorate_ledger::{NotaryError, SignedTransaction, StateRef, TxId};
@@ -254,6 +255,20 @@ pub(crate) fn check_results(world: &World, workload: &Workload) {
 pub(crate) fn awaits_undisturbed_flow(world: &World, workload: &Workload) -> bool {
     let requests = workload.requests.borrow();
     requests.iter().any(|it| it.waiting_clients.get() > 0 && !is_disturbed(world, it))
+}
+
+/// Returns whether a notary worker was restored, and each unfinished flow is a `KeepCopy` flow whose
+/// session has ended.
+pub(crate) fn awaits_only_orphaned_copies(world: &World) -> bool {
+    let sql = format!(
+        r#"SELECT class = '{KEEP_COPY}' AND instr(COALESCE(checkpoint, ''), '"peer_ended":true') > 0
+           FROM flows WHERE finished_at IS NULL"#
+    );
+    let is_orphaned =
+        Vec::from_iter(world.nodes.iter().flat_map(|node| node.database.column::<bool>(&sql)));
+    world.notary_nodes().iter().any(|node| node.has_lost_flows.get())
+        && !is_orphaned.is_empty()
+        && !is_orphaned.contains(&false)
 }
 
 fn is_disturbed(world: &World, request: &Request) -> bool {

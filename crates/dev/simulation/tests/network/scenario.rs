@@ -23,6 +23,10 @@ const FAULT_PERIOD: Duration = Duration::from_secs(8);
 /// The time in which the network must become idle once the faults have ended.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
 
+/// How long a notary worker polls for the result of a copied request before it cancels the request
+/// (decision 0054). The worker adds up its polling intervals, so a skip would not shorten the wait.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
+
 /// A flow waits up to an hour for a silent peer. Polling for that long would take most of the CPU
 /// time, so a run with a hostile member pauses all processes for an hour after [`SKIP_INTERVAL`],
 /// which then doubles.
@@ -98,7 +102,10 @@ impl Scenario {
         let mut interval = SKIP_INTERVAL;
         let mut next_skip = Instant::now() + interval;
         while let Err(pending) = check().await {
-            assert!(Instant::now() < deadline, "timed out until {goal}: {pending}");
+            let is_in_time = Instant::now() < deadline
+                || Instant::now() < deadline + COPY_TIMEOUT
+                    && oracle::awaits_only_orphaned_copies(&self.world);
+            assert!(is_in_time, "timed out until {goal}: {pending}");
             if Instant::now() >= next_skip && self.may_skip() {
                 tracing::info!("{pending}");
                 self.skip_time().await;
