@@ -21,6 +21,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::ports::free_port;
 use crate::proxy::Proxy;
 use crate::test_dir::{TestDir, create_log};
@@ -31,6 +33,9 @@ pub use replication::{ReplicationMode, multi_host_url};
 
 /// The timeout for the PostgreSQL server to start or stop.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A stop that takes longer than this may be waiting for a client.
+const SLOW_STOP: Duration = Duration::from_millis(200);
 
 /// The poll interval while waiting for the server to start or stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,10 +99,14 @@ pub enum PostgresError {
         log: String,
     },
     /// The server did not stop within the timeout.
-    #[error("the PostgreSQL server with process id {pid} did not stop within {TIMEOUT:?}")]
+    #[error(
+        "the PostgreSQL server on port {port} did not stop within {TIMEOUT:?}; server log: {log}"
+    )]
     NotStopped {
-        /// The process id of the shell that supervises the server.
-        pid: u32,
+        /// The TCP port of the PostgreSQL server that did not stop.
+        port: u16,
+        /// The last lines of the server's log.
+        log: String,
     },
     /// The server did not reach an expected state, such as streaming from its primary.
     #[error(transparent)]
@@ -326,16 +335,37 @@ impl Postgres {
             // The write fails if the supervisor has already exited, which is harmless.
             let _ = io::Write::write_all(&mut stdin, format!("{signal}\n").as_bytes());
         }
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
+        let started = Instant::now();
+        while started.elapsed() < TIMEOUT {
             if matches!(process.supervisor.try_wait(), Ok(Some(_))) {
                 return Ok(());
             }
+            if started.elapsed() >= SLOW_STOP {
+                self.terminate_silent_connections();
+            }
             thread::sleep(POLL_INTERVAL);
         }
-        let pid = process.supervisor.id();
         let _ = process.supervisor.kill();
-        Err(PostgresError::NotStopped { pid })
+        let log = self.log();
+        let lines = Vec::from_iter(log.lines());
+        let log = lines[lines.len().saturating_sub(20)..].join("\n");
+        Err(PostgresError::NotStopped { port: self.port, log })
+    }
+
+    /// Terminates the server processes whose clients have not sent a startup packet.
+    ///
+    /// Before version 18, a shutdown does not signal the processes that only reject a connection.
+    /// It waits for them, which takes a minute if the client is frozen or cut off.
+    fn terminate_silent_connections(&self) {
+        let command_line = |pid: u32| fs::read(format!("/proc/{pid}/cmdline")).ok();
+        let Some(postmaster) = self.pid() else { return };
+        // Until it has read the packet, a process keeps the postmaster's command line.
+        let Some(inherited) = command_line(postmaster) else { return };
+        for pid in child_pids(postmaster) {
+            if command_line(pid).as_ref() == Some(&inherited) {
+                send_signal(pid, Signal::TERM);
+            }
+        }
     }
 
     /// Returns the server's TCP port on 127.0.0.1.
@@ -420,6 +450,24 @@ impl Drop for Postgres {
     }
 }
 
+/// Returns the process ids of the children of `parent`, such as the processes of a postmaster.
+pub fn child_pids(parent: u32) -> Vec<u32> {
+    let is_child = |pid: &u32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let found = status.lines().find_map(|line| line.strip_prefix("PPid:"));
+        found.and_then(|number| number.trim().parse().ok()) == Some(parent)
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_child).collect()
+}
+
+/// Sends a signal to a process, unless it has exited.
+fn send_signal(pid: u32, signal: Signal) {
+    if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
+        let _ = kill_process(pid, signal);
+    }
+}
+
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PostgresError + use<> {
     let path = path.to_owned();
     move |source| PostgresError::File { path, source }
@@ -494,7 +542,10 @@ fn unprivileged_account() -> Result<Option<Account>, PostgresError> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpStream;
+
     use super::*;
+    use crate::poll;
 
     #[test]
     fn server_survives_crash_and_stops_on_drop() {
@@ -509,5 +560,26 @@ mod tests {
         let pid = server.pid().unwrap();
         drop(server);
         assert!(!Path::new(&format!("/proc/{pid}")).exists());
+    }
+
+    #[test]
+    fn silent_client_does_not_delay_a_stop() {
+        let server = Postgres::start(&PostgresOptions::default()).unwrap();
+        let connect_silently = || {
+            let client = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
+            // The server accepts connections in order.
+            let _ = server.psql("postgres", "SELECT 1");
+            client
+        };
+        for stop in [Postgres::stop, Postgres::kill] {
+            server.ensure_running().unwrap();
+            // A smart shutdown waits for the first client, and rejects the second.
+            let _accepted = connect_silently();
+            send_signal(server.pid().unwrap(), Signal::TERM);
+            let is_rejecting = || server.psql("postgres", "SELECT 1").is_err();
+            poll::within_blocking(TIMEOUT, "the shutdown starts", is_rejecting).unwrap();
+            let _rejected = connect_silently();
+            stop(&server).unwrap();
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! Reads the CPU and memory usage of processes from `/proc`.
 
-use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context, Result};
+use quorate_testkit::postgres::child_pids;
 use serde::Serialize;
 
 use crate::local_network::LocalNetwork;
@@ -124,7 +124,6 @@ fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
 }
 
 struct ProcessStat {
-    parent: u32,
     /// CPU seconds that the process has spent in user and kernel mode.
     cpu_seconds: f64,
     /// CPU seconds of the child processes that have exited and been reaped.
@@ -143,13 +142,7 @@ impl ProcessStat {
             let ticks = number(index)? + number(index + 1)?;
             Some(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
         };
-        let read = || {
-            Some(Self {
-                parent: u32::try_from(number(1)?).ok()?,
-                cpu_seconds: seconds(11)?,
-                children_cpu_seconds: seconds(13)?,
-            })
-        };
+        let read = || Some(Self { cpu_seconds: seconds(11)?, children_cpu_seconds: seconds(13)? });
         read().with_context(|| format!("cannot parse /proc/{pid}/stat"))
     }
 }
@@ -167,14 +160,6 @@ fn total_busy_seconds() -> Result<f64> {
     // iowait. Guest time is included in user and nice.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index)).sum();
     Ok(busy as f64 / rustix::param::clock_ticks_per_second() as f64)
-}
-
-fn child_pids(parent: u32) -> BTreeSet<u32> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|pid| ProcessStat::read(*pid).is_ok_and(|stat| stat.parent == parent))
-        .collect()
 }
 
 #[cfg(test)]
