@@ -690,8 +690,10 @@ impl Authenticator {
     ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
         let queue = lock(&self.logins).hash_queue_for(&attempt);
         let _turn = queue.wait_for_turn(&attempt.source).await;
+        // Earlier logins may have exhausted the rate limit. A turn that ends here must not wait for
+        // the hash of another queue, because the logins behind it would wait too.
+        lock(&self.logins).check(&attempt)?;
         let hashing = Arc::clone(&self.hashing).lock_owned().await;
-        // Earlier logins in the queue may have exhausted the rate limit.
         lock(&self.logins).check(&attempt)?;
         let this = self.clone();
         // The task holds the lock and counts the failure, so that a client cannot avoid either
@@ -1342,28 +1344,42 @@ mod tests {
         futures::future::join_all(guesses).await.into_iter().flatten().count()
     }
 
+    /// Returns how long a correct login of `ops` from `10.0.0.1` takes, while a guesser at each of the
+    /// `addresses` keeps guessing the password of `target`.
+    async fn login_time_among_guessers(
+        authenticator: &Authenticator,
+        target: &str,
+        addresses: impl Iterator<Item = String>,
+    ) -> Duration {
+        let now = Instant::now();
+        let log_in = async |address: &str, user, password| {
+            let connection = authenticator.connection_from(address);
+            authenticator.log_in(&connection, user, password, GRPC_INTERFACE, now).await
+        };
+        let guessers = addresses
+            .map(async |address| while log_in(&address, target, "guess").await.is_err() {});
+        let user = async {
+            tokio::time::sleep(Duration::from_secs(15)).await;
+            let start = tokio::time::Instant::now();
+            let login = log_in("10.0.0.1:2", "ops", "pa:ss");
+            tokio::time::timeout(Duration::from_secs(60), login).await.unwrap().unwrap();
+            start.elapsed()
+        };
+        tokio::select! {
+            _ = futures::future::join_all(guessers) => panic!("a guess was right"),
+            elapsed = user => elapsed,
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn concurrent_guessers_do_not_lock_a_user_out() {
         let same_address = |_| "10.0.0.1:1".to_owned();
         let many_addresses = |n: usize| format!("[2001:db8:{n}::1]:1");
         for address_of in [same_address as fn(usize) -> String, many_addresses] {
-            let authenticator = &authenticator_for(&["ops"]);
-            let now = Instant::now();
-            let log_in = async |address: String, password| {
-                let connection = authenticator.connection_from(&address);
-                authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now).await
-            };
-            let guessers =
-                (0..250).map(async |n| while log_in(address_of(n), "guess").await.is_err() {});
-            let user = async {
-                tokio::time::sleep(Duration::from_secs(10)).await;
-                let login = log_in("10.0.0.1:2".to_owned(), "pa:ss");
-                tokio::time::timeout(Duration::from_secs(5), login).await
-            };
-            tokio::select! {
-                _ = futures::future::join_all(guessers) => panic!("a guess was right"),
-                login = user => drop(login.unwrap().unwrap()),
-            }
+            let authenticator = authenticator_for(&["ops"]);
+            let addresses = (0..250).map(address_of);
+            let elapsed = login_time_among_guessers(&authenticator, "ops", addresses).await;
+            assert!(elapsed <= Duration::from_secs(5), "{elapsed:?}");
         }
     }
 
@@ -1372,51 +1388,52 @@ mod tests {
         let ipv4_network = |n: usize| format!("11.0.0.{}:1", n % 256);
         let ipv6_network = |n: usize| format!("[2001:db8:0:{n}::1]:1");
         for address_of in [ipv4_network as fn(usize) -> String, ipv6_network] {
-            let authenticator = &authenticator_for(&["ops"]);
-            let now = Instant::now();
-            let log_in = async |address: String, password| {
-                let connection = authenticator.connection_from(&address);
-                authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now).await
-            };
-            let guessers =
-                (0..1000).map(async |n| while log_in(address_of(n), "guess").await.is_err() {});
-            let user = async {
-                tokio::time::sleep(Duration::from_secs(15)).await;
-                let login = log_in("10.0.0.1:1".to_owned(), "pa:ss");
-                tokio::time::timeout(THROTTLE_INTERVAL * 15, login).await
-            };
-            tokio::select! {
-                _ = futures::future::join_all(guessers) => panic!("a guess was right"),
-                login = user => drop(login.unwrap().unwrap()),
-            }
+            let authenticator = authenticator_for(&["ops"]);
+            let addresses = (0..1000).map(address_of);
+            let elapsed = login_time_among_guessers(&authenticator, "ops", addresses).await;
+            assert!(elapsed <= THROTTLE_INTERVAL * 15, "{elapsed:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delay_is_linear_in_the_number_of_guessers() {
-        let authenticator = &authenticator_for(&["ops"]);
+    async fn first_login_overtakes_the_hashes_of_one_network() {
+        const GUESSERS: usize = 60;
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = &hashed_user(&hash).unwrap();
         let now = Instant::now();
-        let log_in = async |address: &str, user, password| {
-            let connection = authenticator.connection_from(address);
-            authenticator.log_in(&connection, user, password, GRPC_INTERFACE, now).await
+        let log_in = async |address: String, password| {
+            let connection = authenticator.connection_from(&address);
+            authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now).await
         };
+        let guesses = (0..GUESSERS).map(|n| log_in(format!("11.0.0.{n}:1"), "guess"));
+        let mut guesses = Vec::from_iter(guesses.map(Box::pin));
+        // Polling each guess once puts all of them ahead of the user.
+        let hashing = authenticator.hashing.lock().await;
+        for guess in &mut guesses {
+            assert!(tokio::task::unconstrained(guess).now_or_never().is_none());
+        }
+        drop(hashing);
+        tokio::select! {
+            _ = futures::future::join_all(guesses) => panic!("the login has not ended"),
+            login = log_in("10.0.0.1:1".to_owned(), "secret") => drop(login.unwrap()),
+        }
+        let logins = lock(&authenticator.logins);
+        let guesses = logins.order.iter().filter(|key| matches!(key, RateLimitKey::Source(_)));
+        let ahead = guesses.count();
+        assert!(ahead <= 12, "the login has waited for {ahead} guesses");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_is_linear_in_the_number_of_guessers() {
+        let authenticator = authenticator_for(&["ops"]);
         for _ in 0..NEW_ADDRESS_LIMIT.burst {
-            log_in("10.0.0.1:1", "ops", "guess").await.unwrap_err();
+            login(&authenticator, "10.0.0.1", "ops", "guess", Instant::now()).unwrap_err();
         }
         // The guessers at the user's address share a second queue with those at other addresses.
         let addresses = (0..100).map(|n| format!("[2001:db8:{n}::1]:1"));
         let addresses = addresses.chain(vec!["10.0.0.1:1".to_owned(); 500]);
-        let guessers =
-            addresses.map(async |address| while log_in(&address, "x", "guess").await.is_err() {});
-        let user = async {
-            tokio::time::sleep(Duration::from_secs(10)).await;
-            let limit = THROTTLE_DELAY + THROTTLE_INTERVAL * 600;
-            tokio::time::timeout(limit, log_in("10.0.0.1:2", "ops", "pa:ss")).await
-        };
-        tokio::select! {
-            _ = futures::future::join_all(guessers) => panic!("a guess was right"),
-            login = user => drop(login.unwrap().unwrap()),
-        }
+        let elapsed = login_time_among_guessers(&authenticator, "x", addresses).await;
+        assert!(elapsed <= THROTTLE_DELAY + THROTTLE_INTERVAL * 600, "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -1468,8 +1485,14 @@ mod tests {
             &hash.replace("v=19", "v=20"),
             &hash.replace("m=", "m=99"),
             &hash.replace("t=", "t=99"),
+            &hash.replace("m=19456,t=2", "m=262144,t=2"),
+            &hash.replace("m=19456,t=2", "m=65536,t=5"),
         ] {
             assert!(matches!(hashed_user(invalid), Err(UsersError::InvalidHash(..))), "{invalid}");
+        }
+        // The defaults of PHP, of RFC 9106 for little memory, and of libsodium.
+        for cost in ["m=65536,t=4,p=1", "m=65536,t=3,p=4", "m=65536,t=2,p=1"] {
+            hashed_user(&hash.replace("m=19456,t=2,p=1", cost)).unwrap();
         }
     }
 

@@ -1,6 +1,7 @@
 //! Argon2 password hashes in the PHC string format, such as `$argon2id$v=19$m=19456,t=2,p=1$…$…`.
 //!
-//! Hashing and verification block for tens of milliseconds. The caller limits their concurrency.
+//! Hashing and verification block for tens of milliseconds, or a few hundred at the highest cost.
+//! The caller limits their concurrency.
 
 #![cfg(not(target_family = "wasm"))]
 
@@ -8,13 +9,15 @@ use std::fmt;
 
 use argon2::{Algorithm, Argon2, Params, PasswordHasher as _, PasswordVerifier as _, Version};
 
-/// The highest accepted cost parameters. A client without credentials can cause a verification.
-const MAX_MEMORY_KIB: u32 = 256 * 1024;
-const MAX_ITERATIONS: u32 = 16;
+/// The highest accepted product of memory, in KiB, and iterations, which determines how long a
+/// verification takes. A client without credentials can cause verifications, and the first logins of
+/// all users wait for them. The limit admits 64 MiB with four iterations, which is PHP's default.
+const MAX_COST: u64 = 64 * 1024 * 4;
 const MAX_LANES: u32 = 16;
 
-/// The product of memory and iterations in the cheapest setting that OWASP recommends.
-const MIN_COST: u64 = 7 * 1024 * 5;
+/// The memory, and its product with the iterations, in the cheapest setting that OWASP recommends.
+const MIN_MEMORY_KIB: u32 = 7 * 1024;
+const MIN_COST: u64 = MIN_MEMORY_KIB as u64 * 5;
 
 /// The reason why a password hash is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +26,9 @@ pub enum PasswordHashError {
     #[error("is not a complete Argon2 hash in the PHC string format")]
     Malformed,
     /// Verification would need too much memory or time.
-    #[error("exceeds the cost limits m={MAX_MEMORY_KIB}, t={MAX_ITERATIONS}, p={MAX_LANES}")]
+    #[error(
+        "exceeds the cost limits: m times t must be at most {MAX_COST}, and p must be at most {MAX_LANES}"
+    )]
     TooExpensive,
 }
 
@@ -55,10 +60,7 @@ impl PasswordHash {
         {
             return Err(PasswordHashError::Malformed);
         }
-        if params.m_cost() > MAX_MEMORY_KIB
-            || params.t_cost() > MAX_ITERATIONS
-            || params.p_cost() > MAX_LANES
-        {
+        if cost(&params) > MAX_COST || params.p_cost() > MAX_LANES {
             return Err(PasswordHashError::TooExpensive);
         }
         Ok(Self(hash))
@@ -67,8 +69,9 @@ impl PasswordHash {
     /// Returns whether guesses cost less than OWASP recommends.
     #[must_use]
     pub fn is_cheap(&self) -> bool {
-        let cost = |it: Params| u64::from(it.m_cost()) * u64::from(it.t_cost());
-        Params::try_from(&self.0).map_or(0, cost) < MIN_COST
+        let is_costly =
+            |params: Params| params.m_cost() >= MIN_MEMORY_KIB && cost(&params) >= MIN_COST;
+        !Params::try_from(&self.0).is_ok_and(is_costly)
     }
 
     /// Returns whether this is a hash of `password`.
@@ -76,6 +79,10 @@ impl PasswordHash {
     pub fn verify(&self, password: &str) -> bool {
         Argon2::default().verify_password(password.as_bytes(), &self.0).is_ok()
     }
+}
+
+fn cost(params: &Params) -> u64 {
+    u64::from(params.m_cost()) * u64::from(params.t_cost())
 }
 
 impl fmt::Display for PasswordHash {

@@ -96,7 +96,9 @@ fn weak_passwords_need_acceptance() {
 #[test]
 fn hash_needs_a_minimum_cost_and_a_strong_password() {
     let exposed = |hash: &str| format!("rpcSettings.trustedProxies = [\"::1\"], {}", user(hash));
-    assert_needs(&exposed(&HASH.replace("m=19456,t=2", "m=8,t=1")), "cheap-rpc-password-hash");
+    for cost in ["m=8,t=1", "m=7168,t=4", "m=8,t=4480"] {
+        assert_needs(&exposed(&HASH.replace("m=19456,t=2", cost)), "cheap-rpc-password-hash");
+    }
     let refuses_weak = |text: String| parse_valid(&text).rpc_users[0].refuses_weak_password;
     assert!(refuses_weak(production(&exposed(HASH))));
     assert!(!refuses_weak(production(&user(HASH))));
