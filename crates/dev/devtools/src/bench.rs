@@ -9,6 +9,7 @@
 //! The results are meant for comparing releases and settings on one machine. Each report also
 //! describes the hardware, to allow comparisons between machines.
 
+mod cgroup;
 mod chart;
 mod growth;
 mod latency;
@@ -22,6 +23,7 @@ mod orderer;
 mod processes;
 mod progress;
 mod report;
+mod simulation;
 mod slow_cash;
 mod slow_node;
 
@@ -41,8 +43,9 @@ use self::load::LoadSpec;
 use self::machine_info::MachineInfo;
 use self::metrics::MetricsSnapshot;
 use self::options::{NetworkOptions, OutputOptions};
-use self::processes::ProcessMonitor;
+use self::processes::{MachineTime, ProcessMonitor};
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
+use self::simulation::{Simulation, SimulationOptions};
 use crate::holdings;
 use crate::local_network::{LocalNetwork, Mode, NodeSpec, Program};
 use crate::process::{self, run_until_signal};
@@ -51,6 +54,8 @@ use crate::process::{self, run_until_signal};
 const IDLE_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The payer's lease renewal interval in a simulation. It is the default of hot-warm and hot-hot.
+const SIMULATION_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The amount of every issuance and payment, in minor currency units.
 const AMOUNT: i64 = 100;
 
@@ -84,15 +89,19 @@ struct NodeArguments {
     /// Warm-up time before each scenario is measured, in seconds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warmup: u64,
-    /// Number of concurrent flows
+    /// Total number of concurrent flows, divided among the active instances of PartyA
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     clients: u16,
-    /// Number of RPC connections to each instance, which the concurrent flows share
+    /// Number of RPC connections to each active instance, which the concurrent flows share
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     connections: u16,
-    /// Number of instances of PartyA. Several instances run hot-hot
+    /// Number of instances of PartyA
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=16))]
     instances: u16,
+    /// High-availability mode of PartyA: hot-cold, hot-warm or hot-hot. The default is hot-hot for
+    /// several instances, and hot-cold for one
+    #[arg(long)]
+    mode: Option<Mode>,
     /// Pin the instances of PartyA to these CPUs with `taskset`, one CPU for each instance
     #[arg(long, value_delimiter = ',', value_name = "CPUS")]
     pin: Vec<u16>,
@@ -103,9 +112,26 @@ struct NodeArguments {
     #[arg(long, value_delimiter = ',', default_values = ["issue", "issue-and-pay", "payment"])]
     scenarios: Vec<Scenario>,
     #[command(flatten)]
+    simulation: SimulationOptions,
+    #[command(flatten)]
     network: NetworkOptions,
     #[command(flatten)]
     output: OutputOptions,
+}
+
+impl NodeArguments {
+    /// Describes PartyA.
+    fn payer(&self) -> NodeSpec {
+        let default_mode = if self.instances > 1 { Mode::HotHot } else { Mode::HotCold };
+        let mode = self.mode.unwrap_or(default_mode);
+        let payer = NodeSpec::in_mode("PartyA", mode, usize::from(self.instances));
+        if self.simulation.is_enabled() {
+            // A slow commit can outlast the default lease, so keep the long one of `NodeSpec`.
+            NodeSpec { update_interval: SIMULATION_UPDATE_INTERVAL, ..payer }
+        } else {
+            payer.with_default_intervals()
+        }
+    }
 }
 
 /// The flow that PartyA runs during a benchmark.
@@ -154,7 +180,11 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         arguments.pin.is_empty() || arguments.pin.len() == instances,
         "--pin needs one CPU for each of the {instances} instance(s)"
     );
-    let party_a = NodeSpec::in_mode("PartyA", Mode::HotHot, instances).with_default_intervals();
+    // Declared before the network, so that it is dropped after the nodes have exited.
+    let mut simulation =
+        Simulation::new(arguments.simulation, arguments.network.database, instances)?;
+    let party_a = arguments.payer();
+    let mode = party_a.mode;
     let program: Program = match arguments.slow_contract {
         true => slow_node::program,
         false => process::quorate,
@@ -169,8 +199,11 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     for (node, cpu) in payers.zip(&arguments.pin) {
         node.launcher = vec!["taskset".into(), "--cpu-list".into(), cpu.to_string()];
     }
+    simulation.configure(&network)?;
     network.start().await?;
-    network.wait_until_balanced("PartyA").await?;
+    if mode == Mode::HotHot {
+        network.wait_until_balanced("PartyA").await?;
+    }
     let settings = Settings {
         release: env!("CARGO_PKG_VERSION"),
         optimised: !cfg!(debug_assertions),
@@ -178,17 +211,23 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         in_flight: arguments.clients,
         connections: arguments.connections,
         instances: arguments.instances,
+        mode: mode.name(),
         pinned: !arguments.pin.is_empty(),
         slow_contract: arguments.slow_contract,
         warmup_seconds: arguments.warmup,
         seconds: arguments.seconds,
     };
     print_line(settings.to_string());
+    let simulations = simulation.start(&mut network)?;
+    for simulated in &simulations {
+        print_line(simulated.to_string());
+    }
     sleep(IDLE_DELAY).await;
     let processes = ProcessMonitor::from_network(&network);
     let mut report = NodeReport {
         machine,
         settings,
+        simulations,
         idle: processes.memory()?,
         scenarios: Vec::new(),
         loaded: Vec::new(),
@@ -196,9 +235,11 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     };
     print_line(report::format_memory("Idle", &report.idle));
 
+    // In the other modes, the first instance is the active one.
+    let active = if mode == Mode::HotHot { instances } else { 1 };
     let mut clients = Vec::new();
     for _ in 0..arguments.connections {
-        for instance in network.instances("PartyA") {
+        for instance in network.instances("PartyA").take(active) {
             clients.push(instance.client().await?);
         }
     }
@@ -215,7 +256,8 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
             flow["recipient"] = json!(recipient);
         }
         if *scenario == Scenario::Payment {
-            let coins = issue_payment_coins(&clients, &load, currency).await?;
+            let coins =
+                issue_payment_coins(&clients, &load, currency, arguments.simulation).await?;
             report.balances.issued += coins * AMOUNT;
         }
         let sample = || Sample::take(&network, &processes);
@@ -259,15 +301,18 @@ async fn issue_payment_coins(
     clients: &[Client],
     load: &LoadSpec,
     currency: Currency,
+    simulation: SimulationOptions,
 ) -> Result<i64> {
     let existing = holdings::aggregate(&clients[0], currency, Aggregate::Count).await?;
     if existing > load.in_flight as i64 * 100 {
         return Ok(0);
     }
     // Issuing is faster than paying, so issuing for the scenario's duration yields enough states.
+    // With a slow database, both take the time of one row, so a margin is needed.
+    let margin: u32 = if simulation.has_slow_database() { 2 } else { 1 };
     let load = LoadSpec {
         warmup: Duration::ZERO,
-        window: load.warmup + load.window,
+        window: (load.warmup + load.window) * margin,
         in_flight: load.in_flight,
     };
     let flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
@@ -278,6 +323,7 @@ async fn issue_payment_coins(
 /// The CPU time of each process and the metrics of each node at one point in time.
 struct Sample {
     cpu: Vec<(String, f64)>,
+    machine: MachineTime,
     metrics: Vec<(String, MetricsSnapshot)>,
 }
 
@@ -289,6 +335,6 @@ impl Sample {
             metrics.push((node.label.clone(), MetricsSnapshot::parse(&text)));
         }
         let cpu = processes.cpu()?;
-        Ok(Self { cpu, metrics })
+        Ok(Self { cpu, machine: MachineTime::read()?, metrics })
     }
 }

@@ -395,11 +395,34 @@ impl Postgres {
     /// Runs SQL as the superuser in `database`, and returns the output of `psql` without headers or
     /// alignment.
     pub fn psql(&self, database: &str, sql: &str) -> Result<String, PostgresError> {
+        check_output("psql", self.psql_command(self.port, database).args(["-c", sql]).output())
+    }
+
+    /// Sends `count` empty queries on one connection, and returns the time that each took. `port`
+    /// is the server's own port or that of a proxy in front of it.
+    pub fn measure_round_trips(
+        &self,
+        port: u16,
+        count: usize,
+    ) -> Result<Vec<Duration>, PostgresError> {
+        let mut psql = self.psql_command(port, "postgres");
+        psql.env("LC_ALL", "C").args(["-c", "\\timing on"]).args(["-c", ";"].repeat(count));
+        let output = check_output("psql", psql.output())?;
+        // Each line has the form `Time: 2.154 ms`.
+        let parse = |line: &str| -> Option<Duration> {
+            let millis: f64 = line.split(' ').nth(1)?.parse().ok()?;
+            Duration::try_from_secs_f64(millis / 1000.0).ok()
+        };
+        let times: Option<Vec<Duration>> = output.lines().map(parse).collect();
+        times.ok_or_else(|| PostgresError::Failed { program: "psql".into(), output })
+    }
+
+    fn psql_command(&self, port: u16, database: &str) -> Command {
         let mut psql = Command::new(self.bin_dir.join("psql"));
         psql.args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
         psql.args(["-h", "127.0.0.1", "-U", USER]);
-        psql.args(["-p", &self.port.to_string(), "-d", database, "-c", sql]);
-        check_output("psql", psql.stdin(Stdio::null()).output())
+        psql.args(["-p", &port.to_string(), "-d", database]).stdin(Stdio::null());
+        psql
     }
 
     /// Accepts clients from the addresses in `network`, such as `10.0.0.0/8`, without a password.

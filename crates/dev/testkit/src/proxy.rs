@@ -30,7 +30,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     mode: Mode,
-    delay: Duration,
+    delay_to_target: Duration,
+    delay_to_client: Duration,
     /// The text at which the next connection that carries it is closed.
     trigger: Option<&'static str>,
     sockets: Vec<Weak<TcpStream>>,
@@ -102,7 +103,15 @@ impl Proxy {
 
     /// Delays the bytes that the target sends from now on.
     pub fn set_delay(&self, delay: Duration) {
-        self.shared.lock().delay = delay;
+        self.shared.lock().delay_to_client = delay;
+    }
+
+    /// Delays each direction by half of `round_trip` from now on. The delays of consecutive writes
+    /// overlap, as on a network, and are not rounded to milliseconds.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        let mut state = self.shared.lock();
+        state.delay_to_target = round_trip / 2;
+        state.delay_to_client = round_trip / 2;
     }
 
     fn set_mode(&self, mode: Mode) {
@@ -157,14 +166,19 @@ impl Shared {
             socket.set_nodelay(true)?;
             state.sockets.push(Arc::downgrade(socket));
         }
-        self.forward(Arc::clone(&client), Arc::clone(&server), false);
-        self.forward(server, client, true);
+        self.forward(Arc::clone(&client), Arc::clone(&server), |state| state.delay_to_target);
+        self.forward(server, client, |state| state.delay_to_client);
         Ok(())
     }
 
     /// Copies one direction of a connection. Reading and writing use separate threads, so that a
     /// delay does not limit the throughput.
-    fn forward(self: &Arc<Self>, from: Arc<TcpStream>, to: Arc<TcpStream>, is_delayed: bool) {
+    fn forward(
+        self: &Arc<Self>,
+        from: Arc<TcpStream>,
+        to: Arc<TcpStream>,
+        delay: fn(&State) -> Duration,
+    ) {
         let (sender, chunks) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_DELAYED_CHUNKS);
         let shared = Arc::clone(self);
         thread::spawn(move || {
@@ -177,8 +191,7 @@ impl Shared {
                     let _ = from.shutdown(Shutdown::Both);
                     return;
                 }
-                let delay = is_delayed.then(|| shared.lock().delay);
-                let due = Instant::now() + delay.unwrap_or_default();
+                let due = Instant::now() + delay(&shared.lock());
                 if sender.send((due, buffer[..length].to_vec())).is_err() {
                     return;
                 }

@@ -75,7 +75,7 @@ impl ProcessMonitor {
         let own = ProcessStat::read(std::process::id())?;
         usage.push((LOAD_GENERATOR.to_owned(), own.cpu_seconds));
         let accounted: f64 = usage.iter().map(|(_, seconds)| seconds).sum();
-        usage.push((OTHERS.to_owned(), total_busy_seconds()? - accounted));
+        usage.push((OTHERS.to_owned(), MachineTime::read()?.busy_seconds - accounted));
         Ok(usage)
     }
 
@@ -147,19 +147,36 @@ impl ProcessStat {
     }
 }
 
-/// Returns the non-idle CPU seconds of the machine, summed over all cores.
-fn total_busy_seconds() -> Result<f64> {
-    let text = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
-    let line = text.lines().find_map(|line| line.strip_prefix("cpu "));
-    let ticks: Vec<u64> = line
-        .unwrap_or_default()
-        .split_whitespace()
-        .filter_map(|number| number.parse().ok())
-        .collect();
-    // The columns are user, nice, system, idle, iowait, irq, softirq and steal. Skip idle and
-    // iowait. Guest time is included in user and nice.
-    let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index)).sum();
-    Ok(busy as f64 / rustix::param::clock_ticks_per_second() as f64)
+/// The CPU time of the machine since it started, summed over all cores.
+pub(super) struct MachineTime {
+    busy_seconds: f64,
+    idle_seconds: f64,
+}
+
+impl MachineTime {
+    pub(super) fn read() -> Result<Self> {
+        let text = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
+        let line = text.lines().find_map(|line| line.strip_prefix("cpu "));
+        let ticks: Vec<u64> = line
+            .unwrap_or_default()
+            .split_whitespace()
+            .filter_map(|number| number.parse().ok())
+            .collect();
+        let seconds = |columns: &[usize]| {
+            let sum: u64 = columns.iter().filter_map(|index| ticks.get(*index)).sum();
+            sum as f64 / rustix::param::clock_ticks_per_second() as f64
+        };
+        // The columns are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is
+        // included in user and nice.
+        Ok(Self { busy_seconds: seconds(&[0, 1, 2, 5, 6, 7]), idle_seconds: seconds(&[3, 4]) })
+    }
+
+    /// Returns how busy the machine has been since `before`, in percent of all cores.
+    pub(super) fn busy_percent_since(&self, before: &Self) -> f64 {
+        let busy = self.busy_seconds - before.busy_seconds;
+        let idle = self.idle_seconds - before.idle_seconds;
+        100.0 * busy / (busy + idle)
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use super::latency::{millis, percentile};
 use super::load::LoadResult;
 use super::machine_info::MachineInfo;
 use super::processes::{MemoryUsage, OTHERS};
+use super::simulation::SimulationReport;
 
 /// The complete result of `quorate bench node`.
 #[derive(Serialize)]
@@ -16,6 +17,7 @@ use super::processes::{MemoryUsage, OTHERS};
 pub(super) struct NodeReport {
     pub(super) machine: MachineInfo,
     pub(super) settings: Settings,
+    pub(super) simulations: Vec<SimulationReport>,
     pub(super) idle: Vec<MemoryUsage>,
     pub(super) scenarios: Vec<ScenarioReport>,
     pub(super) loaded: Vec<MemoryUsage>,
@@ -33,6 +35,8 @@ pub(super) struct Settings {
     pub(super) connections: u16,
     /// The number of instances of PartyA.
     pub(super) instances: u16,
+    /// The high-availability mode of PartyA.
+    pub(super) mode: &'static str,
     /// Whether each instance of PartyA is pinned to one CPU.
     pub(super) pinned: bool,
     pub(super) slow_contract: bool,
@@ -54,9 +58,7 @@ impl fmt::Display for Settings {
             self.seconds,
             self.warmup_seconds
         )?;
-        if self.instances > 1 {
-            write!(f, ", {} hot-hot instances of PartyA", self.instances)?;
-        }
+        write!(f, ", {} {} instance(s) of PartyA", self.instances, self.mode)?;
         if self.pinned {
             f.write_str(", one CPU per instance")?;
         }
@@ -80,6 +82,8 @@ pub(super) struct ScenarioReport {
     pub(super) per_second: f64,
     pub(super) latency_millis: Latency,
     pub(super) cpu: Vec<CpuUsage>,
+    /// How busy the machine was, in percent of all cores. Unrelated processes count too.
+    pub(super) cpu_busy_percent: f64,
     pub(super) commits: Vec<NodeCommits>,
 }
 
@@ -135,6 +139,7 @@ impl ScenarioReport {
                     seconds: after - before,
                 })
                 .collect(),
+            cpu_busy_percent: run.after.machine.busy_percent_since(&run.before.machine),
             commits: metrics
                 .map(|((node, after), (_, before))| {
                     let commits = after.commits_since(before);
@@ -172,6 +177,7 @@ impl fmt::Display for ScenarioReport {
         }
         write!(f, "total {used:.1} in {:.1} s", self.seconds)?;
         write!(f, "; others {used_by_others:.1}")?;
+        write!(f, "\n  CPU busy    {:.0} % of all cores", self.cpu_busy_percent)?;
         for (index, commits) in self.commits.iter().enumerate() {
             let name = if index == 0 { "commits/s" } else { "" };
             write!(

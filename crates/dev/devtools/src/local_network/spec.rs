@@ -77,7 +77,7 @@ pub struct NodeSpec {
     pub organisation: &'static str,
     /// Whether the node is a notary. By default, only the organisation `Notary` is one.
     pub role: Role,
-    /// How the instances share the work. It has no effect on a node with a single instance.
+    /// How the instances share the work. A single hot-cold instance needs no settings for it.
     pub mode: Mode,
     /// Extra settings, one entry per instance. They go to `mutualExclusionConfiguration` in
     /// hot-cold, and to `highAvailability` in the other modes.
@@ -230,7 +230,7 @@ database {{ runMigration = true }}
             }
             _ => {}
         }
-        if self.has_several_instances() {
+        if self.has_several_instances() || self.mode != Mode::HotCold {
             text += &self.availability(index);
         }
         text + &self.extra_config
