@@ -116,9 +116,9 @@ impl Store {
     /// epochs, and any epoch that received a message after the next one started.
     pub async fn outdated_epochs(&self, before: Timestamp) -> Result<Cleanup, Error> {
         let operation = "finding superseded epochs of peers' queues";
-        let sql = "SELECT m.peer, m.epoch FROM inbound_epochs m WHERE EXISTS
-                       (SELECT 1 FROM inbound_epochs n
-                        WHERE n.peer = m.peer AND n.base >= m.base + m.sequence AND n.begun_at < $1)
+        let sql = "SELECT m.peer, m.epoch FROM inbound_epochs m WHERE m.base + m.sequence <=
+                       (SELECT MAX(n.base) FROM inbound_epochs n
+                        WHERE n.peer = m.peer AND n.begun_at < $1)
                    ORDER BY m.peer, m.epoch LIMIT $2";
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
         let key = |row: &Row| Ok((row.text(0)?, row.epoch(1)?));

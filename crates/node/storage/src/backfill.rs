@@ -26,10 +26,10 @@ const OPERATION: &str = "backfilling an application table";
 
 batch!(INDEX_STATES, 0, [tx: Bytes, number: Int, pool: Int, subpool: Int, amount: Int],
     "UPDATE vault_states SET pool_key = d.pool, subpool_key = d.subpool, quantity = d.amount
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status <> 1");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND status <> 1");
 batch!(SCHEDULE_STATES, 0, [tx: Bytes, number: Int, due: Int, flow: Text],
     "UPDATE vault_states SET due_at = d.due, due_flow = d.flow
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status <> 1 AND due_at IS NULL");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND status <> 1 AND due_at IS NULL");
 
 /// The rows of one application table that were derived from one page of existing vault states.
 #[derive(Debug)]
@@ -199,4 +199,10 @@ pub(crate) async fn backfill_table(
             return Ok(());
         }
     }
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&INDEX_STATES, &SCHEDULE_STATES]
 }

@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::sql::{Row, batch, values};
 
 batch!(READ_TAGS, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.client_tag FROM {rows} JOIN transactions t ON t.tx_id = d.tx
+    "SELECT t.tx_id, t.client_tag FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}
      WHERE t.client_tag IS NOT NULL");
 
 impl Store {
@@ -41,4 +41,10 @@ impl Store {
         let rows = self.fetch_rows(operation, sql, values![tag.as_bytes()]);
         rows.await?.first().map(|row| row.tx_id(0)).transpose()
     }
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&READ_TAGS]
 }

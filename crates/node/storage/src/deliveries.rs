@@ -14,14 +14,14 @@ use crate::sql::{Row, batch, values};
 const OPERATION: &str = "reading deliveries";
 
 batch!(READ_DELIVERIES, 0, [tx: Bytes],
-    "SELECT o.tx_id, o.recipient, o.flow FROM {rows} JOIN deliveries o ON o.tx_id = d.tx");
+    "SELECT o.tx_id, o.recipient, o.flow FROM {rows} JOIN deliveries o ON o.tx_id = {key d.tx}");
 
 impl Store {
     /// Returns the keys of all parties to which a delivery is owed.
     pub async fn delivery_recipients(&self) -> Result<Vec<PublicKey>, Error> {
         // One index lookup per party, because an absent one can be owed millions of deliveries.
-        let sql =
-            "SELECT recipient FROM deliveries WHERE recipient > $1 ORDER BY recipient LIMIT 1";
+        let sql = "SELECT recipient FROM deliveries WHERE recipient > $1 AND failures >= 0
+                   ORDER BY recipient LIMIT 1";
         let mut recipients = Vec::new();
         let mut last = String::new();
         while let Some(row) = self.fetch_rows(OPERATION, sql, values![last.as_str()]).await?.pop() {
@@ -57,8 +57,8 @@ impl Store {
         limit: u32,
     ) -> Result<Vec<(Delivery, u32)>, Error> {
         let sql = "SELECT d.tx_id, d.flow, d.failures FROM deliveries d
-                   WHERE d.recipient = $1 AND d.due_at <= {now}
-                     AND EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = d.tx_id AND t.status = 1)
+                   WHERE d.recipient = $1 AND d.due_at <= {now} AND d.failures >= 0
+                     AND (SELECT t.status FROM transactions t WHERE t.tx_id = d.tx_id) = 1
                    ORDER BY d.due_at LIMIT $2";
         let decode = |row: &Row| {
             let delivery =
@@ -68,4 +68,10 @@ impl Store {
         let rows = self.fetch_rows(OPERATION, sql, values![recipient.to_string(), limit]).await?;
         rows.iter().map(decode).collect()
     }
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&READ_DELIVERIES]
 }

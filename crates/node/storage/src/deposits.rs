@@ -74,11 +74,13 @@ impl Store {
         from: u64,
         max_bytes: u32,
     ) -> Result<Vec<StoredParcel>, Error> {
-        let sql = "SELECT d.starts_at, d.stored_at, d.parcel FROM
-                (SELECT MIN(starts_at) AS head FROM deposits
-                 WHERE member = $1 AND starts_at >= $2) AS f CROSS JOIN deposits d
-            WHERE d.member = $1 AND d.starts_at >= f.head AND d.starts_at <= f.head + $3
-                AND (d.starts_at = f.head OR d.ends_at <= f.head + $3)
+        // A join with `f` would let the planner read all parcels of the member.
+        let sql = "WITH f AS (
+                SELECT MIN(starts_at) AS head FROM deposits WHERE member = $1 AND starts_at >= $2)
+            SELECT d.starts_at, d.stored_at, d.parcel FROM deposits d
+            WHERE d.member = $1 AND d.starts_at >= (SELECT head FROM f)
+                AND d.starts_at <= (SELECT head + $3 FROM f)
+                AND (d.starts_at = (SELECT head FROM f) OR d.ends_at <= (SELECT head + $3 FROM f))
             ORDER BY d.starts_at";
         let from = i64::try_from(from).unwrap_or(i64::MAX);
         let rows = self.fetch_rows(OPERATION, sql, values![member, from, max_bytes]).await?;

@@ -18,11 +18,11 @@ const OPERATION: &str = "reading distribution records";
 batch!(READ_HOLDINGS, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility,
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
-     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+     FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_RECIPIENTS, 0, [tx: Bytes],
     // An owner's key contains no `=`.
-    "SELECT r.tx_id, r.peer FROM {rows} JOIN distributions r ON r.tx_id = d.tx
-     WHERE r.sent > 0 AND r.visibility > 0 AND r.peer LIKE '%=%'");
+    "SELECT r.tx_id, r.peer FROM {rows} JOIN distributions r ON r.tx_id = {key d.tx}
+     WHERE r.sent <> 0 AND r.visibility > 0 AND r.peer LIKE '%=%'");
 batch!(READ_CONSUMED, 0, [tx: Bytes, number: Int],
     "SELECT d.tx, d.number, COALESCE(
          (SELECT v.status FROM vault_states v WHERE v.tx_id = d.tx AND v.idx = d.number),
@@ -65,9 +65,9 @@ impl Store {
     ) -> Result<Vec<StoredDistribution>, Error> {
         let sql = "SELECT r.seq, r.tx_id, r.sent, r.visibility, r.client_tag,
                           COALESCE(t.status, 1), COALESCE(t.visibility, a.visibility)
-                   FROM distributions r LEFT JOIN transactions t ON t.tx_id = r.tx_id
-                   LEFT JOIN archived_transactions a ON a.tx_id = r.tx_id
-                   WHERE r.peer = $1 AND (r.seq, r.tx_id) > ($2, $3)
+                   FROM distributions r LEFT JOIN transactions t ON t.tx_id = {key r.tx_id}
+                   LEFT JOIN archived_transactions a ON a.tx_id = {key r.tx_id}
+                   WHERE r.peer = $1 AND (r.seq, r.tx_id) > ($2, $3) AND r.sent >= 0
                        AND COALESCE(t.visibility, a.visibility) IS NOT NULL
                    ORDER BY r.seq, r.tx_id LIMIT $4";
         let (position, tx) = position_values(after);
@@ -99,7 +99,7 @@ impl Store {
         after: Option<(i64, TxId)>,
     ) -> Result<u64, Error> {
         let sql = "SELECT COUNT(*) FROM distributions
-                   WHERE peer = $1 AND (seq, tx_id) > ($2, $3)";
+                   WHERE peer = $1 AND (seq, tx_id) > ($2, $3) AND sent >= 0";
         let (position, tx) = position_values(after);
         let rows = self.fetch_rows(OPERATION, sql, values![peer, position, tx]);
         rows.await?.first().map_or(Ok(0), |row| row.count(0))

@@ -266,11 +266,13 @@ impl Filter {
     }
 
     /// Builds the `FROM` clause, which joins `states` (alias `v`) with the tables that the
-    /// condition uses.
-    fn tables(&self, schemas: &Schemas, states: &str) -> String {
+    /// condition uses. With `by_key`, PostgreSQL must look up each state in those tables, instead
+    /// of choosing a join order from its statistics.
+    fn tables(&self, schemas: &Schemas, states: &str, by_key: bool) -> String {
+        let tx_id = schemas.engine.expand(if by_key { "{key v.tx_id}" } else { "v.tx_id" });
         // A soft lock on a consumed state is ignored. It is deleted when its flow finishes.
         let mut from = format!(
-            "{states} v LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx
+            "{states} v LEFT JOIN vault_locks l ON l.tx_id = {tx_id} AND l.idx = v.idx
                  AND v.status = 0"
         );
         for index in &self.joins {
@@ -283,7 +285,7 @@ impl Filter {
                 (true, Engine::Sqlite) => "CROSS JOIN",
             };
             from.push_str(&format!(
-                " {join} \"{table}\" s{index} ON s{index}.tx_id = v.tx_id
+                " {join} \"{table}\" s{index} ON s{index}.tx_id = {tx_id}
                      AND s{index}.idx = v.idx"
             ));
         }
@@ -298,7 +300,7 @@ impl Filter {
         columns: &str,
         rest: &str,
     ) -> (String, Vec<Value>) {
-        let from = self.tables(schemas, "vault_states");
+        let from = self.tables(schemas, "vault_states", false);
         let condition = &self.condition;
         let sql = format!("SELECT {columns} FROM {from} WHERE {condition} {rest}");
         (sql, self.values.clone())
@@ -314,7 +316,7 @@ impl Filter {
         states: &str,
         extra: &str,
     ) -> String {
-        let from = self.tables(schemas, states);
+        let from = self.tables(schemas, states, true);
         let condition = &self.condition;
         format!(
             "SELECT {columns} FROM {from}
@@ -355,7 +357,7 @@ impl Filter {
             "SELECT v.tx_id, v.idx, CASE WHEN {matches} THEN v.state END, v.produced_seq, l.flow_id,
                     CAST({amount} AS BIGINT), CAST(CASE WHEN {matches} THEN 1 ELSE 0 END AS BIGINT)
              FROM {} ORDER BY v.produced_seq, v.idx",
-            self.tables(schemas, &states)
+            self.tables(schemas, &states, true)
         );
         (sql, self.values)
     }

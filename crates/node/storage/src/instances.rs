@@ -38,7 +38,8 @@ macro_rules! stored_flow_columns {
 }
 
 batch!(READ_STORED_FLOWS, 0, [flow: Bytes],
-    concat!("SELECT ", stored_flow_columns!(), " FROM {rows} JOIN flows f ON f.flow_id = d.flow"));
+    concat!("SELECT ", stored_flow_columns!(),
+        " FROM {rows} JOIN flows f ON f.flow_id = {key d.flow}"));
 
 /// A flow as of its last commit. The record's arguments are empty.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,13 +77,14 @@ impl Store {
     /// Returns the flow changes that follow the entry numbered `after`.
     pub async fn flow_changes(&self, after: u64) -> Result<FlowChangePage, Error> {
         // One statement reads the counter and the rows, so that they are from the same snapshot.
-        let sql = "SELECT k.value, c.number, c.changes FROM counters k LEFT JOIN (
+        let sql = "SELECT k.value, page.number,
+                (SELECT c.changes FROM flow_changes c WHERE c.number = page.number)
+            FROM counters k LEFT JOIN (
                 SELECT number, SUM(size) OVER (ORDER BY number) - size AS earlier_bytes FROM (
                     SELECT number, LENGTH(changes) AS size FROM flow_changes
                     WHERE number > $1 ORDER BY number LIMIT $2) AS sizes
             ) AS page ON page.earlier_bytes < $3
-            LEFT JOIN flow_changes c ON c.number = page.number
-            WHERE k.name = 'flow_changes' ORDER BY c.number";
+            WHERE k.name = 'flow_changes' ORDER BY page.number";
         let parameters = values![int(after)?, MAX_PAGE_BATCHES, MAX_PAGE_BYTES];
         let rows = self.fetch_rows("reading flow changes", sql, parameters);
         let mut page = FlowChangePage::default();

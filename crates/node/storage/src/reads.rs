@@ -30,18 +30,19 @@ pub const MAX_ROWS: u32 = 10_000;
 
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.recorded_at, t.bytes
-     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+     FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(WEIGH_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT), t.recorded_at
-     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+     FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_JOURNALS, 0, [flow: Bytes],
-    "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = d.flow");
+    "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = {key d.flow}");
 batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
     "SELECT d.flow,
             COALESCE((SELECT SUM(LENGTH(j.entries)) FROM journal j WHERE j.flow_id = d.flow), 0)
      FROM {rows}");
 batch!(READ_ATTACHMENTS, 0, [id: Bytes],
-    "SELECT a.id, CAST(LENGTH(a.bytes) AS BIGINT) FROM {rows} JOIN attachments a ON a.id = d.id");
+    "SELECT a.id, CAST(LENGTH(a.bytes) AS BIGINT)
+     FROM {rows} JOIN attachments a ON a.id = {key d.id}");
 
 /// The size limit in bytes of a page of messages or journals. A page ends with the item that
 /// reaches the limit.

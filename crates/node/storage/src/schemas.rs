@@ -245,13 +245,11 @@ fn insert_statement(table: &TableDescription) -> BatchStatement {
 }
 
 fn remove_statement(table: &TableDescription) -> BatchStatement {
-    let name = table.name;
-    let sql = format!(
-        "DELETE FROM \"{name}\" WHERE (tx_id, idx) IN
-            (SELECT a.tx_id, a.idx FROM {{rows}}
-             JOIN \"{name}\" a ON a.tx_id = d.tx AND a.idx = d.number)"
-    );
-    BatchStatement::new(&sql, 0, &[("tx", Kind::Bytes), ("number", Kind::Int)])
+    let name = format!("\"{}\"", table.name);
+    // The application's table may have columns named like those of the input.
+    let condition = format!("{name}.tx_id = {{key d.tx}} AND {name}.idx = d.number");
+    let columns = [("tx", Kind::Bytes), ("number", Kind::Int)];
+    BatchStatement::deletion(&name, &["tx_id", "idx"], &condition, 0, &columns)
 }
 
 /// Returns the component name under which `quorate_migrations` records the schema's migrations.

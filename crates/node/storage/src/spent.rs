@@ -18,9 +18,10 @@ const MARKER_INDEX: u32 = u32::MAX;
 
 batch!(READ_CONSUMERS, 0, [tx: Bytes, number: Int],
     "SELECT n.tx_id, n.idx, n.consumed_by
-     FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
+     FROM {rows} JOIN notary_states n ON n.tx_id = {key d.tx} AND n.idx = d.number");
 batch!(READ_NOTARISED, 0, [tx: Bytes],
-    "SELECT n.tx_id FROM {rows} JOIN notary_transactions n ON n.tx_id = d.tx");
+    "SELECT n.tx_id, n.committed_at
+     FROM {rows} JOIN notary_transactions n ON n.tx_id = {key d.tx}");
 
 /// Two transactions that spend the same state, and that members hold with the notary's signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +54,7 @@ impl Store {
     ) -> Result<Vec<SpentState>, Error> {
         let sql =
             "SELECT n.tx_id, n.idx, n.consumed_by, t.requester, t.committed_at FROM notary_states n
-                   LEFT JOIN notary_transactions t ON t.tx_id = n.consumed_by
+                   LEFT JOIN notary_transactions t ON t.tx_id = {key n.consumed_by}
                    WHERE (n.tx_id, n.idx) > ($1, $2) ORDER BY n.tx_id, n.idx LIMIT $3";
         let (tx, index) = match after {
             Some(state) => (state.tx.as_bytes().to_vec(), i64::from(state.index)),
@@ -68,7 +69,7 @@ impl Store {
     pub async fn spent_state(&self, state: &StateRef) -> Result<Option<SpentState>, Error> {
         let sql =
             "SELECT n.tx_id, n.idx, n.consumed_by, t.requester, t.committed_at FROM notary_states n
-                   LEFT JOIN notary_transactions t ON t.tx_id = n.consumed_by
+                   LEFT JOIN notary_transactions t ON t.tx_id = {key n.consumed_by}
                    WHERE n.tx_id = $1 AND n.idx = $2";
         let parameters = values![&state.tx, state.index];
         let found = self.fetch_all(OPERATION, sql, parameters, spent_state);
@@ -122,8 +123,8 @@ impl Store {
     /// Returns up to `limit` of the double spends that notary recoveries have found.
     pub async fn double_spends(&self, limit: u32) -> Result<Vec<DoubleSpend>, Error> {
         let sql = "SELECT r.tx_id, r.idx, n.consumed_by, r.rival FROM notary_rivals r
-                   JOIN notary_transactions t ON t.tx_id = r.rival AND t.proven = 1
-                   JOIN notary_states n ON n.tx_id = r.tx_id AND n.idx = r.idx
+                   JOIN notary_transactions t ON t.tx_id = {key r.rival} AND t.proven = 1
+                   JOIN notary_states n ON n.tx_id = {key r.tx_id} AND n.idx = r.idx
                    WHERE n.consumed_by <> r.rival ORDER BY r.tx_id, r.idx, r.rival LIMIT $1";
         let decode = |row: &Row| {
             Ok(DoubleSpend {
@@ -137,8 +138,8 @@ impl Store {
     /// Returns up to `limit` of the committed transactions that a member has returned as cancelled
     /// in a notary recovery.
     pub async fn contradicted_cancellations(&self, limit: u32) -> Result<Vec<TxId>, Error> {
-        let sql = "SELECT r.tx_id FROM notary_rivals r
-                   JOIN notary_transactions t ON t.tx_id = r.tx_id
+        let sql = "SELECT r.tx_id, t.committed_at FROM notary_rivals r
+                   JOIN notary_transactions t ON t.tx_id = {key r.tx_id}
                    WHERE r.idx = $1 ORDER BY r.tx_id LIMIT $2";
         let parameters = values![MARKER_INDEX, limit.min(MAX_ROWS)];
         self.fetch_all(OPERATION, sql, parameters, |row| row.tx_id(0)).await
@@ -147,7 +148,7 @@ impl Store {
     /// Returns how many of the notary's decisions notary recoveries have overridden.
     pub async fn overridden_decisions(&self) -> Result<u64, Error> {
         let sql = "SELECT COUNT(DISTINCT r.rival) FROM notary_rivals r
-                   WHERE NOT EXISTS (SELECT 1 FROM notary_transactions t WHERE t.tx_id = r.rival)";
+                   WHERE (SELECT 1 FROM notary_transactions t WHERE t.tx_id = r.rival) IS NULL";
         let counts = self.fetch_all(OPERATION, sql, values![], |row| row.count(0));
         Ok(counts.await?.pop().unwrap_or_default())
     }
@@ -196,4 +197,10 @@ fn spent_state(row: &Row) -> Result<SpentState, Error> {
         _ => None,
     };
     Ok(SpentState { state: row.state_ref(0)?, consumed_by: row.tx_id(2)?, request })
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&READ_CONSUMERS, &READ_NOTARISED]
 }

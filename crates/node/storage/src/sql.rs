@@ -9,6 +9,9 @@
 //! * `{clustered}`: the option for a small table that is stored in its primary key index.
 //! * `{uncompressed}`: the option for a table whose rows are too short-lived to compress.
 //! * `{rows}`: in a [`BatchStatement`], the input rows as a table named `d`.
+//! * `column = {key expression}`: a join condition on the first column of an index. See
+//!   [`BatchStatement`] for why a join needs it.
+//! * `column {in d.name}`: in a [`BatchStatement`], whether an input row has the column's value.
 //!
 //! Statements take the name of their operation, such as "reading the inbox", for error messages.
 
@@ -48,7 +51,14 @@ impl Engine {
             "CAST(unixepoch('now', 'subsec') * 1000000 AS INTEGER)",
         );
         let random = "decode(replace(CAST(gen_random_uuid() AS TEXT), '-', ''), 'hex')";
-        let mut sql = sql.to_owned();
+        let mut sql = expand_argument(sql, "{key ", |value| match self {
+            Self::Postgres => format!("ANY(ARRAY[{value}])"),
+            Self::Sqlite => value.to_owned(),
+        });
+        sql = expand_argument(&sql, "{in ", |value| match self {
+            Self::Postgres => format!("= ANY(ARRAY(SELECT {value} FROM {{rows}}))"),
+            Self::Sqlite => format!("IN (SELECT {value} FROM {{rows}})"),
+        });
         for (placeholder, (postgres, sqlite)) in [
             ("{now}", now),
             ("{random16}", (random, "randomblob(16)")),
@@ -67,6 +77,19 @@ impl Engine {
         }
         sql
     }
+}
+
+/// Replaces each placeholder that starts with `opening` by the expansion of its argument.
+fn expand_argument(sql: &str, opening: &str, expand: impl Fn(&str) -> String) -> String {
+    let mut parts = sql.split(opening);
+    let mut expanded = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        expanded += &match part.split_once('}') {
+            Some((argument, rest)) => expand(argument) + rest,
+            None => format!("{opening}{part}"),
+        };
+    }
+    expanded
 }
 
 /// The SQL type of a column or parameter.
@@ -96,12 +119,20 @@ pub(crate) fn mask(partitions: PartitionSet) -> i64 {
 /// A SQL statement that processes many input rows at once. Its text reads the rows from the
 /// placeholder `{rows}`, and `$1`, `$2`, … are scalar parameters.
 ///
-/// The statement must find rows by key, and must not repeat the condition of a partial index.
-/// Planners prefer such an index while it is small, and then scan all of it on every run. For
-/// example, write `status < 1` instead of `status = 0`.
+/// The statement must find rows by key, whatever the size of a table was when it was planned.
+/// Queues are often empty during a vacuum, and PostgreSQL then expects a full scan to cost nothing.
+/// So the statement must leave the planner no other choice, and a test checks that:
+///
+/// * Write a join as `column = {key expression}`. For a plain `=`, PostgreSQL also considers a scan
+///   of the whole index, because its order would suit a merge join.
+/// * Read a column that the index lacks. An index-only scan could be a full scan too.
+/// * Do not repeat the condition of a partial index, which could then be scanned as a whole. For
+///   example, write `status < 1` instead of `status = 0`.
 #[derive(Debug, Clone)]
 pub(crate) struct BatchStatement {
     sql: Arc<str>,
+    /// The text for SQLite, if it differs from `sql`.
+    sqlite_variant: Option<Arc<str>>,
     scalars: usize,
     columns: Arc<[(String, Kind)]>,
 }
@@ -109,7 +140,24 @@ pub(crate) struct BatchStatement {
 impl BatchStatement {
     pub(crate) fn new(sql: &str, scalars: usize, columns: &[(&str, Kind)]) -> Self {
         let owned = |(name, kind): &(&str, Kind)| ((*name).to_owned(), *kind);
-        Self { sql: sql.into(), scalars, columns: columns.iter().map(owned).collect() }
+        let columns = columns.iter().map(owned).collect();
+        Self { sql: sql.into(), sqlite_variant: None, scalars, columns }
+    }
+
+    /// Returns a statement that deletes the rows of `table` that an input row matches by
+    /// `condition`. `key` is the table's primary key. SQLite has no join in a deletion.
+    pub(crate) fn deletion(
+        table: &str,
+        key: &[&str],
+        condition: &str,
+        scalars: usize,
+        columns: &[(&str, Kind)],
+    ) -> Self {
+        let key = comma_separated(key.iter().map(|column| format!("{table}.{column}")));
+        let matches = format!("SELECT {key} FROM {{rows}} JOIN {table} ON {condition}");
+        let sqlite = format!("DELETE FROM {table} WHERE ({key}) IN ({matches})");
+        let postgres = format!("DELETE FROM {table} USING {{rows}} WHERE {condition}");
+        Self { sqlite_variant: Some(sqlite.into()), ..Self::new(&postgres, scalars, columns) }
     }
 
     /// Returns the SQL for PostgreSQL, which passes the input rows as one array per column.
@@ -126,7 +174,7 @@ impl BatchStatement {
             names.push(name.as_str());
         }
         let rows = format!("unnest({}) AS d({})", arrays.join(", "), names.join(", "));
-        Engine::Postgres.expand(&self.sql.replace("{rows}", &rows))
+        Engine::Postgres.expand(&self.sql).replace("{rows}", &rows)
     }
 
     /// Returns the SQL for SQLite with `count` input rows.
@@ -142,7 +190,8 @@ impl BatchStatement {
         // The `LIMIT` gives SQLite's planner the number of input rows. Without it, the planner
         // starts with a full scan of the other table.
         let rows = format!("(SELECT {columns} FROM (VALUES {tuples}) LIMIT {count}) AS d");
-        Engine::Sqlite.expand(&self.sql.replace("{rows}", &rows))
+        let sql = self.sqlite_variant.as_ref().unwrap_or(&self.sql);
+        Engine::Sqlite.expand(sql).replace("{rows}", &rows)
     }
 
     /// Returns the SQL that shows SQLite's query plan for `count` input rows, and its parameters.
@@ -152,15 +201,13 @@ impl BatchStatement {
         (format!("EXPLAIN QUERY PLAN {}", self.sqlite_sql(count)), nulls)
     }
 
-    /// Returns two PostgreSQL statements: one prepares this statement as `name`, and the other
-    /// shows its query plan.
+    /// Returns a PostgreSQL script that prepares this statement as `name`, and shows its query plan
+    /// as JSON.
     #[cfg(test)]
-    pub(crate) fn postgres_explain(&self, name: &str) -> [String; 2] {
+    pub(crate) fn postgres_explain(&self, name: &str) -> String {
         let nulls = vec!["NULL"; self.scalars + self.columns.len()].join(", ");
-        [
-            format!("PREPARE {name} AS {}", self.postgres_sql()),
-            format!("EXPLAIN EXECUTE {name}({nulls})"),
-        ]
+        let sql = self.postgres_sql();
+        format!("PREPARE {name} AS {sql}; EXPLAIN (FORMAT JSON) EXECUTE {name}({nulls})")
     }
 
     /// Returns the SQL with its placeholders expanded for `engine` and `count` rows. It is cached.
@@ -195,8 +242,20 @@ pub(crate) struct BoundStatement {
 /// except in that statement's rows.
 const PART_MARKER: &str = "part_marker";
 
-/// Declares a static [`BatchStatement`]: `batch!(NAME, scalars, [column: Kind, …], "sql")`.
+/// Declares a static [`BatchStatement`]: `batch!(NAME, scalars, [column: Kind, …], "sql")`. For
+/// a [deletion](BatchStatement::deletion), write `delete "table", ["key", …], "condition"` instead
+/// of the SQL.
 macro_rules! batch {
+    (
+        $name:ident, $scalars:expr, [$($column:ident : $kind:ident),* $(,)?],
+        delete $table:literal, $key:expr, $condition:literal
+    ) => {
+        static $name: std::sync::LazyLock<$crate::sql::BatchStatement> =
+            std::sync::LazyLock::new(|| {
+                let columns = [$((stringify!($column), $crate::sql::Kind::$kind)),*];
+                $crate::sql::BatchStatement::deletion($table, &$key, $condition, $scalars, &columns)
+            });
+    };
     ($name:ident, $scalars:expr, [$($column:ident : $kind:ident),* $(,)?], $sql:expr) => {
         static $name: std::sync::LazyLock<$crate::sql::BatchStatement> =
             std::sync::LazyLock::new(|| {

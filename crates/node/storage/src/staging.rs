@@ -23,18 +23,18 @@ use crate::unit::{Cleanup, Outdated};
 batch!(READ_ANCESTORS, 3, [tx: Bytes],
     &format!("WITH RECURSIVE chain (tx_id, content, depth) AS (
         SELECT t.tx_id, CASE WHEN LENGTH(t.bytes) <= $1 THEN t.bytes END, 0
-        FROM {{rows}} JOIN transactions t ON t.tx_id = d.tx
+        FROM {{rows}} JOIN transactions t ON t.tx_id = {{key d.tx}}
         WHERE t.status > 0 AND
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $2) IS NULL
         UNION ALL
         SELECT t.tx_id, CASE WHEN LENGTH(t.bytes) <= $1 THEN t.bytes END, chain.depth + 1
-        FROM chain JOIN transactions t ON t.tx_id = SUBSTR(chain.content, {offset} + 1, 32)
+        FROM chain JOIN transactions t ON t.tx_id = {{key SUBSTR(chain.content, {offset} + 1, 32)}}
         WHERE chain.depth < $3 AND t.status > 0 AND
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $2) IS NULL)
      SELECT tx_id, content FROM chain", offset = SignedTransaction::FIRST_INPUT_OFFSET));
 batch!(READ_STAGED, 0, [id: Bytes, name: Bytes],
     "SELECT s.name, s.content
-     FROM {rows} JOIN backchain_staging s ON s.transfer_id = d.id AND s.name = d.name");
+     FROM {rows} JOIN backchain_staging s ON s.transfer_id = {key d.id} AND s.name = d.name");
 
 impl Store {
     /// Returns the final transactions among `ids` in one query, except those that were exchanged

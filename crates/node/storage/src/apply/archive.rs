@@ -14,19 +14,20 @@ use crate::sql::{batch, int, values};
 use crate::unit::Relevance;
 
 batch!(READ_STATES, 0, [tx: Bytes],
-    "SELECT v.tx_id, v.idx FROM {rows} JOIN vault_states v ON v.tx_id = d.tx");
+    "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}");
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
     "INSERT INTO archived_transactions (tx_id, archive, visibility, evidence)
-     SELECT d.tx, $1, t.visibility, d.evidence FROM {rows} JOIN transactions t ON t.tx_id = d.tx
+     SELECT d.tx, $1, t.visibility, d.evidence
+     FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}
      WHERE true ON CONFLICT (tx_id) DO UPDATE SET archive = excluded.archive,
          visibility = excluded.visibility");
 batch!(DELETE_STATES, 0, [tx: Bytes],
-    "DELETE FROM vault_states WHERE tx_id IN (SELECT d.tx FROM {rows})");
+    "DELETE FROM vault_states WHERE tx_id {in d.tx}");
 batch!(DELETE_TRANSACTIONS, 0, [tx: Bytes],
-    "DELETE FROM transactions WHERE tx_id IN (SELECT d.tx FROM {rows})");
+    "DELETE FROM transactions WHERE tx_id {in d.tx}");
 batch!(DELETE_ATTACHMENTS, 0, [id: Bytes],
-    "DELETE FROM attachments WHERE id IN (SELECT d.id FROM {rows})");
+    "DELETE FROM attachments WHERE id {in d.id}");
 
 // A later archive may have raised the visibility. A copy that arrived again may be in flight.
 batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded: Int],
@@ -39,13 +40,13 @@ batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded
      WHERE transactions.status < 1");
 batch!(RESTORE_TIMES, 0, [tx: Bytes, number: Int, produced: Int, consumed: Int],
     "UPDATE vault_states SET recorded_at = d.produced, consumed_at = d.consumed
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number");
 batch!(RESTORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text, stored: Int],
     "INSERT INTO attachments (id, bytes, uploader, stored_at)
      SELECT d.id, d.content, d.uploader, d.stored FROM {rows} WHERE true
      ON CONFLICT (id) DO NOTHING");
 batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
-    "DELETE FROM archived_transactions WHERE tx_id IN (SELECT d.tx FROM {rows})");
+    "DELETE FROM archived_transactions WHERE tx_id {in d.tx}");
 
 /// Replaces transactions with tombstones. Returns the number of transactions that were deleted.
 pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u64, Error> {

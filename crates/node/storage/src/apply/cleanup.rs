@@ -6,21 +6,19 @@ use crate::columns::id_rows;
 use crate::sql::{Value, batch, values};
 use crate::unit::{Epoch, Outdated};
 
-batch!(DELETE_RPC_AUDIT, 0, [recorded_at: Int, id: Bytes],
-    "DELETE FROM rpc_audit WHERE (recorded_at, invocation_id) IN
-        (SELECT a.recorded_at, a.invocation_id FROM {rows}
-         JOIN rpc_audit a ON a.recorded_at = d.recorded_at AND a.invocation_id = d.id)");
+batch!(DELETE_RPC_AUDIT, 0, [recorded: Int, id: Bytes],
+    delete "rpc_audit", ["recorded_at", "invocation_id"],
+    "recorded_at = {key d.recorded} AND invocation_id = d.id");
 batch!(DELETE_FLOWS, 0, [flow: Bytes],
-    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})");
-batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
+    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id {in d.flow}");
+batch!(DELETE_EPOCHS, 1, [whom: Text, id: Bytes],
     // An epoch is deleted only if a later epoch starts where it ends. This proves that the old
     // epoch has received nothing since, and that the row with the peer's highest inbox sequence
     // number remains.
-    "DELETE FROM inbound_epochs WHERE (peer, epoch) IN
-        (SELECT m.peer, m.epoch FROM {rows}
-         JOIN inbound_epochs m ON m.peer = d.peer AND m.epoch = d.epoch
-         JOIN inbound_epochs n ON n.peer = m.peer AND n.base >= m.base + m.sequence
-             AND n.begun_at < $1)");
+    delete "inbound_epochs", ["peer", "epoch"],
+    "peer = {key d.whom} AND epoch = d.id AND (
+         SELECT MAX(n.base) FROM inbound_epochs n WHERE n.peer = d.whom AND n.begun_at < $1
+     ) >= base + sequence");
 
 /// Returns the number of rows that were deleted.
 pub(super) async fn apply(batch: &mut Batch<'_>, rows: &Outdated) -> Result<u64, BatchError> {

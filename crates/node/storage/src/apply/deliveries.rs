@@ -24,8 +24,8 @@ batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text, due: Int],
      FROM {rows} WHERE true
      ON CONFLICT (tx_id, recipient) DO NOTHING");
 batch!(DELETE_VOID, 0, [tx: Bytes],
-    "DELETE FROM deliveries WHERE tx_id IN (SELECT d.tx FROM {rows}
-         WHERE NOT EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = d.tx))");
+    "DELETE FROM deliveries WHERE tx_id {in d.tx}
+         AND (SELECT t.status FROM transactions t WHERE t.tx_id = deliveries.tx_id) IS NULL");
 
 /// Applies the changes. The deferred writes of the transactions must have run.
 pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Batch;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
-use crate::sql::{int, values};
+use crate::sql::{batch, int, values};
 
 const OPERATION: &str = "writing deposits";
 
@@ -19,10 +19,12 @@ const APPEND: &str = "INSERT INTO deposits (member, starts_at, ends_at, stored_a
     ) AS account";
 
 /// A member's last parcel stays, because it holds the position of the next one.
-const EXPIRE: &str = "DELETE FROM deposits WHERE (member, starts_at) IN (
-    SELECT d.member, d.starts_at FROM deposits d WHERE d.stored_at < $1 AND EXISTS
-        (SELECT 1 FROM deposits n WHERE n.member = d.member AND n.starts_at > d.starts_at)
-    ORDER BY d.stored_at LIMIT 500)";
+const EXPIRED: &str = "SELECT d.member, d.starts_at FROM deposits d WHERE d.stored_at < $1
+        AND d.starts_at < (SELECT MAX(n.starts_at) FROM deposits n WHERE n.member = d.member)
+    ORDER BY d.stored_at LIMIT 500";
+
+batch!(DELETE, 0, [whom: Text, start: Int],
+    delete "deposits", ["member", "starts_at"], "member = {key d.whom} AND starts_at = d.start");
 
 pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
     for unit in units {
@@ -38,5 +40,15 @@ pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) ->
 /// Returns the number of parcels that were deleted.
 pub(super) async fn expire(batch: &mut Batch<'_>, retention: Duration) -> Result<u64, Error> {
     let before = values![(batch.now - retention).as_micros()];
-    batch.connection.execute(OPERATION, EXPIRE, before).await
+    let mut keys = Vec::new();
+    for row in batch.connection.fetch(OPERATION, EXPIRED, before).await? {
+        keys.extend(values![row.text(0)?, row.int(1)?]);
+    }
+    batch.write(OPERATION, &DELETE, &[], keys).await
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&DELETE]
 }

@@ -28,11 +28,11 @@ batch!(UPDATE_FLOWS, 3,
     [flow: Bytes, state: Text, header: Bytes, step: Text, events: Text, peers: Text],
     &format!("UPDATE flows SET status = d.state, checkpoint = d.header,
          progress = COALESCE(d.step, progress), owner = $1, generation = $2, updated_at = $3, {}
-     FROM {{rows}} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0",
+     FROM {{rows}} WHERE flow_id = {{key d.flow}} AND COALESCE(finished_at, 0) = 0",
      timeline::assignments()));
 batch!(FORGET_FLOWS, 0, [flow: Bytes],
     "DELETE FROM flows
-     WHERE client_id IS NULL AND flow_id IN (SELECT d.flow FROM {rows})");
+     WHERE client_id IS NULL AND flow_id {in d.flow}");
 // A finished flow is never resumed, so its checkpoint is replaced by the empty value in $4.
 batch!(FINISH_FLOWS, 4,
     [flow: Bytes, state: Text, result: Text, step: Text, events: Text, peers: Text],
@@ -40,23 +40,24 @@ batch!(FINISH_FLOWS, 4,
          progress = COALESCE(d.step, progress),
          finished_at = $1, owner = $2, generation = $3, checkpoint = $4, {}
      FROM {{rows}}
-     WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0 AND COALESCE(client_id, '') <> ''",
+     WHERE flow_id = {{key d.flow}} AND COALESCE(finished_at, 0) = 0
+         AND COALESCE(client_id, '') <> ''",
      timeline::assignments()));
 batch!(INSERT_JOURNAL, 0, [flow: Bytes, number: Int, content: Bytes],
     "INSERT INTO journal (flow_id, seq, entries)
      SELECT d.flow, d.number, d.content FROM {rows} WHERE true");
 batch!(DELETE_JOURNAL, 0, [flow: Bytes],
-    "DELETE FROM journal WHERE flow_id IN (SELECT d.flow FROM {rows})");
+    "DELETE FROM journal WHERE flow_id {in d.flow}");
 batch!(DELETE_LOCKS, 0, [flow: Bytes],
-    "DELETE FROM vault_locks WHERE flow_id IN (SELECT d.flow FROM {rows})");
+    "DELETE FROM vault_locks WHERE flow_id {in d.flow}");
 batch!(FORGET_RESULTS, 0, [flow: Bytes],
-    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})
+    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id {in d.flow}
      RETURNING flow_id");
 batch!(RECOVER_CLIENT_TAGS, 0, [tag: Bytes, tx: Bytes],
     "INSERT INTO recovered_client_tags (tag, tx_id)
      SELECT d.tag, d.tx FROM {rows} WHERE true ON CONFLICT (tag) DO NOTHING");
 batch!(FORGET_CLIENT_TAGS, 0, [forgotten: Bytes],
-    "DELETE FROM recovered_client_tags WHERE tag IN (SELECT d.forgotten FROM {rows})");
+    "DELETE FROM recovered_client_tags WHERE tag {in d.forgotten}");
 
 /// The combined changes of all steps of one flow that are written in one database transaction.
 struct FlowChange<'a> {

@@ -11,9 +11,9 @@ use crate::unit::InstanceRequest;
 
 batch!(APPEND_CHANGES, 1, [counter: Text, added: Int, content: Bytes],
     "INSERT INTO flow_changes (number, recorded_at, changes)
-     SELECT c.value + d.added, $1, d.content FROM {rows} JOIN counters c ON c.name = d.counter");
+     SELECT c.value + d.added, $1, d.content FROM {rows} JOIN counters c ON c.name = {key d.counter}");
 batch!(COUNT_CHANGES, 0, [counter: Text, added: Int],
-    "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = d.counter");
+    "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = {key d.counter}");
 
 batch!(RECORD_TOPICS, 6, [key: Int],
     "UPDATE write_turn SET inbox = CASE WHEN $1 = 1 THEN number ELSE inbox END,
@@ -22,7 +22,7 @@ batch!(RECORD_TOPICS, 6, [key: Int],
          flow_changes = CASE WHEN $4 = 1 THEN number ELSE flow_changes END,
          requests = CASE WHEN $5 = 1 THEN number ELSE requests END,
          settings = CASE WHEN $6 = 1 THEN number ELSE settings END
-     FROM {rows} WHERE singleton = d.key");
+     FROM {rows} WHERE singleton = {key d.key}");
 
 const COUNTER: &str = "flow_changes";
 

@@ -35,20 +35,20 @@ const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 
 batch!(READ_FLOWS, 0, [flow: Bytes],
-    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = d.flow
+    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = {key d.flow}
      WHERE COALESCE(f.finished_at, 0) = 0");
 batch!(READ_LOCKS, 0, [flow: Bytes, number: Int],
     "SELECT l.flow_id, l.seq, v.produced_seq, v.tx_id, v.idx, v.state FROM {rows}
-     JOIN vault_locks l ON l.flow_id = d.flow AND l.seq = d.number
-     JOIN vault_states v ON v.tx_id = l.tx_id AND v.idx = l.idx");
+     JOIN vault_locks l ON l.flow_id = {key d.flow} AND l.seq = d.number
+     JOIN vault_states v ON v.tx_id = {key l.tx_id} AND v.idx = l.idx");
 batch!(WRITE_LOCKS, 1, [tx: Bytes, number: Int, flow: Bytes, request: Int],
     "INSERT INTO vault_locks (tx_id, idx, flow_id, seq, locked_at)
      SELECT d.tx, d.number, d.flow, d.request, $1 FROM {rows} WHERE true");
 
 batch!(READ_NAMED, 0, [tx: Bytes, number: Int],
     "SELECT v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id FROM {rows}
-     JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number AND v.status < 1
-     LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx");
+     JOIN vault_states v ON v.tx_id = {key d.tx} AND v.idx = d.number AND v.status < 1
+     LEFT JOIN vault_locks l ON l.tx_id = {key v.tx_id} AND l.idx = v.idx");
 
 /// A vault state that is a candidate for a soft lock, with its position in the selection order.
 #[derive(Clone)]

@@ -455,10 +455,16 @@ async fn write_settings(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<()
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use quorate_testkit::postgres::Postgres;
+    use rstest::rstest;
+    use serde_json::Value as Json;
+
     use super::*;
     use crate::database::{ConnectionPurpose, Database};
     use crate::migrate::core_sql;
-    use quorate_testkit::postgres::Postgres;
+    use crate::pool::Session;
 
     fn statements() -> Vec<&'static BatchStatement> {
         [
@@ -482,19 +488,25 @@ mod tests {
             staging::statements(),
             crate::staging::statements(),
             crate::reads::statements(),
+            crate::backfill::statements(),
+            crate::client_tags::statements(),
+            crate::deliveries::statements(),
+            crate::spent::statements(),
+            deposits::statements(),
+            notary_repair::statements(),
         ]
         .concat()
     }
 
-    /// Runs an `EXPLAIN` statement and returns the text in `column` of each row.
-    async fn plan(
+    /// Returns the lines of SQLite's plan for `count` input rows.
+    async fn sqlite_plan(
         connection: &mut Connection,
-        (explain, parameters): (String, Vec<Value>),
-        column: usize,
+        statement: &BatchStatement,
+        count: usize,
     ) -> Vec<String> {
-        let rows = connection.fetch_dynamic("planning", explain, parameters);
-        let rows = rows.await.unwrap();
-        rows.iter().map(|row| row.text(column).unwrap()).collect()
+        let (explain, parameters) = statement.sqlite_explain(count);
+        let rows = connection.fetch_dynamic("planning", explain, parameters).await.unwrap();
+        rows.iter().map(|row| row.text(3).unwrap()).collect()
     }
 
     /// The duration of a database transaction must not depend on table sizes. SQLite plans from row
@@ -508,7 +520,7 @@ mod tests {
                 let input_scan = format!("SCAN {rows}");
                 let allowed =
                     ["SCAN d", "SCAN chain", "SCAN CONSTANT ROW", "SCAN (subquery", &input_scan];
-                for line in plan(&mut connection, statement.sqlite_explain(rows), 3).await {
+                for line in sqlite_plan(&mut connection, statement, rows).await {
                     let is_allowed = allowed.iter().any(|scan| line.starts_with(scan))
                         || line.ends_with("-ROW VALUES CLAUSE");
                     let is_full_scan = line.starts_with("SCAN") && !is_allowed;
@@ -521,25 +533,54 @@ mod tests {
         }
     }
 
-    /// PostgreSQL plans each statement once, possibly while all tables are empty, and then reuses
-    /// that plan.
+    /// Returns why a node of a PostgreSQL plan, or one below it, reads rows that it does not need.
+    /// `first_columns` has the first column of each index.
+    fn waste(node: &Json, first_columns: &BTreeMap<String, String>) -> Option<String> {
+        let text = |name: &str| node[name].as_str().unwrap_or_default();
+        // This index has at most 64 rows.
+        if node.to_string().contains("commit_logs_latest") {
+            return None;
+        }
+        if text("Node Type") == "Seq Scan" || text("Join Filter").contains(" = ") {
+            return Some(format!("a full scan or a join without an index in {node:#}"));
+        }
+        if let Some(first) = first_columns.get(text("Index Name")) {
+            let is_seek = text("Index Cond").contains(&format!("({first} "));
+            let filters_key = ["(tx_id = ", "(idx = "].iter().any(|it| text("Filter").contains(it));
+            let skips_column = text("Index Name") == "distributions_peer";
+            if !is_seek || filters_key || skips_column {
+                return Some(format!("a scan of an unsuitable index in {node:#}"));
+            }
+        }
+        let mut children = node["Plans"].as_array().into_iter().flatten();
+        children.find_map(|child| waste(child, first_columns))
+    }
+
+    /// PostgreSQL plans each statement once, and then reuses that plan. It assumes ten pages for a
+    /// new table, but trusts a vacuum that has found a table empty.
+    #[rstest]
+    #[case::new("plans_new", "SELECT")]
+    #[case::vacuumed("plans_vacuumed", "VACUUM ANALYZE")]
     #[tokio::test]
-    async fn postgres_plans_use_keys_on_empty_tables() {
+    async fn postgres_plans_use_keys_on_empty_tables(#[case] name: &str, #[case] setup: &str) {
         let server = Postgres::shared().unwrap();
-        let url = server.create_database("plans").unwrap();
+        let url = server.create_database(name).unwrap();
         let database = Database::open(url.parse().unwrap()).await.unwrap();
         let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
         connection.script(&core_sql()).await.unwrap();
+        connection.script(setup).await.unwrap();
+        let sql = "SELECT CAST(CAST(indexrelid AS regclass) AS TEXT),
+                       pg_get_indexdef(indexrelid, 1, true) FROM pg_index";
+        let rows = connection.fetch("reading indexes", sql, values![]).await.unwrap();
+        let first_columns = rows.iter().map(|row| (row.text(0).unwrap(), row.text(1).unwrap()));
+        let first_columns = BTreeMap::from_iter(first_columns);
         for (number, statement) in statements().into_iter().enumerate() {
-            let [prepare, explain] = statement.postgres_explain(&format!("plan{number}"));
-            connection.script(&prepare).await.unwrap();
-            let plan = plan(&mut connection, (explain, values![]), 0).await;
-            for (index, line) in plan.iter().enumerate() {
-                let uses_index_condition =
-                    plan.get(index + 1).is_some_and(|next| next.contains("Index Cond"));
-                let is_full_scan = line.contains("Seq Scan")
-                    || line.contains("Index") && line.contains("Scan") && !uses_index_condition;
-                assert!(!is_full_scan, "{statement:?}:\n{}", plan.join("\n"));
+            let script = statement.postgres_explain(&format!("plan{number}"));
+            let Session::Postgres(session, _) = connection.start_request() else { unreachable!() };
+            let row = session.last_row(&script).await.unwrap();
+            let plan: Json = serde_json::from_str(row.get(0).unwrap()).unwrap();
+            if let Some(waste) = waste(&plan[0]["Plan"], &first_columns) {
+                panic!("{statement:?} has {waste}");
             }
         }
         connection.close().await;

@@ -29,10 +29,11 @@ batch!(READ_PROVIDER, 0, [seal: Text],
     "SELECT (SELECT s.value FROM settings s WHERE s.name = d.seal) AS seal,
          (SELECT r.version FROM notary_replica r WHERE r.singleton = 1) AS version FROM {rows}");
 batch!(READ_COMMITTED, 0, [tx: Bytes],
-    "SELECT n.tx_id FROM {rows} JOIN notary_transactions n ON n.tx_id = d.tx");
+    "SELECT n.tx_id, n.committed_at
+     FROM {rows} JOIN notary_transactions n ON n.tx_id = {key d.tx}");
 batch!(READ_SPENT, 0, [tx: Bytes, number: Int],
     "SELECT n.tx_id, n.idx, n.consumed_by
-     FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
+     FROM {rows} JOIN notary_states n ON n.tx_id = {key d.tx} AND n.idx = d.number");
 batch!(INSERT_STATES, 0, [tx: Bytes, number: Int, consumer: Bytes],
     "INSERT INTO notary_states (tx_id, idx, consumed_by)
      SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true");

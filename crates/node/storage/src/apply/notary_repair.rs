@@ -22,13 +22,13 @@ const OPERATION: &str = "rebuilding spent states";
 batch!(READ_CONSUMERS, 0, [tx: Bytes, number: Int],
     "SELECT n.tx_id, n.idx, n.consumed_by,
             COALESCE((SELECT t.proven FROM notary_transactions t WHERE t.tx_id = n.consumed_by), 0)
-     FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
+     FROM {rows} JOIN notary_states n ON n.tx_id = {key d.tx} AND n.idx = d.number");
 batch!(WRITE_STATES, 0, [tx: Bytes, number: Int, consumer: Bytes],
     "INSERT INTO notary_states (tx_id, idx, consumed_by)
      SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true
      ON CONFLICT (tx_id, idx) DO UPDATE SET consumed_by = excluded.consumed_by");
 batch!(DELETE_TRANSACTIONS, 0, [tx: Bytes],
-    "DELETE FROM notary_transactions WHERE tx_id IN (SELECT d.tx FROM {rows})");
+    "DELETE FROM notary_transactions WHERE tx_id {in d.tx}");
 // The requester's signature is lost, so the row names the member that returned the transaction.
 batch!(WRITE_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes, proven: Int],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at, proven)
@@ -46,8 +46,8 @@ pub(super) async fn apply(batch: &mut Batch<'_>, repair: &NotaryRepair) -> Resul
         NotaryRepair::Import(spends) => import(batch, spends).await?,
         NotaryRepair::ReleaseOverridden(first_byte) => {
             let sql = "DELETE FROM notary_states WHERE tx_id >= $1 AND tx_id <= $2
-                     AND consumed_by IN (SELECT r.rival FROM notary_rivals r WHERE NOT EXISTS
-                         (SELECT 1 FROM notary_transactions t WHERE t.tx_id = r.rival))";
+                     AND consumed_by IN (SELECT r.rival FROM notary_rivals r WHERE
+                         (SELECT 1 FROM notary_transactions t WHERE t.tx_id = r.rival) IS NULL)";
             let mut last = [u8::MAX; 32];
             last[0] = *first_byte;
             let range = values![&[*first_byte], &last];
@@ -123,4 +123,10 @@ async fn import(batch: &mut Batch<'_>, page: &SignedSpends) -> Result<(), BatchE
     let written = batch.write(OPERATION, &WRITE_TRANSACTIONS, &now, transactions);
     written.await?;
     Ok(())
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&READ_CONSUMERS, &WRITE_STATES, &DELETE_TRANSACTIONS, &WRITE_TRANSACTIONS, &WRITE_RIVALS]
 }

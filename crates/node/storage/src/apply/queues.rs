@@ -20,7 +20,7 @@ const MAX_EPOCHS_PER_PEER: u32 = 16;
 batch!(READ_SEQUENCES, 0, [peer: Text, epoch: Bytes],
     "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
             COALESCE((SELECT p.last_number FROM inbound_peers p WHERE p.peer = d.peer), 0)
-     FROM {rows} LEFT JOIN inbound_epochs m ON m.peer = d.peer AND m.epoch = d.epoch");
+     FROM {rows} LEFT JOIN inbound_epochs m ON m.peer = {key d.peer} AND m.epoch = d.epoch");
 batch!(WRITE_SEQUENCES, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
     "INSERT INTO inbound_epochs (peer, epoch, sequence, base, begun_at)
      SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
@@ -35,11 +35,8 @@ batch!(WRITE_PEERS, 1, [peer: Text, last_number: Int, witness: Bytes],
 batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes, partitions: Int],
     "INSERT INTO inbox (peer, sequence, envelope, partitions, received_at)
      SELECT d.peer, d.sequence, d.envelope, d.partitions, $1 FROM {rows} WHERE true");
-batch!(DELETE_INBOX, 0, [peer: Text, sequence: Int],
-    // The extra join with the table makes SQLite find each message by its full primary key.
-    "DELETE FROM inbox WHERE (peer, sequence) IN
-        (SELECT i.peer, i.sequence FROM {rows}
-         JOIN inbox i ON i.peer = d.peer AND i.sequence = d.sequence)");
+batch!(DELETE_INBOX, 0, [whom: Text, number: Int],
+    delete "inbox", ["peer", "sequence"], "peer = {key d.whom} AND sequence = d.number");
 batch!(NUMBER_OUTBOX, 1, [peer: Text, many: Int],
     "INSERT INTO outbox_peers (peer, epoch, last_sequence, turn)
      SELECT d.peer, {random16}, d.many, $1 FROM {rows} WHERE true
@@ -52,11 +49,9 @@ batch!(INSERT_OUTBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
      SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
 batch!(REPLACE_OUTBOX, 0, [whom: Text, number: Int, content: Bytes],
     "UPDATE outbox SET envelope = d.content FROM {rows}
-     WHERE peer = d.whom AND sequence = d.number");
-batch!(DELETE_OUTBOX, 0, [peer: Text, up_to: Int],
-    "DELETE FROM outbox WHERE (peer, sequence) IN
-        (SELECT o.peer, o.sequence FROM {rows}
-         JOIN outbox o ON o.peer = d.peer AND o.sequence <= d.up_to)");
+     WHERE peer = {key d.whom} AND sequence = d.number");
+batch!(DELETE_OUTBOX, 0, [whom: Text, up_to: Int],
+    delete "outbox", ["peer", "sequence"], "peer = {key d.whom} AND sequence <= d.up_to");
 
 /// The highest sequence number received in one epoch (incarnation) of a peer's message queue.
 #[derive(Default)]

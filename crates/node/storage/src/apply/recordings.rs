@@ -30,8 +30,8 @@ use crate::unit::{Committed, RejectionError};
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes,
         COALESCE(t.accepted, 0)
-     FROM {rows} LEFT JOIN transactions t ON t.tx_id = d.tx
-     LEFT JOIN archived_transactions a ON a.tx_id = d.tx
+     FROM {rows} LEFT JOIN transactions t ON t.tx_id = {key d.tx}
+     LEFT JOIN archived_transactions a ON a.tx_id = {key d.tx}
      WHERE COALESCE(t.visibility, a.visibility) IS NOT NULL");
 batch!(WRITE_TRANSACTIONS, 2,
     [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes, agreed: Int],
@@ -43,25 +43,27 @@ batch!(WRITE_TRANSACTIONS, 2,
         generation = excluded.generation, accepted = excluded.accepted,
         client_tag = COALESCE(transactions.client_tag, excluded.client_tag)");
 batch!(READ_CONSUMPTIONS, 0, [tx: Bytes],
-    "SELECT c.tx_id, c.idx, c.consumed_by FROM {rows} JOIN vault_consumptions c ON c.tx_id = d.tx");
+    "SELECT c.tx_id, c.idx, c.consumed_by
+     FROM {rows} JOIN vault_consumptions c ON c.tx_id = {key d.tx}");
 batch!(WRITE_CONSUMPTIONS, 0, [tx: Bytes, number: Int, consumer: Bytes],
     "INSERT INTO vault_consumptions (tx_id, idx, consumed_by)
      SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true ON CONFLICT (tx_id, idx) DO NOTHING");
 batch!(CONSUME, 1, [tx: Bytes, number: Int, consumer: Bytes, place: Int],
     "UPDATE vault_states SET status = 1, consumed_at = $1, consumed_by = d.consumer,
          consumed_seq = d.place
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status <> 1");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND status <> 1");
 batch!(READ_UNCONSUMED, 0, [tx: Bytes, number: Int],
     "SELECT v.tx_id, v.idx, v.state
-     FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number AND v.status <> 1");
+     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx} AND v.idx = d.number
+         AND v.status <> 1");
 batch!(RESERVE_POSITIONS, 0, [counter: Text, added: Int],
-    "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = d.counter
+    "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = {key d.counter}
      RETURNING value");
 // A notary's conflict names the consumer only by its hashed id, which the vault stores until the
 // consuming transaction is recorded.
 batch!(NAME_CONSUMERS, 0, [tx: Bytes, number: Int, consumer: Bytes, hashed: Bytes],
     "UPDATE vault_states SET consumed_by = d.consumer
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND consumed_by = d.hashed");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND consumed_by = d.hashed");
 batch!(INSERT_STATES, 1, [
         tx: Bytes, number: Int, kind: Text, contract: Text, notary: Text, content: Bytes,
         people: Bytes, state: Int, place: Int, consumed_place: Int, consumed_time: Int,
@@ -77,15 +79,15 @@ batch!(INSERT_STATES, 1, [
 
 batch!(MARK_FORGED, 0, [tx: Bytes, forged: Int],
     "UPDATE vault_states SET status = CASE WHEN d.forged > 0 THEN 2 ELSE 0 END
-     FROM {rows} WHERE tx_id = d.tx AND status <> 1");
+     FROM {rows} WHERE tx_id = {key d.tx} AND status <> 1");
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
-    "DELETE FROM transactions WHERE status < 1 AND tx_id IN (SELECT d.tx FROM {rows})");
+    "DELETE FROM transactions WHERE status < 1 AND tx_id {in d.tx}");
 batch!(WRITE_VOID, 0, [notary: Text, tx: Bytes],
     "INSERT INTO void_transactions (notary, tx_id)
      SELECT d.notary, d.tx FROM {rows} WHERE true ON CONFLICT (notary, tx_id) DO NOTHING");
 batch!(ABANDON, 0, [tx: Bytes],
-    "UPDATE transactions SET abandoned = 1 FROM {rows} WHERE tx_id = d.tx AND status < 1");
+    "UPDATE transactions SET abandoned = 1 FROM {rows} WHERE tx_id = {key d.tx} AND status < 1");
 
 /// The status code for a ledger transaction that is not in the database or is about to be deleted.
 const ABSENT: i64 = -1;

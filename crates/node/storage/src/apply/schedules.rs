@@ -17,18 +17,19 @@ use crate::unit::RejectionError;
 // `COALESCE` makes the planner use the primary key instead of the index `vault_due`.
 batch!(CLEAR_SCHEDULES, 0, [tx: Bytes, number: Int],
     "UPDATE vault_states SET due_flow = NULL FROM {rows}
-     WHERE tx_id = d.tx AND idx = d.number AND status < 1 AND COALESCE(due_flow, '') <> ''
+     WHERE tx_id = {key d.tx} AND idx = d.number AND status < 1 AND COALESCE(due_flow, '') <> ''
      RETURNING tx_id, idx, COALESCE(due_failures, 0)");
 batch!(RESCHEDULE, 0, [tx: Bytes, number: Int, due: Int, flow: Text, failures: Int, paused: Int],
     "UPDATE vault_states
      SET due_at = d.due, due_flow = d.flow, due_failures = d.failures, due_paused = d.paused
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status <> 1");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND status <> 1");
 batch!(READ_ATTEMPTS, 0, [tx: Bytes, number: Int],
-    "SELECT v.tx_id, v.idx FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number
+    "SELECT v.tx_id, v.idx
+     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx} AND v.idx = d.number
      WHERE v.due_paused = 1 OR (v.due_at IS NOT NULL AND v.due_flow IS NULL)");
 batch!(PAUSE_FIRST_ATTEMPTS, 0, [tx: Bytes, number: Int],
     "UPDATE vault_states SET due_paused = 1
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND due_failures IS NULL");
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND due_failures IS NULL");
 
 pub(super) async fn unschedule(
     batch: &mut Batch<'_>,

@@ -27,17 +27,18 @@ use crate::sql::{BatchStatement, Row, batch, values};
 use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
 batch!(READ_VISIBILITIES, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.visibility FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+    "SELECT t.tx_id, t.visibility FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.produced_seq, v.recorded_at, v.consumed_seq, v.consumed_at,
             v.consumed_by
-     FROM {rows} JOIN vault_states v ON v.tx_id = d.tx");
+     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}");
 batch!(READ_TOMBSTONES, 0, [tx: Bytes],
-    "SELECT a.tx_id, a.visibility FROM {rows} JOIN archived_transactions a ON a.tx_id = d.tx");
+    "SELECT a.tx_id, a.visibility
+     FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}");
 batch!(READ_EVIDENCE, 0, [tx: Bytes],
-    "SELECT a.tx_id, a.evidence FROM {rows} JOIN archived_transactions a ON a.tx_id = d.tx");
+    "SELECT a.tx_id, a.evidence FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}");
 batch!(READ_UNAVAILABLE, 1, [tx: Bytes],
-    "SELECT a.tx_id FROM {rows} JOIN archived_transactions a ON a.tx_id = d.tx
+    "SELECT a.tx_id, a.archive FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}
      WHERE (SELECT r.sent FROM distributions r WHERE r.tx_id = a.tx_id AND r.peer = $1) IS NOT NULL
        AND (SELECT t.status FROM transactions t WHERE t.tx_id = a.tx_id) IS NULL");
 
@@ -107,7 +108,8 @@ impl Store {
 
     /// Returns the path to which the archive that holds a pruned transaction was written.
     pub async fn archive_of(&self, tx: &TxId) -> Result<Option<String>, Error> {
-        let sql = "SELECT f.file FROM archived_transactions a JOIN archives f ON f.id = a.archive
+        let sql =
+            "SELECT f.file FROM archived_transactions a JOIN archives f ON f.id = {key a.archive}
                    WHERE a.tx_id = $1";
         let files = self.fetch_all(OPERATION, sql, values![tx], |row| row.text(0));
         Ok(files.await?.pop())

@@ -181,7 +181,8 @@ CREATE TABLE deliveries (
     due_at BIGINT NOT NULL,
     PRIMARY KEY (tx_id, recipient)
 );
-CREATE INDEX deliveries_due ON deliveries (recipient, due_at);
+-- The condition is always true. It keeps a lookup by primary key from using this index.
+CREATE INDEX deliveries_due ON deliveries (recipient, due_at) WHERE failures >= 0;
 
 -- On a notary's worker, the encrypted parcels that members have deposited.
 -- starts_at, ends_at: the bytes that the member had ever deposited before and after the parcel.
@@ -207,7 +208,8 @@ CREATE TABLE distributions (
     client_tag {bytes},
     PRIMARY KEY (tx_id, peer)
 ) {clustered};
-CREATE INDEX distributions_peer ON distributions (peer, seq, tx_id);
+-- The condition is always true. It keeps a lookup by primary key from using this index.
+CREATE INDEX distributions_peer ON distributions (peer, seq, tx_id) WHERE sent >= 0;
 
 -- The content is the last column, because SQLite would have to read it to reach a later column.
 CREATE TABLE attachments (
@@ -216,7 +218,7 @@ CREATE TABLE attachments (
     stored_at BIGINT NOT NULL,
     bytes {bytes} NOT NULL
 );
-CREATE INDEX attachments_stored ON attachments (stored_at, id);
+CREATE INDEX attachments_stored ON attachments (stored_at);
 
 -- status: 0 sending, 1 receiving, 2 finished. staged_bytes: what counts against the peer's limit.
 CREATE TABLE backchain_transfers (

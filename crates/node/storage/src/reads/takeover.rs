@@ -13,7 +13,7 @@ use crate::sql::{batch, mask, values};
 batch!(READ_HEADERS, 0, [flow: Bytes],
     "SELECT f.flow_id, f.class, f.arguments, f.client_id, f.origin, f.status, f.progress, f.outcome,
          f.started_at, f.finished_at, f.owner, f.generation, f.checkpoint
-     FROM {rows} JOIN flows f ON f.flow_id = d.flow WHERE COALESCE(f.finished_at, 0) = 0");
+     FROM {rows} JOIN flows f ON f.flow_id = {key d.flow} WHERE COALESCE(f.finished_at, 0) = 0");
 
 impl Store {
     /// Returns the id, class and origin of up to [`MAX_ROWS`] of the flows that
