@@ -82,8 +82,8 @@ pub struct DepositContext {
 
 impl DepositContext {
     fn seal(&self, plaintexts: &[Vec<u8>]) -> StoreParcels {
-        let position = self.writer.position().borrow().clone();
-        let seal = |pieces: &Vec<u8>| parcel::seal(&self.key, position.as_ref(), pieces);
+        let frontier = self.writer.evidence().frontier();
+        let seal = |pieces: &Vec<u8>| parcel::seal(&self.key, &frontier, pieces);
         StoreParcels(plaintexts.iter().map(seal).collect())
     }
 }

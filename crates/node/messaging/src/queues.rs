@@ -19,7 +19,7 @@ use quorate_identity::X500Name;
 pub type Epoch = [u8; 16];
 
 /// Maximum size in bytes of a [witness](OutboundQueue::witness). A larger one is ignored.
-pub const MAX_WITNESS_BYTES: usize = 4096;
+pub const MAX_WITNESS_BYTES: usize = 8192;
 
 /// A queued message that is waiting to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Detects a rollback of this node's database from what its peers have received.
 //!
-//! A *witness* is the position of the node's last commit, signed by the node. It travels with the
+//! A *witness* is the frontier of the node's last commits, signed by the node. It travels with the
 //! node's messages, and each peer keeps the last one. The peer returns it when the node connects,
-//! and the node sends nothing until it has checked that its database contains that commit. In a
+//! and the node sends nothing until it has checked that its database contains those commits. In a
 //! *survey*, a node asks all members for their witnesses: when it becomes active, or else when it
 //! finds a gap in a peer's messages. See [`Survey`].
 //!
@@ -36,7 +36,7 @@ use quorate_messaging::{
 use quorate_notary::cluster::Worker;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_runtime::{Backoff, Shutdown, Tasks};
-use quorate_storage::{CommitError, Error as StoreError, Position, Store, UnitOfWork};
+use quorate_storage::{CommitError, Error as StoreError, Evidence, Frontier, Store, UnitOfWork};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -70,15 +70,12 @@ const RETIREMENT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before retrying after the database or the HSM has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The position of a writer's last commit.
-pub type PositionWatch = watch::Receiver<Option<Position>>;
-
 #[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
 struct Positions {
-    /// The position of the node's own database.
-    own: Option<Position>,
-    /// The position of the database that a notary's workers share.
-    shared: Option<Position>,
+    /// The frontier of the node's own database.
+    own: Frontier,
+    /// The frontier of the database that a notary's workers share. It is empty on other nodes.
+    shared: Frontier,
     /// The number of pages that the history of the node's notary cluster has reached, or 0.
     pages: u64,
 }
@@ -320,9 +317,10 @@ pub struct WitnessContext {
     pub router: Arc<MessageRouter>,
     /// The key of the node's legal identity.
     pub identity: SigningKey,
-    pub own: (Store, PositionWatch),
+    /// The node's own database.
+    pub own: Evidence,
     /// The database that a notary's workers share.
-    pub shared: Option<(Store, PositionWatch)>,
+    pub shared: Option<Evidence>,
     /// Set on a worker of a notary cluster.
     pub history: Option<WitnessedHistory>,
     /// The key of the node's notary, unless it has none or is closed.
@@ -505,7 +503,9 @@ impl Witnesses {
                     continue;
                 };
                 // Another worker has only the shared database or the history in common with this one.
-                positions.own = positions.own.filter(|_| is_own);
+                if !is_own {
+                    positions.own = Frontier::default();
+                }
                 // Messages must not be unblocked while a valid witness is unchecked.
                 while self.verify(member, &positions).await.is_err() {
                     sleep(RETRY_DELAY).await;
@@ -556,12 +556,14 @@ impl Witnesses {
             history.require(positions.pages);
         }
         let source = format!("{WITNESS_SOURCE} {peer} holds");
-        let shared = self.context.shared.as_ref().zip(positions.shared.as_ref());
-        let own = Some(&self.context.own).zip(positions.own.as_ref());
+        let shared = self.context.shared.as_ref().map(|it| (it.store(), &positions.shared));
+        let own = (self.context.own.store(), &positions.own);
+        let mut checks = Vec::from_iter(shared.into_iter().chain([own]));
+        checks.retain(|(_, frontier)| !frontier.is_empty());
         // Check both, so that the operator learns of both rollbacks at once.
         let mut failure = None;
-        for ((store, _), position) in [shared, own].into_iter().flatten().collect::<Vec<_>>() {
-            if let Err(error) = store.verify_position(position, &source).await
+        for (store, frontier) in checks {
+            if let Err(error) = store.verify_frontier(frontier, &source).await
                 && !matches!(failure, Some(StoreError::Quarantined { .. }))
             {
                 failure = Some(error);
@@ -620,12 +622,14 @@ impl OutboundQueue for Witnesses {
         let shared = self.context.shared.as_ref();
         let mut latest = lock(&self.latest);
         let positions = Positions {
-            own: self.context.own.1.borrow().clone(),
-            shared: shared.and_then(|(_, position)| position.borrow().clone()),
+            own: self.context.own.frontier(),
+            shared: shared.map(Evidence::frontier).unwrap_or_default(),
             pages: self.context.history.as_ref().map_or(0, WitnessedHistory::pages),
         };
         // An empty witness would replace the one that the peer holds.
-        positions.own.as_ref()?;
+        if positions.own.is_empty() {
+            return None;
+        }
         if latest.as_ref().is_none_or(|(signed, _)| *signed != positions) {
             let witness = key.sign(&positions).into();
             *latest = Some((positions, witness));
@@ -680,7 +684,7 @@ impl Inbound for Witnesses {
             if self.context.network.borrow().node(&peer).is_none() {
                 return Ok(None);
             }
-            let store = &self.context.own.0;
+            let store = self.context.own.store();
             let notary = notary_key(&self.context.network.borrow(), &peer);
             let stored = match retirement_witness(store, notary).await {
                 Ok(None) => store.witness(&peer).await,
@@ -700,22 +704,36 @@ impl Inbound for Witnesses {
 #[cfg(test)]
 mod tests {
     use quorate_ledger::Timestamp;
+    use quorate_storage::{Position, SLOTS};
 
     use super::*;
+
+    /// Returns a frontier with a position in each of the first `slots`.
+    pub(super) fn frontier(slots: u8) -> Frontier {
+        let started = Timestamp::from_seconds(4);
+        let position = |slot| Position {
+            database: [1; 16],
+            slot,
+            log: [3; 16],
+            generation: 2,
+            started,
+            commit: 5,
+        };
+        (0..slots).map(position).collect()
+    }
+
+    #[test]
+    fn largest_witness_is_within_the_limit() {
+        let identity = SigningKey::from(KeyPair::generate(SignatureScheme::EcdsaP256));
+        let positions = Positions { own: frontier(SLOTS), shared: frontier(SLOTS), pages: 7 };
+        assert!(TermKey::certify(&identity).unwrap().sign(&positions).len() <= MAX_WITNESS_BYTES);
+    }
 
     #[test]
     fn only_unchanged_witness_of_own_identity_is_authentic() {
         let [ours, theirs] =
             [1, 2].map(|seed| SigningKey::from(KeyPair::ed25519_from_seed(&[seed; 32])));
-        let position = Position {
-            database: [1; 16],
-            resource: "node".to_owned(),
-            generation: 2,
-            term: [3; 16],
-            started: Timestamp::from_seconds(4),
-            batch: 5,
-        };
-        let positions = Positions { own: Some(position), shared: None, pages: 7 };
+        let positions = Positions { own: frontier(1), shared: frontier(0), pages: 7 };
         let witness = TermKey::certify(&ours).unwrap().sign(&positions);
         assert_eq!(authenticate(&witness, ours.public()), Some(positions));
         assert_eq!(authenticate(&witness, theirs.public()), None);
@@ -733,26 +751,16 @@ mod hostile_tests {
     use std::sync::LazyLock;
 
     use proptest::prelude::*;
-    use quorate_ledger::Timestamp;
     use quorate_testkit::{hostile, own_process};
 
+    use super::tests::frontier;
     use super::*;
 
     /// A witness, and the identity that signed it.
     static SIGNED: LazyLock<([Vec<u8>; 1], PublicKey)> = LazyLock::new(|| {
         let identity = SigningKey::from(KeyPair::ed25519_from_seed(&[1; 32]));
-        let position = Position {
-            database: [1; 16],
-            resource: "node".to_owned(),
-            generation: 2,
-            term: [3; 16],
-            started: Timestamp::from_seconds(4),
-            batch: 5,
-        };
-        let own = Some(position.clone());
-        let shared = Some(position);
         let key = TermKey::certify(&identity).unwrap();
-        let witness = key.sign(&Positions { own, shared, pages: 0 });
+        let witness = key.sign(&Positions { own: frontier(2), shared: frontier(1), pages: 0 });
         ([witness], identity.public().clone())
     });
 

@@ -1,10 +1,10 @@
 //! Notifies an instance of what other instances have committed.
 //!
-//! A write transaction under a shared lease records its turn in the `write_turn` column of each
-//! [`Topic`] that it may change. Every instance with such a lease polls that row. `LISTEN` is not
-//! used, because SQLite has no equivalent and a notification can be lost in a failover.
+//! A write transaction under a shared lease records its number in its commit log, in the column of
+//! each [`Topic`] that it may change. Every instance with such a lease polls the logs of the other
+//! slots. `LISTEN` is not used, because SQLite has no equivalent and a notification can be lost in
+//! a failover.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub enum Topic {
 }
 
 impl Topic {
-    /// All topics, in the order of the variants and of the columns of `write_turn`.
+    /// All topics, in the order of the variants and of the columns of `commit_logs`.
     const ALL: [Self; 6] =
         [Self::Inbox, Self::Outbox, Self::Vault, Self::FlowChanges, Self::Requests, Self::Settings];
 
@@ -82,8 +82,6 @@ pub(crate) struct Changes {
     topics: [watch::Sender<u64>; Topic::ALL.len()],
     /// Fires when the writer itself has committed a change to [`Topic::Vault`].
     own_vault: watch::Sender<()>,
-    /// The last turn of another instance that came directly before a turn of the writer.
-    last_foreign_turn: AtomicU64,
     /// How long the writer's last transaction took, including its wait for the turn.
     transaction_time: Mutex<Duration>,
 }
@@ -105,15 +103,6 @@ impl Changes {
         }
     }
 
-    /// Notes that the writer has taken `turn`, and that its last commit had the turn `previous`.
-    /// Call it before the commit. The row names only the last writer, so after the commit the poll
-    /// could not see that another instance had written.
-    pub(crate) fn note_own_turn(&self, turn: u64, previous: u64) {
-        if turn > previous + 1 {
-            self.last_foreign_turn.store(turn - 1, Ordering::SeqCst);
-        }
-    }
-
     /// Notes how long a transaction of the writer took, including its wait for the turn.
     pub(crate) fn note_transaction_time(&self, elapsed: Duration) {
         *lock(&self.transaction_time) = elapsed;
@@ -132,7 +121,7 @@ impl Changes {
         }
         let mut warned_at: Option<Instant> = None;
         loop {
-            let Err(error) = self.poll(store, fence).await;
+            let Err(error) = self.poll(store, fence, warned_at.is_some()).await;
             if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 warn!("cannot poll for the commits of other instances; retrying: {error}");
                 warned_at = Some(Instant::now());
@@ -147,33 +136,36 @@ impl Changes {
     }
 
     /// Polls on a connection of its own, so that it neither delays lease renewals nor waits behind
-    /// slow queries.
-    async fn poll(&self, store: &Store, fence: &Fence) -> Result<std::convert::Infallible, Error> {
+    /// slow queries. If it `follows_failure`, the first poll reports all topics, because a failover
+    /// can reissue numbers.
+    async fn poll(
+        &self,
+        store: &Store,
+        fence: &Fence,
+        mut follows_failure: bool,
+    ) -> Result<std::convert::Infallible, Error> {
         let operation = "polling for the commits of other instances";
-        let sql = "SELECT inbox, outbox, vault, flow_changes, requests, settings, number,
-                       CASE WHEN term = $1 THEN 0 ELSE number END
-                   FROM write_turn WHERE singleton = 1";
+        let sql = "SELECT inbox, outbox, vault, flow_changes, requests, settings FROM commit_logs
+                   WHERE is_latest = 1 AND slot <> $1";
         let mut connection = store.database().connect(ConnectionPurpose::Read).await?;
-        let mut seen = None;
         let mut interval = MIN_POLL_INTERVAL;
         loop {
             interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
-            let row = connection.fetch_one(operation, sql, values![&fence.term]);
-            if let Some(row) = row.await? {
-                let known = self.last_foreign_turn.load(Ordering::SeqCst);
-                // The writer may know of a foreign turn that this row does not show yet.
-                let has_foreign_turn = seen < Some(row.count(7)?.max(known));
-                for (column, topic) in self.topics.iter().enumerate() {
-                    let turn = row.count(column)?;
-                    let is_changed = topic.send_if_modified(|last| {
-                        std::mem::replace(last, turn) != turn && has_foreign_turn
-                    });
-                    if is_changed && topic.receiver_count() > 0 {
-                        interval = self.shortest_interval();
-                    }
+            let logs = connection.fetch(operation, sql, values![fence.slot_parameter()]).await?;
+            for (column, topic) in self.topics.iter().enumerate() {
+                // On one server the numbers only increase, so each change alters their sum.
+                let mut sum = 0_u64;
+                for log in &logs {
+                    sum = sum.wrapping_add(log.count(column)?);
                 }
-                seen = Some(row.count(6)?);
+                let is_changed = topic.send_if_modified(|last| {
+                    std::mem::replace(last, sum) != sum || follows_failure
+                });
+                if is_changed && topic.receiver_count() > 0 {
+                    interval = self.shortest_interval();
+                }
             }
+            follows_failure = false;
             tokio::time::sleep(interval).await;
         }
     }

@@ -7,6 +7,7 @@ use quorate_ledger::vault::QueryError;
 use rusqlite::ffi;
 
 use crate::options::UrlError;
+use crate::position::SLOTS;
 
 /// An error from the database or its driver, formatted for operators.
 #[derive(Debug, thiserror::Error)]
@@ -114,6 +115,12 @@ pub enum Error {
         /// A description of the current lease holder, as far as it is known.
         current_holder: String,
     },
+    /// Every slot for a commit log belongs to an active lease.
+    #[error(
+        "{SLOTS} instances or notary workers already hold a lease on this database, which is the \
+         limit; stop one of them, and try again after a minute"
+    )]
+    TooManyWriters,
     /// The database has lost commits or is being recovered, so no instance may use it.
     #[error("the database is quarantined: {reason}")]
     Quarantined {

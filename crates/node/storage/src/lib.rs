@@ -28,7 +28,8 @@
 //! | `rollback` | Checks positions and sets the quarantine |
 //! | `lease`, `replication` | Leases, takeover and failover history; PostgreSQL replication |
 //! | `spends` | Decides whether a request is a double spend, without I/O |
-//! | `mark`, `position` | The high-water mark file; the name of one commit |
+//! | `commit_log` | The row in which each writer counts its commits |
+//! | `mark`, `position` | The high-water mark file; the names of commits |
 //! | `sql` | One interface to both engines |
 //! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
 //! | `processes` | Inspects and kills the other processes of this host |
@@ -48,6 +49,7 @@ mod backfill;
 mod changes;
 mod client_tags;
 mod columns;
+mod commit_log;
 mod copies;
 mod database;
 mod deliveries;
@@ -123,7 +125,8 @@ pub use options::{
     ClientCertificate, DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls,
     UrlError,
 };
-pub use position::Position;
+pub use position::{Frontier, Position, SLOTS};
+pub use progress::Evidence;
 pub use queue_reads::{InboxHead, InboxPage, OutboxHead};
 pub use reads::browse::{PoolTotal, TransactionEntry};
 pub use reads::flow_search::{FlowFilter, FlowOrder, FlowPage, FlowPosition, ListedFlow};

@@ -1,8 +1,8 @@
-//! The high-water mark: a local file with the newest commit that this instance knows of.
+//! The high-water mark: a local file with the newest commits that this instance knows of.
 //!
 //! The file is updated after every commit, which rules out replacing it atomically. It has two
-//! slots with checksums instead. Updates overwrite one slot until that has been synced, and then
-//! the other. A power failure can therefore tear only the slot that is not the last synced one.
+//! blocks with checksums instead. Updates overwrite one block until that has been synced, and then
+//! the other. A power failure can therefore tear only the block that is not the last synced one.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -11,24 +11,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_ledger::Timestamp;
-use quorate_runtime::tasks::blocking;
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use quorate_runtime::tasks::{blocking, lock};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::error::Error;
-use crate::position::Position;
+use crate::position::Frontier;
 
-/// The size of a slot. Each has a file system block of its own.
-const SLOT_BYTES: usize = 4_096;
+/// The size of a block. It equals the file system's, so that a torn write affects only one.
+const BLOCK_BYTES: usize = 4_096;
 
-/// The content of a slot. The discriminant is the version of the format.
+/// The content of a block. The discriminant is the version of the format.
 #[derive(Debug, PartialEq, BorshSerialize, BorshDeserialize)]
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
-enum Slot {
-    /// The position, and the number of updates of the file, which identifies the newer slot. The
-    /// position cannot, because a restore moves it back.
-    V1(Option<Position>, u64) = 1,
+enum Block {
+    /// The frontier, and the number of updates of the file, which identifies the newer block. The
+    /// frontier cannot, because a restore moves it back.
+    V1(Frontier, u64) = 1,
 }
 
 /// How soon an update of the high-water mark must be on disk.
@@ -45,20 +44,20 @@ pub(crate) enum Durability {
 pub(crate) struct Mark {
     path: PathBuf,
     state: Arc<Mutex<State>>,
-    /// A copy of the position that can be read during a sync.
-    position: watch::Sender<Option<Position>>,
+    /// A copy of the frontier that can be read during a sync.
+    frontier: std::sync::Mutex<Frontier>,
 }
 
 #[derive(Debug)]
 struct State {
     /// `None` if the mark is read-only, so that updates change only the memory.
     file: Option<File>,
-    position: Option<Position>,
-    /// How often `position` has changed since the file was created.
+    frontier: Frontier,
+    /// How often `frontier` has changed since the file was created.
     updates: u64,
-    /// The slot that may be overwritten.
-    slot: usize,
-    /// Whether `position` has changed since the last sync.
+    /// The block that may be overwritten.
+    block: usize,
+    /// Whether `frontier` has changed since the last sync.
     is_dirty: bool,
     /// Whether the last write or sync failed. No update succeeds until a sync has.
     has_failed: bool,
@@ -74,7 +73,7 @@ impl Mark {
         match opened.map_err(io::Error::other).flatten() {
             Ok(Some(state)) => Ok(Self {
                 path,
-                position: watch::Sender::new(state.position.clone()),
+                frontier: state.frontier.clone().into(),
                 state: Arc::new(Mutex::new(state)),
             }),
             Ok(None) => Err(Error::MarkCorrupt { path }),
@@ -82,41 +81,39 @@ impl Mark {
         }
     }
 
-    pub(crate) fn position(&self) -> Option<Position> {
-        self.position.borrow().clone()
+    pub(crate) fn frontier(&self) -> Frontier {
+        lock(&self.frontier).clone()
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Position>> {
-        self.position.subscribe()
-    }
-
-    /// Raises the mark to `position` if that [supersedes](Position::supersedes) it. The caller must
-    /// have checked that the database contains the mark's commit. Cancellation-safe.
+    /// Raises the mark to the latest commits that a database has shown in `seen`, while it had
+    /// those in `checked`. Returns `false`, and changes nothing, if the caller must check the mark
+    /// again; see [`Frontier::raised`]. Cancellation-safe.
     pub(crate) async fn advance(
         &self,
-        position: &Position,
-        valid_from: Timestamp,
+        checked: &Frontier,
+        seen: &Frontier,
         durability: Durability,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         let mut state = Arc::clone(&self.state).lock_owned().await;
-        let current = state.position.as_ref();
-        let is_newer = current.is_none_or(|mark| position.supersedes(mark, valid_from));
+        let Some(raised) = state.frontier.raised(checked, seen) else {
+            return Ok(false);
+        };
+        let is_newer = raised != state.frontier;
         if is_newer {
-            state.position = Some(position.clone());
+            state.frontier = raised.clone();
             state.updates = state.updates.saturating_add(1);
             state.is_dirty = true;
-            self.position.send_replace(Some(position.clone()));
+            *lock(&self.frontier) = raised;
         }
         if durability == Durability::Synced || state.has_failed {
-            return self.sync_locked(state).await;
-        }
-        if is_newer {
+            self.sync_locked(state).await?;
+        } else if is_newer {
             // This only copies to the page cache, which is faster than a switch of threads.
             let written = state.write();
             state.has_failed = written.is_err();
             written.map_err(|source| self.error(source))?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Makes all earlier updates durable. Cancellation-safe.
@@ -140,19 +137,20 @@ impl Mark {
     }
 }
 
-/// Returns the position in the file, or `None` if it has none or cannot be read. Blocks.
-pub(crate) fn read(path: &Path) -> Option<Position> {
-    State::open(path, true).ok()??.position
+/// Returns the frontier in the file. It is empty if the file cannot be read. Blocks.
+pub(crate) fn read(path: &Path) -> Frontier {
+    State::open(path, true).ok().flatten().map(|state| state.frontier).unwrap_or_default()
 }
 
 impl State {
-    /// Opens or creates the file. Returns `None` if it has no intact slot, or one in another format.
+    /// Opens or creates the file. Returns `None` if it has no intact block, or one in another
+    /// format.
     fn open(path: &Path, read_only: bool) -> io::Result<Option<Self>> {
-        let mut bytes = encode(&Slot::V1(None, 0))?;
-        bytes.resize(SLOT_BYTES, 0);
+        let mut bytes = encode(&Block::V1(Frontier::default(), 0))?;
+        bytes.resize(BLOCK_BYTES, 0);
         bytes = bytes.repeat(2);
         if !read_only && !path.try_exists()? {
-            // Allocate both slots now, so that updates need no free space.
+            // Allocate both blocks now, so that updates need no free space.
             fail::fail_point!("mark::before_creation");
             quorate_atomic_file::replace(path, &bytes, 0o644)?;
             fail::fail_point!("mark::after_creation");
@@ -166,36 +164,36 @@ impl State {
             read => read.unwrap_or(Ok(()))?,
         }
         let mut intact = Vec::new();
-        for (slot, bytes) in bytes.chunks(SLOT_BYTES).enumerate() {
+        for (block, bytes) in bytes.chunks(BLOCK_BYTES).enumerate() {
             let Some(content) = checked_content(bytes) else {
                 continue;
             };
-            // This slot is not torn and may be the newer one, so the other must not be used.
-            let Ok(Slot::V1(position, updates)) = borsh::from_slice(&content) else {
+            // This block is not torn and may be the newer one, so the other must not be used.
+            let Ok(Block::V1(frontier, updates)) = borsh::from_slice(&content) else {
                 return Ok(None);
             };
-            intact.push((slot, position, updates));
+            intact.push((block, frontier, updates));
         }
         let newest = intact.into_iter().max_by_key(|(_, _, updates)| *updates);
-        let Some((slot, position, updates)) = newest else {
+        let Some((block, frontier, updates)) = newest else {
             return Ok(None);
         };
         let file = file.filter(|_| !read_only);
-        // The previous process may not have synced the newest slot.
+        // The previous process may not have synced the newest block.
         file.iter().try_for_each(File::sync_data)?;
         Ok(Some(Self {
             file,
-            position,
+            frontier,
             updates,
-            slot: 1 - slot,
+            block: 1 - block,
             is_dirty: false,
             has_failed: false,
         }))
     }
 
     fn write(&self) -> io::Result<()> {
-        let bytes = encode(&Slot::V1(self.position.clone(), self.updates))?;
-        let offset = (self.slot * SLOT_BYTES) as u64;
+        let bytes = encode(&Block::V1(self.frontier.clone(), self.updates))?;
+        let offset = (self.block * BLOCK_BYTES) as u64;
         fail::fail_point!("mark::before_write");
         self.file.iter().try_for_each(|file| file.write_all_at(&bytes, offset))?;
         fail::fail_point!("mark::after_write");
@@ -209,26 +207,24 @@ impl State {
         fail::fail_point!("mark::before_sync");
         self.file.iter().try_for_each(File::sync_data)?;
         fail::fail_point!("mark::after_sync");
-        self.slot = 1 - self.slot;
+        self.block = 1 - self.block;
         self.is_dirty = false;
         self.has_failed = false;
         Ok(())
     }
 }
 
-/// Encodes a slot in Borsh: a CRC-32C, and the content that it covers.
-fn encode(content: &Slot) -> io::Result<Vec<u8>> {
+/// Encodes a block in Borsh: a CRC-32C, and the content that it covers.
+fn encode(content: &Block) -> io::Result<Vec<u8>> {
     let content = borsh::to_vec(content)?;
-    let slot = borsh::to_vec(&(crc32c::crc32c(&content), content))?;
-    if slot.len() > SLOT_BYTES {
-        return Err(io::Error::other("the name of the lease is too long"));
-    }
-    Ok(slot)
+    let block = borsh::to_vec(&(crc32c::crc32c(&content), content))?;
+    assert!(block.len() <= BLOCK_BYTES, "a frontier does not fit into a block");
+    Ok(block)
 }
 
-/// Returns the encoded content of a slot, or `None` if the slot is damaged.
-fn checked_content(mut slot: &[u8]) -> Option<Vec<u8>> {
-    let (checksum, content) = <(u32, Vec<u8>)>::deserialize(&mut slot).ok()?;
+/// Returns the encoded content of a block, or `None` if the block is damaged.
+fn checked_content(mut block: &[u8]) -> Option<Vec<u8>> {
+    let (checksum, content) = <(u32, Vec<u8>)>::deserialize(&mut block).ok()?;
     // A block of zeros has no content and a matching checksum.
     (!content.is_empty() && checksum == crc32c::crc32c(&content)).then_some(content)
 }
@@ -239,26 +235,19 @@ mod tests {
 
     use super::Durability::{Deferred, Synced};
     use super::*;
+    use crate::position::SLOTS;
+    use crate::position::tests::position;
 
-    const NO_RESTORE: Timestamp = Timestamp::from_micros(0);
-
-    fn position(batch: u64) -> Position {
-        Position {
-            database: [1; 16],
-            resource: "node".to_owned(),
-            generation: 2,
-            term: [3; 16],
-            started: Timestamp::from_micros(4),
-            batch,
-        }
+    fn frontier(commit: u64) -> Frontier {
+        position(0, 3, commit).into()
     }
 
-    async fn raise(mark: &Mark, batch: u64, durability: Durability) -> Result<(), Error> {
-        mark.advance(&position(batch), NO_RESTORE, durability).await
+    async fn raise(mark: &Mark, commit: u64, durability: Durability) -> Result<(), Error> {
+        mark.advance(&Frontier::default(), &frontier(commit), durability).await.map(drop)
     }
 
-    async fn stored(path: &Path) -> Result<Option<Position>, Error> {
-        Ok(Mark::open(path.to_owned(), true).await?.position())
+    async fn stored(path: &Path) -> Result<Frontier, Error> {
+        Ok(Mark::open(path.to_owned(), true).await?.frontier())
     }
 
     #[tokio::test]
@@ -269,7 +258,7 @@ mod tests {
         let open = async || Mark::open(path.clone(), false).await.unwrap();
         let after_power_failure = async || {
             disk.cut_power();
-            stored(&path).await.unwrap().map(|position| position.batch)
+            stored(&path).await.unwrap().get(0).map(|position| position.commit)
         };
         raise(&open().await, 1, Synced).await.unwrap();
         assert_eq!(after_power_failure().await, Some(1));
@@ -291,55 +280,51 @@ mod tests {
 
     #[test]
     fn format_is_stable() {
-        let bytes = encode(&Slot::V1(Some(position(5)), 6)).unwrap();
+        let bytes = encode(&Block::V1(frontier(5), 6)).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             hex,
-            "9cf1f1d94a000000010101010101010101010101010101010101040000006e6f646502000000000000\
-             0003030303030303030303030303030303040000000000000005000000000000000600000000000000"
+            "59f176b8460000000101000000010101010101010101010101010101010003030303030303030303\
+             0303030303030200000000000000040000000000000005000000000000000600000000000000"
         );
     }
 
-    /// Such a slot is not a torn write, so a readable slot beside it may be stale.
+    /// Such a block is not a torn write, so a readable block beside it may be stale.
     #[tokio::test]
-    async fn slot_in_another_format_is_refused() {
+    async fn block_in_another_format_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");
-        let padded = |mut slot: Vec<u8>| {
-            slot.resize(SLOT_BYTES, 0);
-            slot
+        let padded = |mut block: Vec<u8>| {
+            block.resize(BLOCK_BYTES, 0);
+            block
         };
-        let readable = padded(encode(&Slot::V1(Some(position(5)), 6)).unwrap());
-        let other_version = borsh::to_vec(&(2_u8, Some(position(7)), 7_u64)).unwrap();
-        let other_layout = borsh::to_vec(&(1_u8, Some(position(7)))).unwrap();
+        let readable = padded(encode(&Block::V1(frontier(5), 6)).unwrap());
+        let other_version = borsh::to_vec(&(2_u8, frontier(7), 7_u64)).unwrap();
+        let other_layout = borsh::to_vec(&(1_u8, frontier(7))).unwrap();
         for content in [other_version, other_layout] {
             let other = padded(borsh::to_vec(&(crc32c::crc32c(&content), content)).unwrap());
-            for slots in [[&other, &other], [&other, &readable], [&readable, &other]] {
-                let bytes = slots.map(Vec::as_slice).concat();
+            for blocks in [[&other, &other], [&other, &readable], [&readable, &other]] {
+                let bytes = blocks.map(Vec::as_slice).concat();
                 std::fs::write(&path, &bytes).unwrap();
                 let error = Mark::open(path.clone(), false).await.unwrap_err();
                 assert!(matches!(error, Error::MarkCorrupt { .. }), "{error}");
                 assert_eq!(std::fs::read(&path).unwrap(), bytes);
             }
         }
-        std::fs::write(&path, [readable, vec![0; SLOT_BYTES]].concat()).unwrap();
-        assert_eq!(stored(&path).await.unwrap(), Some(position(5)));
+        std::fs::write(&path, [readable, vec![0; BLOCK_BYTES]].concat()).unwrap();
+        assert_eq!(stored(&path).await.unwrap(), frontier(5));
     }
 
     /// Commit numbers go back after a restore.
     #[tokio::test]
-    async fn newest_slot_need_not_have_the_highest_number() {
+    async fn newest_block_need_not_have_the_highest_number() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");
-        let started_at =
-            |micros, batch| Position { started: Timestamp::from_micros(micros), ..position(batch) };
         let mark = Mark::open(path.clone(), false).await.unwrap();
-        for (valid_from, position) in
-            [(0, started_at(7, 501)), (0, started_at(6, 502)), (8, started_at(8, 20))]
-        {
-            let valid_from = Timestamp::from_micros(valid_from);
-            mark.advance(&position, valid_from, Synced).await.unwrap();
-            assert_eq!(stored(&path).await.unwrap(), Some(position));
+        for (log, commit) in [(1, 501), (2, 502), (3, 20)] {
+            let seen = Frontier::from(position(0, log, commit));
+            assert!(mark.advance(&mark.frontier(), &seen, Synced).await.unwrap());
+            assert_eq!(stored(&path).await.unwrap(), seen);
         }
     }
 
@@ -352,47 +337,45 @@ mod tests {
         for synced in [10, 20, 30] {
             raise(&mark, synced, Synced).await.unwrap();
             let before = std::fs::read(&path).unwrap();
-            for batch in [synced + 1, synced + 2, synced] {
-                raise(&mark, batch, Deferred).await.unwrap();
+            for commit in [synced + 1, synced + 2, synced] {
+                raise(&mark, commit, Deferred).await.unwrap();
             }
             let mut after = std::fs::read(&path).unwrap();
             std::fs::write(&copy, &after).unwrap();
-            assert_eq!(stored(&copy).await.unwrap(), Some(position(synced + 2)));
+            assert_eq!(stored(&copy).await.unwrap(), frontier(synced + 2));
             // Destroy every block that was written since the sync.
-            for (new, old) in after.chunks_mut(SLOT_BYTES).zip(before.chunks(SLOT_BYTES)) {
+            for (new, old) in after.chunks_mut(BLOCK_BYTES).zip(before.chunks(BLOCK_BYTES)) {
                 if new != old {
                     new[20..].fill(0xff);
                 }
             }
             std::fs::write(&copy, &after).unwrap();
-            assert_eq!(stored(&copy).await.unwrap(), Some(position(synced)));
+            assert_eq!(stored(&copy).await.unwrap(), frontier(synced));
         }
     }
 
     #[tokio::test]
-    async fn next_process_does_not_overwrite_the_newest_slot() {
+    async fn next_process_does_not_overwrite_the_newest_block() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");
-        for batch in 1..=4 {
+        for commit in 1..=4 {
             let mark = Mark::open(path.clone(), false).await.unwrap();
-            raise(&mark, batch, Deferred).await.unwrap();
-            assert_eq!(read(&path), Some(position(batch)));
-            let previous = Slot::V1((batch > 1).then(|| position(batch - 1)), batch - 1);
-            let previous = encode(&previous).unwrap();
+            raise(&mark, commit, Deferred).await.unwrap();
+            assert_eq!(read(&path), frontier(commit));
+            let previous = (commit > 1).then(|| position(0, 3, commit - 1));
+            let previous = encode(&Block::V1(Frontier::from_iter(previous), commit - 1)).unwrap();
             let bytes = std::fs::read(&path).unwrap();
-            assert!(bytes.chunks(SLOT_BYTES).any(|slot| slot.starts_with(&previous)), "{batch}");
+            assert!(
+                bytes.chunks(BLOCK_BYTES).any(|block| block.starts_with(&previous)),
+                "{commit}"
+            );
         }
     }
 
     #[test]
-    fn position_must_fit_into_a_slot() {
-        let encode_name = |length| {
-            let position = Position { resource: "x".repeat(length), ..position(1) };
-            encode(&Slot::V1(Some(position), 1))
-        };
-        let room = SLOT_BYTES - encode_name(0).unwrap().len();
-        assert!(encode_name(room).is_ok());
-        assert!(encode_name(room + 1).is_err());
+    fn largest_frontier_fits_into_a_block() {
+        let largest = (0..SLOTS).map(|slot| position(slot, 1, 1)).collect();
+        assert!(encode(&Block::V1(largest, 1)).unwrap().len() <= BLOCK_BYTES);
     }
 
     #[tokio::test]
@@ -410,7 +393,7 @@ mod tests {
     async fn corrupt_file_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");
-        for content in [vec![], vec![0; 2 * SLOT_BYTES], vec![0xff; 2 * SLOT_BYTES]] {
+        for content in [vec![], vec![0; 2 * BLOCK_BYTES], vec![0xff; 2 * BLOCK_BYTES]] {
             std::fs::write(&path, content).unwrap();
             let error = stored(&path).await.unwrap_err();
             assert!(matches!(error, Error::MarkCorrupt { .. }), "{error}");
@@ -430,7 +413,7 @@ mod tests {
         }
         mark.state.lock().await.file = writable;
         raise(&mark, 1, Deferred).await.unwrap();
-        assert_eq!(stored(&path).await.unwrap(), Some(position(1)));
+        assert_eq!(stored(&path).await.unwrap(), frontier(1));
     }
 }
 
@@ -440,27 +423,22 @@ mod hostile_tests {
     use quorate_testkit::{hostile, own_process};
 
     use super::*;
+    use crate::position::tests::position;
 
     fn samples() -> [Vec<u8>; 2] {
-        let position = Position {
-            database: [1; 16],
-            resource: "node".to_owned(),
-            generation: 2,
-            term: [3; 16],
-            started: Timestamp::from_micros(4),
-            batch: 5,
-        };
-        [Slot::V1(None, 0), Slot::V1(Some(position), 6)].map(|slot| encode(&slot).unwrap())
+        let frontier = Frontier::from_iter([position(0, 3, 5), position(2, 4, 7)]);
+        let blocks = [Block::V1(Frontier::default(), 0), Block::V1(frontier, 6)];
+        blocks.map(|block| encode(&block).unwrap())
     }
 
     /// Also corrects the checksum, which would keep all damage from the decoder of the position.
     fn check(input: &[u8]) {
         let content = input.get(8..).unwrap_or_default();
         let corrected = borsh::to_vec(&(crc32c::crc32c(content), content)).unwrap();
-        for slot in [input, &corrected[..]] {
-            let slot = &slot[..slot.len().min(SLOT_BYTES)];
-            if let Some(Ok(content)) = checked_content(slot).map(|it| borsh::from_slice(&it)) {
-                assert!(slot.starts_with(&encode(&content).unwrap()));
+        for block in [input, &corrected[..]] {
+            let block = &block[..block.len().min(BLOCK_BYTES)];
+            if let Some(Ok(content)) = checked_content(block).map(|it| borsh::from_slice(&it)) {
+                assert!(block.starts_with(&encode(&content).unwrap()));
             }
         }
     }
@@ -472,7 +450,7 @@ mod hostile_tests {
 
     proptest! {
         #[test]
-        fn hostile_slot_is_refused_or_exact(seed: u64, noise: Vec<u8>) {
+        fn hostile_block_is_refused_or_exact(seed: u64, noise: Vec<u8>) {
             for input in hostile::inputs(&samples(), seed, &noise) {
                 check(&input);
             }

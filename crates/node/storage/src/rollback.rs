@@ -5,9 +5,9 @@
 //! the database stops every instance until a recovery command lifts it. Recording a restore voids
 //! the evidence of all earlier lease terms.
 //!
-//! Evidence is checked per term, so that later commits of other instances cannot hide a lost one.
-//! It is ordered by the write turn. A position replaces the mark only after the mark's own commit
-//! was found in the same database.
+//! Evidence is checked for each commit log, so that later commits of other writers cannot hide a
+//! lost one. The mark has a position for each slot. A position of another log replaces one only
+//! after both were found in the same database.
 //!
 //! No result, message or acknowledgement may leave a node before the mark covers its commit. The
 //! writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and the RPC methods
@@ -18,20 +18,20 @@
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
-use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::lock;
-use tokio::sync::watch;
 
 use crate::Store;
-use crate::error::Error;
+use crate::commit_log::{Logs, Loss, Rollback, log_columns, log_ids};
+use crate::error::{Error, ErrorContext};
 use crate::mark::{Durability, Mark};
 use crate::pool::ReadHook;
-use crate::position::{Position, Rollback};
+use crate::position::{Frontier, Position};
 use crate::replication::read_replication;
 use crate::spends::SEALED_SETTING;
 use crate::sql::{Connection, values};
@@ -40,6 +40,9 @@ const CHECKING: &str = "checking for a rollback";
 
 /// Names the high-water mark as the source of evidence.
 pub(crate) const MARK: &str = "the high-water mark";
+
+/// Names a writer's memory as the source of evidence.
+pub(crate) const WRITER: &str = "the instance that was writing to it";
 
 /// Describes the instance that [`Store::protect`] protects against a rollback.
 #[derive(Debug, Clone)]
@@ -80,11 +83,6 @@ impl Guard {
         self.has_served.store(true, Ordering::SeqCst);
     }
 
-    /// Returns a channel with the mark's position.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Position>> {
-        self.mark.subscribe()
-    }
-
     /// Returns the durability with which the mark must cover what readers can see, or `None` if it
     /// already does.
     fn needed_for_reads(&self) -> Option<Durability> {
@@ -104,16 +102,9 @@ impl Guard {
         *uncovered = (*uncovered).max(Some(durability));
     }
 
-    /// Raises the mark to a commit that has succeeded.
-    pub(crate) async fn cover_commit(
-        &self,
-        position: &Position,
-        valid_from: Timestamp,
-    ) -> Result<(), Error> {
-        let durability = lock(&self.uncovered).unwrap_or(Durability::Deferred);
-        self.mark.advance(position, valid_from, durability).await?;
-        *lock(&self.uncovered) = None;
-        Ok(())
+    /// Returns the durability with which the mark must cover the writer's last commit.
+    fn needed_for_commit(&self) -> Durability {
+        lock(&self.uncovered).unwrap_or(Durability::Deferred)
     }
 }
 
@@ -154,12 +145,11 @@ impl ReadHook for Store {
 /// so that a failover cannot come between its parts.
 struct Inspection {
     database: [u8; 16],
-    valid_from: Timestamp,
     quarantine: Option<String>,
-    /// The rollback that the evidence proves, if any.
-    rollback: Option<Rollback>,
-    /// The latest commit of any instance or worker.
-    latest: Option<Position>,
+    /// The loss that the evidence proves, if any.
+    loss: Option<Loss>,
+    /// The latest commit in each slot.
+    latest: Frontier,
     /// The value of the setting that names the owner.
     owner: Option<String>,
     is_sealed: bool,
@@ -175,7 +165,7 @@ impl Store {
     pub async fn protect(mut self, protection: Protection) -> Result<Self, Error> {
         let mark = Mark::open(protection.mark.clone(), protection.is_command).await?;
         self.guard = Some(Arc::new(Guard {
-            had_mark: mark.position().is_some(),
+            had_mark: !mark.frontier().is_empty(),
             mark,
             protection,
             uncovered: Mutex::new(None),
@@ -190,8 +180,8 @@ impl Store {
         self.guard().is_some_and(|guard| guard.had_mark)
     }
 
-    /// Checks that the database may be used, and raises the high-water mark to its latest commit.
-    /// Quarantines the database if it lacks the commit in the mark. Cancellation-safe.
+    /// Checks that the database may be used, and raises the high-water mark to its latest commits.
+    /// Quarantines the database if it lacks a commit in the mark. Cancellation-safe.
     ///
     /// # Errors
     /// Returns [`Error::Quarantined`] after a rollback, and [`Error::OtherOwner`] if the database
@@ -212,36 +202,54 @@ impl Store {
     }
 
     async fn verify_with(&self, is_command: bool) -> Result<(), Error> {
-        let mut connection = self.database().control().await?;
-        // Read the mark before the query, because the writer may raise it past what the query sees.
-        // Read it after connecting, which may have waited for a failover.
-        let mark = self.mark_position();
-        let inspection = self.require(&mut connection, mark.as_ref(), MARK).await?;
-        let database = &inspection.database;
-        if !is_command {
-            self.record_timeline(&mut connection, database).await?;
+        loop {
+            let mut connection = self.database().control().await?;
+            // Read the mark before the query, because the writer may raise it past what the query
+            // sees. Read it after connecting, which may have waited for a failover.
+            let mark = self.mark_frontier();
+            let inspection = self.require(&mut connection, &mark, MARK).await?;
+            if !is_command {
+                self.record_timeline(&mut connection, &inspection.database).await?;
+            }
+            drop(connection);
+            let Some(guard) = &self.guard else { return Ok(()) };
+            if guard.mark.advance(&mark, &inspection.latest, guard.needed_for_commit()).await? {
+                return Ok(());
+            }
         }
-        drop(connection);
-        if let (Some(guard), Some(latest)) = (&self.guard, &inspection.latest) {
-            let durability = lock(&guard.uncovered).unwrap_or(Durability::Deferred);
-            let valid_from = inspection.valid_from;
-            guard.mark.advance(latest, valid_from, durability).await?;
-        }
-        Ok(())
     }
 
-    /// Checks that the database contains `position`, and quarantines it otherwise. `source` names
-    /// the origin of the evidence for the operator, such as "the witness O=Bank, L=Oslo, C=NO". The
-    /// caller must have authenticated the position.
+    /// Checks that the database contains all positions of `evidence`, and quarantines it otherwise.
+    /// `source` names the origin of the evidence for the operator, such as "the witness O=Bank,
+    /// L=Oslo, C=NO". The caller must have authenticated the evidence.
     ///
     /// A running instance notices the quarantine by itself, with its next commit or poll.
     ///
     /// # Errors
     /// Returns [`Error::Quarantined`] if this or an earlier call has quarantined the database.
-    pub async fn verify_position(&self, position: &Position, source: &str) -> Result<(), Error> {
+    pub async fn verify_frontier(&self, evidence: &Frontier, source: &str) -> Result<(), Error> {
         let mut connection = self.database().control().await?;
-        let inspection = self.require(&mut connection, Some(position), source).await;
+        let inspection = self.require(&mut connection, evidence, source).await;
         inspection.map(drop)
+    }
+
+    /// Raises the mark to a commit that has succeeded. Its fence check has passed against
+    /// `checked`.
+    pub(crate) async fn cover_commit(
+        &self,
+        checked: &Frontier,
+        position: &Position,
+    ) -> Result<(), Error> {
+        let Some(guard) = &self.guard else { return Ok(()) };
+        let own = Frontier::from(position.clone());
+        if !guard.mark.advance(checked, &own, guard.needed_for_commit()).await? {
+            // A read has meanwhile seen another log in the slot. The mark then covers this commit
+            // only if the database that has raised it still has the commit afterwards.
+            Box::pin(self.verify()).await?;
+            Box::pin(self.verify_frontier(&own, WRITER)).await?;
+        }
+        *lock(&guard.uncovered) = None;
+        Ok(())
     }
 
     /// Returns a handle to the same database for data that leaves the process. Call it after
@@ -260,12 +268,19 @@ impl Store {
         let Some(durability) = guard.needed_for_reads() else {
             return Ok(());
         };
-        let mark = guard.mark.position();
-        let inspection = self.inspect(connection, mark.as_ref()).await?;
-        let intact = inspection.filter(|inspection| inspection.rollback.is_none());
-        match intact.and_then(|found| Some((found.latest?, found.valid_from))) {
-            Some((latest, valid_from)) => guard.mark.advance(&latest, valid_from, durability).await,
-            None => self.verify().await,
+        loop {
+            let mark = guard.mark.frontier();
+            let inspection = self.inspect(connection, &mark).await?;
+            let Some(intact) = inspection.filter(|found| found.loss.is_none()) else {
+                self.verify().await?;
+                // The current primary is intact, so this connection leads to a former one. The
+                // reads may have seen commits that the failover has lost.
+                let replaced = io::Error::other("another server has become the primary");
+                return connection.finish_request(Err(replaced.into())).context(CHECKING);
+            };
+            if guard.mark.advance(&mark, &intact.latest, durability).await? {
+                return Ok(());
+            }
         }
     }
 
@@ -318,8 +333,9 @@ impl Store {
         self.guard.as_deref()
     }
 
-    pub(crate) fn mark_position(&self) -> Option<Position> {
-        self.guard()?.mark.position()
+    /// Returns the high-water mark, which is empty unless the store is protected.
+    pub(crate) fn mark_frontier(&self) -> Frontier {
+        self.guard().map(|guard| guard.mark.frontier()).unwrap_or_default()
     }
 
     /// Returns the name of the setting that records the owner, and the value that it must have.
@@ -333,7 +349,7 @@ impl Store {
     async fn require(
         &self,
         connection: &mut Connection,
-        evidence: Option<&Position>,
+        evidence: &Frontier,
         source: &str,
     ) -> Result<Inspection, Error> {
         let Some(inspection) = self.inspect(connection, evidence).await? else {
@@ -346,7 +362,7 @@ impl Store {
             let ours = ours.to_owned();
             return Err(Error::OtherOwner { database, ours });
         }
-        let (Some(rollback), Some(evidence)) = (&inspection.rollback, evidence) else {
+        let Some(Loss { rollback, started, database }) = &inspection.loss else {
             return match inspection.quarantine {
                 _ if inspection.is_sealed => Err(Error::NotarySealed),
                 Some(reason) => Err(Error::Quarantined { reason }),
@@ -362,8 +378,7 @@ impl Store {
                    WHERE valid_from <= $2 AND (quarantine IS NULL OR newest_evidence < $2)
                        AND (database_id = $3 OR NOT EXISTS (SELECT 1 FROM lease_history)
                            OR EXISTS (SELECT 1 FROM settings WHERE name = $4 AND value = $5))";
-        let started = evidence.started.as_micros();
-        let database = &evidence.database;
+        let started = started.as_micros();
         let parameters = values![reason.as_str(), started, database, owner_setting, ours];
         let operation = "quarantining the database";
         fail::fail_point!("quarantine::before_detection");
@@ -377,46 +392,31 @@ impl Store {
     async fn inspect(
         &self,
         connection: &mut Connection,
-        evidence: Option<&Position>,
+        evidence: &Frontier,
     ) -> Result<Option<Inspection>, Error> {
-        let sql = "SELECT s.database_id, s.valid_from, s.quarantine,
-                       (SELECT last_batch FROM lease_history WHERE term = $1),
-                       (SELECT value FROM settings WHERE name = $2),
-                       h.term, h.generation, h.started_at, h.last_batch, h.resource,
-                       (SELECT value FROM settings WHERE name = $3)
-                   FROM database_state s LEFT JOIN lease_history h
-                       ON h.term = (SELECT term FROM write_turn WHERE singleton = 1)
-                   WHERE s.singleton = 1";
-        let term = evidence.map(|evidence| evidence.term.to_vec());
-        let parameters = values![term, self.expected_owner().0, SEALED_SETTING];
-        let row = match connection.fetch_one(CHECKING, sql, parameters).await {
-            Ok(Some(row)) => row,
-            Ok(None) => return Ok(None),
+        let sql = concat!(
+            "SELECT s.database_id, s.valid_from, s.quarantine,
+                 (SELECT value FROM settings WHERE name = $1),
+                 (SELECT value FROM settings WHERE name = $2), ",
+            log_columns!("$3"),
+            " FROM database_state s LEFT JOIN commit_logs l ON l.is_latest = 1
+             WHERE s.singleton = 1"
+        );
+        let parameters = values![self.expected_owner().0, SEALED_SETTING, log_ids(evidence)];
+        let rows = match connection.fetch(CHECKING, sql, parameters).await {
             Err(error) if error.is_missing_table() => return Ok(None),
-            Err(error) => return Err(error),
+            rows => rows?,
         };
+        let Some(row) = rows.first() else { return Ok(None) };
         let database = row.array(0, "database id")?;
-        let valid_from = row.timestamp(1)?;
-        let last_batch = row.opt_int(3)?;
-        let latest = row.optional(5, |row, column| {
-            Ok(Position {
-                database,
-                resource: row.text(9)?,
-                generation: row.count(6)?,
-                term: row.array(column, "lease term id")?,
-                started: row.timestamp(7)?,
-                batch: row.count(8)?,
-            })
-        })?;
+        let logs = Logs::decode(&rows, 5, database, row.timestamp(1)?)?;
         Ok(Some(Inspection {
             database,
-            valid_from,
             quarantine: row.opt_text(2)?,
-            rollback: evidence
-                .and_then(|evidence| compare(evidence, &database, valid_from, last_batch)),
-            latest,
-            owner: row.opt_text(4)?,
-            is_sealed: row.opt_text(10)?.is_some(),
+            loss: logs.loss(evidence),
+            latest: logs.latest,
+            owner: row.opt_text(3)?,
+            is_sealed: row.opt_text(4)?.is_some(),
         }))
     }
 
@@ -468,26 +468,4 @@ impl Store {
             None => Ok(()),
         }
     }
-}
-
-/// Returns the rollback that `evidence` proves, if any. `last_batch` is the turn of the database's
-/// last commit in the evidence's term.
-pub(crate) fn compare(
-    evidence: &Position,
-    database: &[u8; 16],
-    valid_from: Timestamp,
-    last_batch: Option<i64>,
-) -> Option<Rollback> {
-    if evidence.started < valid_from {
-        return None;
-    }
-    if evidence.database != *database {
-        return Some(Rollback::Replaced);
-    }
-    let generation = evidence.generation;
-    let expected = evidence.batch;
-    let Some(found) = last_batch.and_then(|batch| u64::try_from(batch).ok()) else {
-        return Some(Rollback::TermLost { generation });
-    };
-    (found < expected).then_some(Rollback::BatchesLost { generation, found, expected })
 }

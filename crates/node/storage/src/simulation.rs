@@ -18,10 +18,10 @@ use std::path::Path;
 pub use crate::driver::sqlite::{
     Databases, Outcome, Request, Requests, SqliteConnection, SqliteSettings,
 };
-use crate::position::Position;
+use crate::position::Frontier;
 pub use crate::processes::{ProcessStatus, ProcessTable};
 
-/// Returns the position in a high-water mark file, or `None` if it has none or cannot be read.
-pub fn read_mark(path: &Path) -> Option<Position> {
+/// Returns the frontier in a high-water mark file. It is empty if the file cannot be read.
+pub fn read_mark(path: &Path) -> Frontier {
     crate::mark::read(path)
 }

@@ -3,10 +3,10 @@
 //! Each commit waits for the disk, so the units that arrive during one database transaction share
 //! the next one. Every transaction starts with the fence check, which takes the write turn and
 //! updates the lease row under this writer's lease generation. That blocks a takeover and all other
-//! writers until the commit, returns the database's time, serves as a heartbeat, and records the
-//! turn's number. If the connection breaks during the commit, that number later shows whether the
-//! commit succeeded. [`Progress`] implements this, and raises the high-water mark before any result
-//! is returned.
+//! writers until the commit, returns the database's time, serves as a heartbeat, and counts the
+//! commit in the writer's log. If the connection breaks during the commit, that count later shows
+//! whether the commit succeeded. [`Progress`] implements this, and raises the high-water mark
+//! before any result is returned.
 //!
 //! Units that arrive while the transaction waits for the turn join it. Otherwise they would wait
 //! for all other instances twice.
@@ -44,9 +44,8 @@ use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
 use crate::failpoints;
 use crate::lease::Fence;
 use crate::options::Engine;
-use crate::position::Position;
 use crate::prepare::{PreparedLock, PreparedUnit};
-use crate::progress::{FenceCheck, Progress};
+use crate::progress::{Evidence, FenceCheck, Progress};
 use crate::running_time::timeout_while_running;
 use crate::sql::{Combiner, Connection, values};
 use crate::turn::TurnMetrics;
@@ -117,7 +116,7 @@ pub struct Writer {
     jobs: mpsc::Sender<Job>,
     write_behind: Arc<Mutex<WriteBehind>>,
     heartbeats: watch::Receiver<Option<Instant>>,
-    position: watch::Receiver<Option<Position>>,
+    evidence: Evidence,
     partitions: watch::Receiver<PartitionSet>,
     changes: Arc<Changes>,
     health: WriteHealth,
@@ -144,14 +143,10 @@ impl Writer {
         self.heartbeats.clone()
     }
 
-    /// Returns a channel with the position of the latest commit, which is at first the acquisition
-    /// of the lease. It is updated before the commit's results are returned. For a
-    /// [recovery writer](Store::recovery_writer), it is always `None`.
-    ///
-    /// Under a shared lease on a [protected](Store::protect) store, it is the position of the
-    /// high-water mark, so it also follows [`Store::verify`] and [covered reads](Store::covered).
-    pub fn position(&self) -> watch::Receiver<Option<Position>> {
-        self.position.clone()
+    /// Returns the source of the positions that cover this writer's results. It is updated before a
+    /// commit's results are returned.
+    pub fn evidence(&self) -> &Evidence {
+        &self.evidence
     }
 
     /// Returns the partitions that this writer owns after its latest commit. Steps and soft lock
@@ -162,8 +157,8 @@ impl Writer {
     }
 
     /// Returns a channel that fires soon after another instance has committed a change to `topic`,
-    /// while [`WriterService::follow_changes`] is running. Its value is the write turn of the
-    /// topic's latest change. It may fire spuriously, and never fires under an exclusive lease.
+    /// while [`WriterService::follow_changes`] is running. Its value has no meaning. It may fire
+    /// spuriously, and never fires under an exclusive lease.
     ///
     /// Subscribe before the first read, because earlier changes are not reported.
     pub fn changes(&self, topic: Topic) -> watch::Receiver<u64> {
@@ -396,7 +391,7 @@ impl Store {
             jobs: sender,
             write_behind: Arc::default(),
             heartbeats: heartbeat_receiver,
-            position: progress.subscribe(),
+            evidence: progress.evidence(),
             partitions: progress.partitions(),
             changes: changes.clone(),
             health: health.clone(),
@@ -706,8 +701,8 @@ impl WriterService {
         let combiner = &mut session.combiner;
         let work = async {
             let checked = self.progress.check_fence(connection, in_transaction);
-            let (turn, owned) = match checked.await.map_err(AttemptError::NotCommitted)? {
-                FenceCheck::Passed(turn, owned) => (turn, owned),
+            let admission = match checked.await.map_err(AttemptError::NotCommitted)? {
+                FenceCheck::Passed(admission) => admission,
                 FenceCheck::Failed(error) => return Err(AttemptError::Fenced(error)),
             };
             *taken = Some(Instant::now());
@@ -722,12 +717,13 @@ impl WriterService {
             }
             let schemas = self.store.schemas();
             let fence = &self.fence;
-            let now = turn.now;
-            let number = turn.number;
+            let now = admission.turn.now;
+            let number = admission.turn.number;
+            let owned = admission.partitions();
             let mut batch = Batch::new(connection, combiner, schemas, fence, now, number, owned);
             let results = apply::apply(&mut batch, &units, &locks).await;
             let results = results.map_err(AttemptError::Rejected)?;
-            Ok((turn, partitions_after(owned, &units, &results.0), results))
+            Ok((admission, partitions_after(owned, &units, &results.0), results))
         };
         let written = with_timeout(response_timeout, "writing a batch", work).await;
         let written = written.map_err(AttemptError::NotCommitted).flatten();
@@ -740,7 +736,7 @@ impl WriterService {
             Err(AttemptError::Rejected(_) | AttemptError::Fenced(_)) => true,
             _ => false,
         };
-        let (turn, partitions, results) = match written {
+        let (admission, partitions, results) = match written {
             Ok(written) => written,
             Err(_)
                 if keeps_session
@@ -759,8 +755,7 @@ impl WriterService {
             }
         };
         let has_notary_decisions = units.iter().any(|unit| unit.notary.is_some());
-        self.progress.begin_commit(&turn, partitions, has_notary_decisions);
-        self.changes.note_own_turn(turn.number, turn.previous);
+        self.progress.begin_commit(*admission, partitions, has_notary_decisions);
         let operation = "committing";
         // If more jobs are queued, start the next transaction in the same round trip.
         let has_more_jobs = self.postponed.is_some() || !self.jobs.is_empty();

@@ -11,7 +11,6 @@ use quorate_runtime::tasks::lock;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::history::marked_turn;
 use crate::nodes::{Instance, Node, POLL_INTERVAL, Role, World};
 use crate::os::database::{FaultRates, Snapshot};
 use crate::os::process::{Machine, Process};
@@ -341,7 +340,10 @@ async fn lose_commits(node: Rc<Node>, end: Instant) {
 /// because nothing that its mark lacks has left it.
 fn is_detectable(node: &Node, snapshot: &Snapshot) -> bool {
     let instances = &node.instances;
-    instances.len() == 1 || instances.iter().all(|it| marked_turn(&it.mark()) > snapshot.turn)
+    let history = node.database.history.read();
+    let record = history.node(node.name);
+    instances.len() == 1
+        || instances.iter().all(|it| record.marked_turn(&it.mark()) > snapshot.turn)
 }
 
 /// Stops the node and restores a backup. The node stays stopped.

@@ -17,7 +17,7 @@ use quorate_runtime::tasks::lock;
 use quorate_storage::simulation::read_mark;
 use rusqlite::Connection;
 
-use self::changes::{Change, FlowRow, MessageId};
+use self::changes::{Change, CommitId, FlowRow, MessageId};
 use crate::app::{Ask, answer_in};
 use crate::trace::event;
 
@@ -52,7 +52,9 @@ pub(crate) struct NodeRecord {
     is_hostile: bool,
     /// The high-water mark files of the node's instances.
     marks: Vec<PathBuf>,
-    /// A write turn that one of them is known to have covered.
+    /// The write turn of each commit. For a lost commit, it is the last turn that was kept.
+    turns: BTreeMap<CommitId, u64>,
+    /// A write turn that one of the marks is known to have covered.
     covered: u64,
     /// The last row of each flow, and the write turn that wrote it.
     pub(crate) flows: BTreeMap<FlowId, (FlowRow, u64)>,
@@ -64,11 +66,6 @@ pub(crate) struct NodeRecord {
     granted: BTreeMap<i64, u64>,
     /// The write turn that put the answer to each [`Ask`] into the inbox.
     answers: BTreeMap<u64, u64>,
-}
-
-/// Returns the write turn that a high-water mark file covers.
-pub(crate) fn marked_turn(mark: &Path) -> u64 {
-    read_mark(mark).map_or(0, |position| position.batch)
 }
 
 impl History {
@@ -90,6 +87,10 @@ impl History {
         let node = record.nodes.get_mut(node).unwrap();
         node.is_covered(turn);
         node.covered = node.covered.min(turn);
+        let of_flows = node.flows.values_mut().map(|(_, written)| written);
+        for later in node.turns.values_mut().chain(of_flows) {
+            *later = turn.min(*later);
+        }
         node.answers.retain(|_, stored| *stored <= turn);
         node.granted.retain(|_, granted| *granted <= turn);
     }
@@ -160,6 +161,7 @@ impl Record {
         let node = self.nodes.get_mut(name).unwrap();
         match change {
             Change::Turn(_) | Change::Reset | Change::Other => {}
+            Change::Logged(commit) => drop(node.turns.insert(commit, turn)),
             Change::Granted(partition) => drop(node.granted.insert(partition, turn)),
             Change::Flow(row) => node.write_flow(name, row, turn),
             Change::Stored(envelope) => {
@@ -211,9 +213,17 @@ impl Record {
 }
 
 impl NodeRecord {
+    /// Returns the last write turn that a high-water mark file covers.
+    pub(crate) fn marked_turn(&self, mark: &Path) -> u64 {
+        let frontier = read_mark(mark);
+        let turns = frontier.positions().filter_map(|it| self.turns.get(&(it.log, it.commit)));
+        turns.copied().max().unwrap_or(0)
+    }
+
     fn is_covered(&mut self, turn: u64) -> bool {
         if self.covered < turn {
-            self.covered = self.marks.iter().map(|it| marked_turn(it)).fold(self.covered, u64::max);
+            let marked = self.marks.iter().map(|mark| self.marked_turn(mark));
+            self.covered = marked.fold(self.covered, u64::max);
         }
         self.covered >= turn
     }

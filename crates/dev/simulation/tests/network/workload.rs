@@ -13,7 +13,6 @@ use tokio::time::sleep;
 
 use crate::app::{Ask, Chat, ChatMode, Cheat, Chores, Issue, Merge, Pay, Submitter, Swap};
 use crate::history::changes::FlowRow;
-use crate::history::marked_turn;
 use crate::hostile_app::Submit;
 use crate::nodes::{Instance, Node, POLL_INTERVAL, Role, World};
 use crate::random;
@@ -251,9 +250,10 @@ impl Request {
                 }
                 let flow: FlowId = flow.to_string().parse().unwrap();
                 let history = world.history.read();
-                let (row, turn) = &history.node(self.node.name).flows[&flow];
+                let record = history.node(self.node.name);
+                let (row, turn) = &record.flows[&flow];
                 assert!(row.is_finished, "{} got a result before its commit", self.client_id);
-                let is_covered = marked_turn(&instance.mark()) >= *turn;
+                let is_covered = record.marked_turn(&instance.mark()) >= *turn;
                 assert!(
                     is_covered,
                     "{} returned a result of turn {turn} before its mark",

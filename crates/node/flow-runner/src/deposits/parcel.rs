@@ -9,10 +9,10 @@ use quorate_flow::Deposit;
 use quorate_identity::{DepositKey, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, canonical};
 use quorate_node_network::deposit_queries::MAX_PARCEL_BYTES;
-use quorate_storage::{DatabaseIncarnation, Position};
+use quorate_storage::{DatabaseIncarnation, Frontier};
 
-/// The space in a parcel, after its position and the overhead of its encryption.
-const CAPACITY: usize = MAX_PARCEL_BYTES - 1024;
+/// The space in a parcel, after its frontier and the overhead of its encryption.
+const CAPACITY: usize = MAX_PARCEL_BYTES - Frontier::MAX_BYTES - 256;
 
 /// The space in a piece, after its other fields.
 const PIECE_CAPACITY: usize = CAPACITY - 64;
@@ -52,13 +52,13 @@ pub enum Piece {
 
 /// A decrypted parcel.
 pub struct Parcel {
-    /// The node's last commit before it sealed the parcel.
-    pub position: Option<Position>,
+    /// The node's last commits before it sealed the parcel.
+    pub frontier: Frontier,
     pub pieces: Vec<Piece>,
 }
 
-pub(super) fn seal(key: &DepositKey, position: Option<&Position>, pieces: &[u8]) -> Vec<u8> {
-    let mut plaintext = canonical::encode(&position);
+pub(super) fn seal(key: &DepositKey, frontier: &Frontier, pieces: &[u8]) -> Vec<u8> {
+    let mut plaintext = canonical::encode(frontier);
     plaintext.extend_from_slice(pieces);
     key.seal(&plaintext)
 }
@@ -67,12 +67,12 @@ pub(super) fn seal(key: &DepositKey, position: Option<&Position>, pieces: &[u8])
 pub fn open(key: &DepositKey, parcel: &[u8]) -> Option<Parcel> {
     let plaintext = key.open(parcel)?;
     let mut rest = plaintext.as_slice();
-    let position = Option::deserialize(&mut rest).ok()?;
+    let frontier = Frontier::deserialize(&mut rest).ok()?;
     let mut pieces = Vec::new();
     while !rest.is_empty() {
         pieces.push(Piece::deserialize(&mut rest).ok()?);
     }
-    Some(Parcel { position, pieces })
+    Some(Parcel { frontier, pieces })
 }
 
 /// The plaintexts of parcels that are being filled.
@@ -106,6 +106,8 @@ impl Packer {
 
 #[cfg(test)]
 mod tests {
+    use quorate_storage::{Position, SLOTS};
+
     use super::*;
 
     #[test]
@@ -118,20 +120,21 @@ mod tests {
     #[test]
     fn items_of_any_size_fit_in_parcels() {
         let key = DepositKey::from_secret(&[1; 32]);
-        let position = Position {
+        let position = |slot| Position {
             database: [1; 16],
-            resource: "r".repeat(512),
+            slot,
+            log: [2; 16],
             generation: 1,
-            term: [2; 16],
             started: Timestamp::EPOCH,
-            batch: 3,
+            commit: 3,
         };
+        let frontier = Frontier::from_iter((0..SLOTS).map(position));
         for size in (PIECE_CAPACITY - 8..PIECE_CAPACITY).chain([0, 3 * CAPACITY]) {
             let item = Item::Attachment(vec![7; size]);
             let mut packer = Packer::default();
             packer.add_item(&item);
             let mut joined = Vec::new();
-            for parcel in packer.0.iter().map(|pieces| seal(&key, Some(&position), pieces)) {
+            for parcel in packer.0.iter().map(|pieces| seal(&key, &frontier, pieces)) {
                 assert!(parcel.len() <= MAX_PARCEL_BYTES);
                 for Piece::Whole(bytes) | Piece::Part { bytes, .. } in
                     open(&key, &parcel).unwrap().pieces

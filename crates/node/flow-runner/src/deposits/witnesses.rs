@@ -75,15 +75,17 @@ impl DepositContext {
         if end > 0 {
             let query = ListParcels { from: end.saturating_sub(TAIL_BYTES) };
             for (.., sealed) in self.peers.ask(worker, query, timeout).await?.parcels {
-                positions.extend(parcel::open(&self.key, &sealed).and_then(|it| it.position));
+                if let Some(parcel) = parcel::open(&self.key, &sealed) {
+                    positions.extend(parcel.frontier.positions().cloned());
+                }
             }
         }
         // The newest term goes first, because a recovery voids the evidence up to the one found.
-        positions.sort_by_key(|it| Reverse((it.started, it.term, it.batch)));
-        positions.dedup_by_key(|it| it.term);
+        positions.sort_by_key(|it| Reverse((it.started, it.log, it.commit)));
+        positions.dedup_by_key(|it| it.log);
         let source = format!("the witness in a deposit that {worker} holds");
-        for position in &positions {
-            self.store.verify_position(position, &source).await?;
+        for position in positions {
+            self.store.verify_frontier(&position.into(), &source).await?;
         }
         lock(&self.checked.names).insert(worker.clone());
         Ok(())

@@ -10,14 +10,14 @@ use super::{KEY_DOMAIN, Positions, TermKey, authenticate, encode};
 pub fn sample_witness(identity: &KeyPair, pair: KeyPair) -> Vec<u8> {
     let position = Position {
         database: [1; 16],
-        resource: "node".to_owned(),
+        slot: 0,
+        log: [3; 16],
         generation: 2,
-        term: [3; 16],
         started: Timestamp::from_seconds(4),
-        batch: 5,
+        commit: 5,
     };
     let certificate = identity.sign(&encode(KEY_DOMAIN, pair.public()));
-    let positions = Positions { own: Some(position.clone()), shared: Some(position), pages: 6 };
+    let positions = Positions { own: position.clone().into(), shared: position.into(), pages: 6 };
     TermKey { pair, certificate }.sign(&positions)
 }
 

@@ -18,12 +18,14 @@ use crate::world::*;
 
 /// Copies the tables that determine the database's position.
 pub(crate) const BACK_UP: &str = "CREATE TABLE old_leases AS SELECT * FROM leases;
-    CREATE TABLE old_history AS SELECT * FROM lease_history";
+    CREATE TABLE old_history AS SELECT * FROM lease_history;
+    CREATE TABLE old_logs AS SELECT * FROM commit_logs";
 
 /// Restores them in place, so that the connections and the PostgreSQL timeline stay the same.
 pub(crate) const RESTORE: &str =
     "BEGIN; DELETE FROM leases; INSERT INTO leases SELECT * FROM old_leases;
-    DELETE FROM lease_history; INSERT INTO lease_history SELECT * FROM old_history; COMMIT";
+    DELETE FROM lease_history; INSERT INTO lease_history SELECT * FROM old_history;
+    DELETE FROM commit_logs; INSERT INTO commit_logs SELECT * FROM old_logs; COMMIT";
 
 const HOT_COLD: &str = "enterpriseConfiguration.mutualExclusionConfiguration \
      { on = true, machineName = one, updateInterval = 20000, waitInterval = 40000 }";
@@ -181,7 +183,7 @@ async fn database_of_another_node_is_not_written_to() {
     let specs = vec![node_spec("PartyA").on_postgres(), node_spec("PartyB")];
     let world = TestNetwork::new(specs).await;
     let a = world.start("PartyA").await;
-    let swap = "BEGIN; DELETE FROM leases; DELETE FROM lease_history;
+    let swap = "BEGIN; DELETE FROM leases; DELETE FROM lease_history; DELETE FROM commit_logs;
         UPDATE settings SET value = 'PartyB' WHERE name = 'identity'; COMMIT";
     world.sql("PartyA", swap).await;
     let failure = a.stopped().await;

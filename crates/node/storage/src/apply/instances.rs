@@ -11,18 +11,19 @@ use crate::unit::InstanceRequest;
 
 batch!(APPEND_CHANGES, 1, [counter: Text, added: Int, content: Bytes],
     "INSERT INTO flow_changes (number, recorded_at, changes)
-     SELECT c.value + d.added, $1, d.content FROM {rows} JOIN counters c ON c.name = {key d.counter}");
+     SELECT c.value + d.added, $1, d.content
+     FROM {rows} JOIN counters c ON c.name = {key d.counter}");
 batch!(COUNT_CHANGES, 0, [counter: Text, added: Int],
     "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = {key d.counter}");
 
-batch!(RECORD_TOPICS, 6, [key: Int],
-    "UPDATE write_turn SET inbox = CASE WHEN $1 = 1 THEN number ELSE inbox END,
-         outbox = CASE WHEN $2 = 1 THEN number ELSE outbox END,
-         vault = CASE WHEN $3 = 1 THEN number ELSE vault END,
-         flow_changes = CASE WHEN $4 = 1 THEN number ELSE flow_changes END,
-         requests = CASE WHEN $5 = 1 THEN number ELSE requests END,
-         settings = CASE WHEN $6 = 1 THEN number ELSE settings END
-     FROM {rows} WHERE singleton = {key d.key}");
+batch!(RECORD_TOPICS, 6, [own: Int],
+    "UPDATE commit_logs SET inbox = CASE WHEN $1 = 1 THEN commits ELSE inbox END,
+         outbox = CASE WHEN $2 = 1 THEN commits ELSE outbox END,
+         vault = CASE WHEN $3 = 1 THEN commits ELSE vault END,
+         flow_changes = CASE WHEN $4 = 1 THEN commits ELSE flow_changes END,
+         requests = CASE WHEN $5 = 1 THEN commits ELSE requests END,
+         settings = CASE WHEN $6 = 1 THEN commits ELSE settings END
+     FROM {rows} WHERE slot = {key d.own} AND is_latest = 1");
 
 const COUNTER: &str = "flow_changes";
 
@@ -32,7 +33,11 @@ pub(super) async fn apply(
 ) -> Result<(), BatchError> {
     append_changes(batch, units)?;
     if batch.fence.is_shared() {
-        batch.defer_write(&RECORD_TOPICS, &Topic::parameters(units), values![1_i64]);
+        batch.defer_write(
+            &RECORD_TOPICS,
+            &Topic::parameters(units),
+            values![batch.fence.slot_parameter()],
+        );
     }
     // Requests are rare, so they are written one at a time.
     for request in units.iter().flat_map(|unit| &unit.instance_requests) {

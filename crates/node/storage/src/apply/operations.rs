@@ -117,7 +117,7 @@ async fn record_restore(batch: &mut Batch<'_>) -> Result<(), Error> {
                      SELECT {now} AS latest
                      UNION ALL SELECT valid_from FROM database_state
                      UNION ALL SELECT newest_evidence FROM database_state
-                     UNION ALL SELECT started_at FROM lease_history
+                     UNION ALL SELECT started_at FROM commit_logs WHERE is_latest = 1
                  ) AS bounds)",
             values![],
         ),

@@ -99,7 +99,7 @@ pub async fn step_down(store: &Store, fence: &Fence, reason: LossReason) -> Resu
     if is_released {
         fail::fail_point!("lease::after_release");
         let resource = fence.resource();
-        let generation = fence.generation;
+        let generation = fence.generation();
         info!(resource, generation, "released the lease");
     }
     Ok(())
@@ -123,7 +123,7 @@ async fn release_on_sqlite(
     let mut connection = evicting(store, &[], begin(store, TAKEOVER_TIMEOUT)).await?;
     let is_released = connection.execute(operation, sql, fence.key()?).await? > 0;
     if is_released {
-        let lease = (fence.resource(), int(fence.generation)?);
+        let lease = (fence.resource(), int(fence.generation())?);
         events::record_loss(&mut connection, lease, PartitionSet::ALL, reason).await?;
     }
     connection.commit().await.context(operation)?;

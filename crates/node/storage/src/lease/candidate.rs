@@ -15,10 +15,10 @@ use super::fence::Fence;
 use super::holder::Holder;
 use super::locking;
 use super::rows::{self, Lease};
-use crate::Store;
-use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
+use crate::error::{Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{Connection, Value, int, values};
+use crate::{Store, commit_log};
 
 /// Maximum poll interval of [`Candidate::acquire`] while another instance holds the lease. A
 /// released lease is noticed within this time.
@@ -34,6 +34,9 @@ const STANDBY_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// An acquisition deletes the leases that have not been renewed for this long, unless an operator
 /// has set a flag on them.
 const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A lapsed lease that has not been renewed for this long may lose its slot to another resource.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 const ACQUIRING: &str = "acquiring the lease";
 
@@ -199,7 +202,7 @@ impl Candidate {
         let next = Box::pin(async {
             let leases = rows::read(&mut connection, Some(&self.resource)).await?;
             let mut active = leases.iter().filter(|it| !it.released && it.holder == self.holder);
-            let Some(own) = active.find(|lease| lease.generation == fence.generation) else {
+            let Some(own) = active.find(|lease| lease.generation == fence.generation()) else {
                 return Ok(None);
             };
             if !end_lease(&mut connection, own, true, LossReason::Reloaded).await? {
@@ -287,7 +290,7 @@ impl Candidate {
             false => previous.join(", "),
         };
         info!(
-            resource = %self.resource, generation = fence.generation,
+            resource = %self.resource, generation = fence.generation(),
             "acquired the lease; previous holder: {previous}"
         );
         Ok(AcquireOutcome::Acquired(fence))
@@ -306,38 +309,25 @@ impl Candidate {
         }
     }
 
-    /// Takes a turn for a new term, and adds the term to the lease history.
+    /// Takes a turn for a new term, adds the term to the lease history, and opens its commit log.
     async fn begin_term(&self, connection: &mut Connection) -> Result<Fence, Error> {
-        let sql = "UPDATE write_turn SET number = number + 1, term = {random16}
-                   RETURNING number, term";
+        let sql = "UPDATE write_turn SET number = number + 1, term = {random16} RETURNING term";
         let row = connection.fetch_one(ACQUIRING, sql, values![]).await?;
         let row = row.ok_or_else(|| Error::corrupt("write turn", "its row is missing"))?;
-        let turn = row.count(0)?;
-        let term = row.array(1, "lease term id")?;
+        let term = row.array(0, "lease term id")?;
         let generation = next_generation(connection, &self.resource).await?;
-        // The term starts after the previous one and after the last recorded restore, even if this
-        // server's clock is behind that of an earlier primary.
         let sql = "INSERT INTO lease_history (resource, machine, base_directory, process_id,
-                       process_started, host, generation, last_batch, term, acquired_at, started_at)
-                   VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, {now},
-                       (SELECT MAX(earliest) FROM (
-                           SELECT {now} AS earliest
-                           UNION ALL SELECT valid_from FROM database_state
-                           UNION ALL SELECT started_at + 1 FROM lease_history WHERE resource = $1
-                       ) AS bounds))
-                   RETURNING (SELECT database_id FROM database_state), started_at, generation";
-        let operation = "writing the lease history";
-        let parameters = [self.identity(), values![generation, int(turn)?, &term]].concat();
-        let row = connection.fetch_one(operation, sql, parameters).await?;
-        let row = row.ok_or_else(DriverError::no_row).context(operation)?;
+                       process_started, host, generation, acquired_at)
+                   VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
+        let parameters = [self.identity(), values![generation]].concat();
+        connection.execute("writing the lease history", sql, parameters).await?;
+        let slot = vacate_slot(connection).await?;
+        let acquisition = commit_log::open(connection, slot, &term, generation).await?;
         Ok(Fence {
             resource: self.resource.clone(),
-            generation: row.count(2)?,
             instance: self.holder.instance().into(),
-            database: row.array(0, "database id")?,
             term,
-            turn,
-            started: row.timestamp(1)?,
+            acquisition,
             shared: self.policy.is_shared(),
         })
     }
@@ -349,7 +339,7 @@ impl Candidate {
                        acquired_at = renewed_at
                    WHERE resource = $1 AND machine = $2 AND base_directory = $3 AND process_id = $4
                        AND process_started = $5 AND host = $6";
-        let token = values![int(fence.generation)?, &fence.term];
+        let token = values![int(fence.generation())?, &fence.term];
         let parameters = [self.identity(), token].concat();
         connection.execute(ACQUIRING, sql, parameters).await?;
         let sql = "DELETE FROM leases WHERE resource = $1 AND renewed_at < {now} - $2
@@ -446,6 +436,20 @@ async fn end_lease(
         record_loss(connection, lease, PartitionSet::ALL, reason).await?;
     }
     Ok(is_ended)
+}
+
+/// Returns a slot for a commit log. If none is free, it revokes the lease that has been abandoned
+/// for longest. No other instance would, if that lease is the only one on its resource.
+async fn vacate_slot(connection: &mut Connection) -> Result<u8, Error> {
+    if let Some(slot) = commit_log::free_slot(connection).await? {
+        return Ok(slot);
+    }
+    let mut leases = rows::read(connection, None).await?;
+    leases.retain(|it| !it.released && it.age() > it.wait_interval.max(ABANDONED_AFTER));
+    if let Some(oldest) = leases.iter().max_by_key(|lease| lease.age()) {
+        end_lease(connection, oldest, false, LossReason::of_lapsed(oldest)).await?;
+    }
+    commit_log::free_slot(connection).await?.ok_or(Error::TooManyWriters)
 }
 
 /// Returns a lease generation higher than any issued before, even if lease rows were edited by

@@ -149,7 +149,7 @@ pub(crate) async fn record_gain(
     fence: &Fence,
     set: PartitionSet,
 ) -> Result<(), Error> {
-    let event = parameters((fence.resource(), int(fence.generation)?), set, None);
+    let event = parameters((fence.resource(), int(fence.generation())?), set, None);
     connection.execute(RECORDING, insert!("leases"), event).await?;
     let sql = "DELETE FROM ownership_events
                WHERE number <= (SELECT MAX(number) FROM ownership_events) - $1";
@@ -195,7 +195,7 @@ pub(super) async fn release_and_record(
         insert!("ended"),
         ") SELECT generation FROM ended"
     );
-    let lease = (fence.resource(), int(fence.generation)?);
+    let lease = (fence.resource(), int(fence.generation())?);
     let mut event = parameters(lease, PartitionSet::ALL, Some(reason));
     event.push(Value::from(&fence.term));
     let released = connection.fetch_one("releasing the lease", sql, event);

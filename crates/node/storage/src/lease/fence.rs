@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_ledger::Timestamp;
-
 use crate::error::Error;
 use crate::position::Position;
 use crate::sql::{Connection, Value, int, values};
@@ -15,14 +13,11 @@ use crate::sql::{Connection, Value, int, values};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence {
     pub(crate) resource: Arc<str>,
-    pub(crate) generation: u64,
     pub(crate) instance: Arc<str>,
-    pub(crate) database: [u8; 16],
     /// The random id of this acquisition. After a rollback, another may have the same generation.
     pub(crate) term: [u8; 16],
-    /// The write turn that the acquisition took, which is the term's first `last_batch`.
-    pub(crate) turn: u64,
-    pub(super) started: Timestamp,
+    /// The commit that acquired the lease, which is the first in the writer's commit log.
+    pub(crate) acquisition: Position,
     pub(super) shared: bool,
 }
 
@@ -34,7 +29,7 @@ impl Fence {
 
     /// Returns the token's lease generation, a number that increases with every acquisition.
     pub fn generation(&self) -> u64 {
-        self.generation
+        self.acquisition.generation
     }
 
     /// Returns the name of the instance that holds the lease, in the form `machine:base_directory`.
@@ -47,21 +42,14 @@ impl Fence {
         self.shared
     }
 
-    /// Returns the position of the commit with the number `batch` under this token.
-    pub(crate) fn position(&self, batch: u64) -> Position {
-        Position {
-            database: self.database,
-            resource: self.resource.to_string(),
-            generation: self.generation,
-            term: self.term,
-            started: self.started,
-            batch,
-        }
+    /// Returns the slot of the writer's commit logs, as a SQL parameter.
+    pub(crate) fn slot_parameter(&self) -> Value {
+        i64::from(self.acquisition.slot).into()
     }
 
     /// Returns the parameters `$1` to `$3` that select the token's lease row.
     pub(super) fn key(&self) -> Result<Vec<Value>, Error> {
-        Ok(values![self.resource(), int(self.generation)?, &self.term])
+        Ok(values![self.resource(), int(self.generation())?, &self.term])
     }
 }
 
@@ -84,7 +72,7 @@ pub(crate) async fn fenced_error(connection: &mut Connection, fence: &Fence) -> 
     };
     Error::Fenced {
         resource: fence.resource().to_owned(),
-        generation: fence.generation,
+        generation: fence.generation(),
         current_holder,
     }
 }

@@ -10,7 +10,7 @@
 //! Either one exclusive lease or any number of shared leases are active on a resource. The holder
 //! of an exclusive lease on [`NODE_RESOURCE`] owns all partitions. Holders of shared leases claim
 //! and release partitions through their writers. A transaction locks rows in this order: the write
-//! turn, leases, partitions.
+//! turn, leases, commit logs, partitions.
 //!
 //! A holder that stalls in the middle of a transaction keeps its locks. Other instances do not wait
 //! for it. On PostgreSQL, they terminate its session. On SQLite, which is shared only within one

@@ -36,8 +36,6 @@ CREATE TABLE leases (
 );
 
 -- One row per term. It outlives the lease's row.
--- last_batch: the term's last write turn.
--- started_at: like acquired_at, but it increases even if the clock goes back.
 CREATE TABLE lease_history (
     resource {text} NOT NULL,
     generation BIGINT NOT NULL,
@@ -47,12 +45,31 @@ CREATE TABLE lease_history (
     process_started BIGINT NOT NULL,
     host {text} NOT NULL,
     acquired_at BIGINT NOT NULL,
-    last_batch BIGINT NOT NULL,
-    term {bytes} NOT NULL,
-    started_at BIGINT NOT NULL,
     PRIMARY KEY (resource, generation)
 );
-CREATE UNIQUE INDEX lease_history_term ON lease_history (term);
+
+-- Each writer counts its commits in a log of its own. Closed logs are kept, because a position can
+-- name them at any later time.
+-- is_latest: 1 in the last log of each slot. That log is open while an active lease has its term.
+-- started_at: the start of the term. It increases from term to term, even if the clock goes back.
+-- commits: the number of the log's last commit. A new log continues the count of its slot.
+-- The other columns hold the number of the slot's last commit that changed each topic.
+CREATE TABLE commit_logs (
+    id {bytes} NOT NULL PRIMARY KEY,
+    slot BIGINT NOT NULL CHECK (slot >= 0 AND slot < 64),
+    is_latest BIGINT NOT NULL,
+    term {bytes} NOT NULL,
+    generation BIGINT NOT NULL,
+    started_at BIGINT NOT NULL,
+    commits BIGINT NOT NULL,
+    inbox BIGINT NOT NULL,
+    outbox BIGINT NOT NULL,
+    vault BIGINT NOT NULL,
+    flow_changes BIGINT NOT NULL,
+    requests BIGINT NOT NULL,
+    settings BIGINT NOT NULL
+);
+CREATE UNIQUE INDEX commit_logs_latest ON commit_logs (slot) WHERE is_latest = 1;
 
 -- term: the lease term that owns the partition. It is free unless an active lease has this term.
 -- epoch: the number of times that the partition has been granted to a new owner.
@@ -67,20 +84,12 @@ SELECT id, 0 FROM ids;
 
 -- The one row that every write transaction and every lease acquisition locks first.
 -- number, term: the last turn, and the lease term that took it.
--- The other columns hold the last turn that changed each topic.
 CREATE TABLE write_turn (
     singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     number BIGINT NOT NULL,
-    term {bytes},
-    inbox BIGINT NOT NULL,
-    outbox BIGINT NOT NULL,
-    vault BIGINT NOT NULL,
-    flow_changes BIGINT NOT NULL,
-    requests BIGINT NOT NULL,
-    settings BIGINT NOT NULL
+    term {bytes}
 );
-INSERT INTO write_turn (singleton, number, inbox, outbox, vault, flow_changes, requests, settings)
-    VALUES (1, 0, 0, 0, 0, 0, 0, 0);
+INSERT INTO write_turn (singleton, number) VALUES (1, 0);
 
 -- The recent gains and losses of partitions.
 -- number: exceeds that of every event that was committed before. It is not unique, because a unique

@@ -189,3 +189,16 @@ async fn only_an_interrupted_commit_has_an_unknown_outcome() {
     }
     node.commit(setting("name")).await;
 }
+
+/// The writer has reported that the commit failed, and then reaches a former primary that has it.
+#[tokio::test(flavor = "multi_thread")]
+async fn server_with_a_refuted_commit_is_not_written_to() {
+    let mut db = database(Postgres).await;
+    db.options.group_commit.retry_timeout = Duration::ZERO;
+    db.options.group_commit.reconnect_timeout = Duration::ZERO;
+    let node = node(&db).await;
+    inject(&db, DISCONNECT, IN_COMMIT, 1).await;
+    assert_eq!(outcome(&node.writer.commit(setting("name")).await), "transient");
+    db.run_sql("UPDATE commit_logs SET commits = commits + 1").await;
+    assert!(is_fenced(&node.commit_error(setting("name")).await));
+}

@@ -8,7 +8,7 @@ use quorate_ledger::Timestamp;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    CommitError, Error, NotaryCommit, Operation, Position, Protection, Relevance, Store,
+    CommitError, Error, Frontier, NotaryCommit, Operation, Position, Protection, Relevance, Store,
     UnitOfWork, migrate, simulation,
 };
 use quorate_testkit::assert_contains;
@@ -22,8 +22,15 @@ use crate::support::*;
 use crate::turns::join;
 
 /// The tables that these tests write to.
-const TABLES: [&str; 6] =
-    ["leases", "lease_history", "write_turn", "partitions", "database_state", "settings"];
+const TABLES: [&str; 7] = [
+    "leases",
+    "lease_history",
+    "commit_logs",
+    "write_turn",
+    "partitions",
+    "database_state",
+    "settings",
+];
 
 async fn back_up(db: &Db) {
     let copy = |table| format!("CREATE TABLE old_{table} AS SELECT * FROM {table};");
@@ -55,8 +62,13 @@ async fn protected(db: &Db, directory: &Path, machine: &str) -> Store {
     store.protect(protection(directory, machine)).await.unwrap()
 }
 
-fn position(node: &Node) -> Position {
-    node.writer.position().borrow().clone().unwrap()
+fn frontier(node: &Node) -> Frontier {
+    node.writer.evidence().frontier()
+}
+
+/// Returns whether the evidence of `reader` names the last commit of `writer`.
+fn covers(reader: &Node, writer: &Node) -> bool {
+    frontier(reader).positions().any(|position| *position == writer.position())
 }
 
 #[track_caller]
@@ -82,7 +94,7 @@ async fn recover(store: &Store) {
     writer.commit(UnitOfWork::of(Operation::RecordRestore)).await.unwrap();
     assert!(store.quarantine_status().await.unwrap().is_some());
     writer.commit(UnitOfWork::of(Operation::LiftQuarantine)).await.unwrap();
-    assert_eq!(*writer.position().borrow(), None);
+    assert!(writer.evidence().frontier().is_empty());
 }
 
 #[rstest]
@@ -93,7 +105,7 @@ async fn writer_notices_lost_commits(#[values(Sqlite, Postgres)] engine: Engine)
     node.set("name", "kept").await;
     back_up(&db).await;
     node.set("name", "lost").await;
-    assert_eq!(position(&node).batch, 3);
+    assert_eq!(node.position().commit, 3);
     restore(&db).await;
     assert_stopped_by_quarantine(&node).await;
     let reason = node.store.quarantine_status().await.unwrap().unwrap();
@@ -115,16 +127,16 @@ async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: En
     second.set("name", "lost").await;
     restore(&db).await;
     let fork = start_writer(db.store().await, "c").await;
-    assert_eq!(position(&fork).generation, position(&second).generation);
+    assert_eq!(fork.position().generation, second.position().generation);
     for _ in 0..5 {
         fork.set("name", "forked").await;
     }
-    fork.store.verify_position(&position(&fork), "a peer").await.unwrap();
+    fork.store.verify_frontier(&frontier(&fork), "a peer").await.unwrap();
     for (node, loss) in [
         (&first, "1 ends at commit 2 but had reached commit 3"),
         (&second, "lost all commits of lease generation 2"),
     ] {
-        let verified = fork.store.verify_position(&position(node), "a peer").await;
+        let verified = fork.store.verify_frontier(&frontier(node), "a peer").await;
         assert_contains(&quarantine_reason(verified), loss);
         // The flag keeps its first reason, and would stop the writers below.
         let lift = "UPDATE database_state SET quarantine = NULL";
@@ -180,7 +192,7 @@ async fn marks_outlive_restarts_until_recovery(#[values(Sqlite, Postgres)] engin
     }
 }
 
-/// The mark moves to its other slot only after a sync, so two synced updates change both slots.
+/// The mark moves to its other block only after a sync, so two synced updates change both blocks.
 #[tokio::test(flavor = "multi_thread")]
 async fn mark_is_synced_after_each_notary_decision() {
     let db = database(Sqlite).await;
@@ -197,26 +209,31 @@ async fn mark_is_synced_after_each_notary_decision() {
         node.commit(unit).await;
     }
     let after = read_mark();
-    let slot = before.len() / 2;
-    assert!(before[..slot] != after[..slot] && before[slot..] != after[slot..]);
+    let block = before.len() / 2;
+    assert!(before[..block] != after[..block] && before[block..] != after[block..]);
 }
 
-/// The lost term was timed by a server whose clock was a day ahead.
+/// The lost terms were timed by a server whose clock was a day ahead.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_voids_evidence_from_the_future(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let old = node(&db).await;
+    lease::release(&old.store, old.writer.fence()).await.unwrap();
     back_up(&db).await;
-    db.run_sql("UPDATE lease_history SET started_at = started_at + 86400000000").await;
-    let lost = position(&start_writer(old.store.clone(), "b").await);
+    db.run_sql("UPDATE commit_logs SET started_at = started_at + 86400000000").await;
+    let mut positions = Vec::new();
+    for machine in ["b", "c", "d"] {
+        positions.push(join(old.store.clone(), machine).await.position());
+    }
+    let lost = Frontier::from_iter(positions);
     restore(&db).await;
-    let reason = quarantine_reason(old.store.verify_position(&lost, "a witness").await);
+    let reason = quarantine_reason(old.store.verify_frontier(&lost, "a witness").await);
     assert_contains(&reason, "according to a witness");
     recover(&old.store).await;
-    old.store.verify_position(&lost, "a witness").await.unwrap();
-    let new = position(&start_writer(old.store.clone(), "b").await);
-    assert!(new.started > lost.started);
+    old.store.verify_frontier(&lost, "a witness").await.unwrap();
+    let new = start_writer(old.store.clone(), "b").await.position();
+    assert!(lost.positions().all(|lost| new.started > lost.started));
 }
 
 #[rstest]
@@ -263,7 +280,7 @@ async fn deleted_lease_row_neither_is_nor_hides_a_rollback(
     store.verify().await.unwrap();
     assert!(is_fenced(&old.commit_error(UnitOfWork::new()).await));
     let new = start_writer(store.clone(), "a").await;
-    let verified = store.verify_position(&position(&old), "a peer").await;
+    let verified = store.verify_frontier(&frontier(&old), "a peer").await;
     verified.unwrap();
     back_up(&db).await;
     new.set("name", "lost").await;
@@ -336,7 +353,7 @@ async fn fork_cannot_erase_evidence_of_other_instance(#[values(Sqlite, Postgres)
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn mark_follows_turn_back_after_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn mark_follows_numbers_back_after_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let marks = tempfile::tempdir().unwrap();
     let restart = async || protected(&db, marks.path(), "a").await;
@@ -353,7 +370,7 @@ async fn mark_follows_turn_back_after_recovery(#[values(Sqlite, Postgres)] engin
     db.run_sql(&drop_backup.concat()).await;
     back_up(&db).await;
     new.set("name", "lost again").await;
-    assert!(position(&new).batch < position(&old).batch);
+    assert!(new.position().commit < old.position().commit);
     restore(&db).await;
     quarantine_reason(restart().await.verify().await);
 }
@@ -373,11 +390,11 @@ async fn relayed_commit_is_witnessed_and_synced(#[values(Sqlite, Postgres)] engi
         unit.outgoing.push(envelope(&them(), number));
         origin.commit(unit).await;
         assert_eq!(relay.queued_after(number - 1).await, 1);
-        assert_eq!(position(&relay), position(&origin));
+        assert!(covers(&relay, &origin));
     }
     let after = read_mark();
-    let slot = before.len() / 2;
-    assert!(before[..slot] != after[..slot] && before[slot..] != after[slot..]);
+    let block = before.len() / 2;
+    assert!(before[..block] != after[..block] && before[block..] != after[block..]);
 }
 
 /// The instance `b` has lost no commit of its own, so only the timeline shows what others may have
@@ -431,7 +448,6 @@ async fn each_kind_of_covered_read_raises_the_mark(#[values(Sqlite, Postgres)] e
     let marks = tempfile::tempdir().unwrap();
     let reader = join(protected(&db, marks.path(), "a").await, "a").await;
     let other = join(db.store().await, "b").await;
-    let turn = |node: &Node| node.writer.position().borrow().as_ref().map(|it| it.batch);
     let covered = reader.store.covered();
     for kind in ["statement", "batch", "snapshot"] {
         other.set("name", kind).await;
@@ -441,7 +457,7 @@ async fn each_kind_of_covered_read_raises_the_mark(#[values(Sqlite, Postgres)] e
                 "batch" => drop(store.flow_headers(&[flow(1)]).await.unwrap()),
                 _ => drop(store.unfinished_flows(PartitionSet::ALL, None, 1).await.unwrap()),
             }
-            assert_eq!(turn(&reader) == turn(&other), is_covered, "{kind}");
+            assert_eq!(covers(&reader, &other), is_covered, "{kind}");
         }
     }
 }
@@ -481,28 +497,27 @@ async fn only_a_notary_instance_checks_the_timeline() {
     assert_contains(&quarantine_reason(command.verify_as_instance().await), "timeline 1");
 }
 
-/// The mark moves to its other slot only after a sync.
+/// The mark moves to its other block only after a sync.
 #[tokio::test(flavor = "multi_thread")]
 async fn ordinary_commits_leave_the_sync_to_the_caller() {
     let db = database(Sqlite).await;
     let marks = tempfile::tempdir().unwrap();
     let path = marks.path().join("a");
     let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
-    assert_eq!(position(&node).batch, 1);
     let empty = std::fs::read(&path).unwrap();
-    let slots_in_use = async || {
+    let blocks_in_use = async || {
         node.set("name", "value").await;
-        assert_eq!(simulation::read_mark(&path), Some(position(&node)));
+        assert_eq!(simulation::read_mark(&path), frontier(&node));
         let bytes = std::fs::read(&path).unwrap();
-        bytes.chunks(empty.len() / 2).filter(|slot| !empty.starts_with(slot)).count()
+        bytes.chunks(empty.len() / 2).filter(|block| !empty.starts_with(block)).count()
     };
-    assert_eq!([slots_in_use().await, slots_in_use().await], [1, 1]);
+    assert_eq!([blocks_in_use().await, blocks_in_use().await], [1, 1]);
     // The second call has nothing to write.
     node.store.sync_mark().await.unwrap();
     node.store.sync_mark().await.unwrap();
     let synced = std::fs::read(&path).unwrap();
-    assert!(synced.chunks(empty.len() / 2).any(|slot| empty.starts_with(slot)));
-    assert_eq!(slots_in_use().await, 2);
+    assert!(synced.chunks(empty.len() / 2).any(|block| empty.starts_with(block)));
+    assert_eq!(blocks_in_use().await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -511,10 +526,10 @@ async fn uncovered_read_leaves_the_mark_alone() {
     let marks = tempfile::tempdir().unwrap();
     let reader = join(protected(&db, marks.path(), "a").await, "a").await;
     reader.set("name", "own").await;
-    let before = position(&reader);
+    let before = frontier(&reader);
     join(db.store().await, "b").await.set("name", "foreign").await;
     reader.store.covered().uncovered().setting("name").await.unwrap();
-    assert_eq!(position(&reader), before);
+    assert_eq!(frontier(&reader), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -524,13 +539,14 @@ async fn recovery_writer_neither_produces_nor_uses_evidence() {
     let store = protected(&db, marks.path(), "a").await;
     let fence = acquired(candidate(&store, "a", SHARED).try_acquire().await);
     store.verify().await.unwrap();
-    let mark = simulation::read_mark(&marks.path().join("a")).unwrap();
+    let mark = simulation::read_mark(&marks.path().join("a"));
+    assert!(!mark.is_empty());
     let (writer, service) = store.recovery_writer(fence, Relevance::default());
     tokio::spawn(service.run());
     back_up(&db).await;
     writer.commit(UnitOfWork::new()).await.unwrap();
-    assert_eq!(*writer.position().borrow(), None);
-    assert_eq!(simulation::read_mark(&marks.path().join("a")), Some(mark));
+    assert!(writer.evidence().frontier().is_empty());
+    assert_eq!(simulation::read_mark(&marks.path().join("a")), mark);
     restore(&db).await;
     assert!(is_fenced(&writer.commit(UnitOfWork::new()).await.unwrap_err()));
     assert_eq!(store.quarantine_status().await.unwrap(), None);
@@ -541,17 +557,19 @@ async fn evidence_counts_from_the_recorded_restore_onwards() {
     let db = database(Sqlite).await;
     let node = node(&db).await;
     let store = &node.store;
-    let lost = Position { batch: 99, ..position(&node) };
-    quarantine_reason(store.verify_position(&lost, "a peer").await);
+    let lost = Position { commit: 99, ..node.position() };
+    quarantine_reason(store.verify_frontier(&lost.clone().into(), "a peer").await);
     assert!(store.has_unrecorded_rollback().await.unwrap());
     recover(store).await;
     assert!(!store.has_unrecorded_rollback().await.unwrap());
 
     let restored_at = 1 << 60;
     db.run_sql(&format!("UPDATE database_state SET valid_from = {restored_at}")).await;
-    let started_at = |micros| Position { started: Timestamp::from_micros(micros), ..lost.clone() };
-    store.verify_position(&started_at(restored_at - 1), "a peer").await.unwrap();
-    quarantine_reason(store.verify_position(&started_at(restored_at), "a peer").await);
+    let started_at = |micros| {
+        Frontier::from(Position { started: Timestamp::from_micros(micros), ..lost.clone() })
+    };
+    store.verify_frontier(&started_at(restored_at - 1), "a peer").await.unwrap();
+    quarantine_reason(store.verify_frontier(&started_at(restored_at), "a peer").await);
     assert!(store.has_unrecorded_rollback().await.unwrap());
 }
 
@@ -559,8 +577,96 @@ async fn evidence_counts_from_the_recorded_restore_onwards() {
 async fn failed_check_is_not_a_rollback() {
     let db = database(Sqlite).await;
     let store = db.store().await;
-    let unreadable = "DROP TABLE write_turn; CREATE VIEW write_turn AS SELECT * FROM write_turn";
+    let unreadable = "DROP TABLE commit_logs; CREATE VIEW commit_logs AS SELECT * FROM commit_logs";
     db.run_sql(unreadable).await;
     let error = store.verify().await.unwrap_err();
     assert!(matches!(error, Error::Database { .. }), "{error}");
+}
+
+/// Commits that overlap can be lost in either order, so neither is evidence of the other.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn mark_shows_the_loss_of_any_one_log(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
+    let reader = join(protected(&db, marks.path(), "a").await, "a").await;
+    let others = [join(db.store().await, "b").await, join(db.store().await, "c").await];
+    for other in &others {
+        other.set("name", "value").await;
+    }
+    reader.store.covered().setting("name").await.unwrap();
+    reader.set("name", "later").await;
+    back_up(&db).await;
+    let witness = frontier(&reader);
+    for slot in 0..3 {
+        let lose = format!("UPDATE commit_logs SET commits = commits - 1 WHERE slot = {slot}");
+        db.run_sql(&lose).await;
+        quarantine_reason(protected(&db, marks.path(), "a").await.verify().await);
+        restore(&db).await;
+        db.run_sql(&lose).await;
+        quarantine_reason(reader.store.verify_frontier(&witness, "a peer").await);
+        restore(&db).await;
+    }
+    reader.store.verify().await.unwrap();
+}
+
+/// Notary workers hold exclusive leases on one database, and report each other's spends.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn witness_of_an_idle_worker_covers_its_reads(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
+    let worker = async |name: &str| {
+        let store = protected(&db, marks.path(), name).await;
+        let mut candidate = Candidate::new(&store, name, holder(name), Policy::Always);
+        with_fence(store, acquired(candidate.try_acquire().await))
+    };
+    let idle = worker("1").await;
+    let busy = worker("2").await;
+    back_up(&db).await;
+    busy.set("name", "lost").await;
+    idle.store.covered().setting("name").await.unwrap();
+    let witness = frontier(&idle);
+    restore(&db).await;
+    quarantine_reason(db.store().await.verify_frontier(&witness, "a member").await);
+}
+
+/// A slot that is not used again keeps its position, which only the recorded restore makes void.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_slot_stays_void_after_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
+    let restart = async || protected(&db, marks.path(), "a").await;
+    let old = join(restart().await, "a").await;
+    back_up(&db).await;
+    join(db.store().await, "b").await.set("name", "lost").await;
+    old.store.verify().await.unwrap();
+    restore(&db).await;
+    quarantine_reason(old.store.verify().await);
+    recover(&old.store).await;
+    let new = start_writer(restart().await, "a").await;
+    new.set("name", "new").await;
+    new.store.verify().await.unwrap();
+    assert_eq!(frontier(&new).positions().count(), 2);
+    new.store.verify_frontier(&frontier(&new), "a peer").await.unwrap();
+}
+
+/// A view makes the connections for reads lack the last commit, as those to a former primary would.
+#[tokio::test(flavor = "multi_thread")]
+async fn read_from_a_former_primary_fails() {
+    let db = database(Postgres).await;
+    let marks = tempfile::tempdir().unwrap();
+    let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
+    node.set("name", "value").await;
+    db.run_sql(
+        "ALTER TABLE commit_logs RENAME TO logs;
+         CREATE VIEW commit_logs AS SELECT id, slot, is_latest, generation, started_at,
+             commits - CAST(current_setting('plan_cache_mode') <> 'auto' AS INTEGER) AS commits
+         FROM logs",
+    )
+    .await;
+    let error = node.store.covered().setting("name").await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    node.store.verify().await.unwrap();
 }

@@ -19,8 +19,8 @@ use quorate_ledger::{
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
     CommitError, Committed, DatabaseUrl, Engine, Error, Fence, LockError, LockRequest, MAX_ROWS,
-    NotaryCommit, NotaryEntry, Options, ReceiveOutcome, Received, RejectionError, Relevance,
-    ResponseBuilder, Store, UnitOfWork, Writer, WriterExit, migrate,
+    NotaryCommit, NotaryEntry, Options, Position, ReceiveOutcome, Received, RejectionError,
+    Relevance, ResponseBuilder, Store, UnitOfWork, Writer, WriterExit, migrate,
 };
 use quorate_testkit::postgres::Postgres;
 use tokio::task::JoinHandle;
@@ -158,6 +158,13 @@ pub(crate) fn with_fence(store: Store, fence: Fence) -> Node {
 }
 
 impl Node {
+    /// Returns the position of the writer's last commit.
+    pub(crate) fn position(&self) -> Position {
+        let frontier = self.writer.evidence().frontier();
+        let generation = self.writer.fence().generation();
+        frontier.positions().find(|it| it.generation == generation).unwrap().clone()
+    }
+
     pub(crate) async fn commit(&self, unit: UnitOfWork) -> Committed {
         self.writer.commit(unit).await.unwrap()
     }

@@ -1,6 +1,5 @@
 //! Tests several writers on one database: the write turn, ownership and change topics.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,8 +9,8 @@ use quorate_runtime::Metrics;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    Fence, LockError, NotaryEntry, NotaryResult, Operation, RejectionError, Relevance, Store,
-    Topic, UnitOfWork,
+    Error, Fence, LockError, NotaryEntry, NotaryResult, Operation, Position, RejectionError,
+    Relevance, SLOTS, Store, Topic, UnitOfWork,
 };
 use quorate_testkit::poll::until;
 use rstest::rstest;
@@ -97,17 +96,16 @@ async fn concurrent_writers_are_serialised(#[values(Sqlite, Postgres)] engine: E
             unit.steps.push(start(flow_in(*index, round), None));
             unit.outgoing.push(envelope(&them(), round));
             let committed = node.commit(unit).await;
-            let turn = node.writer.position().borrow().as_ref().unwrap().batch;
+            // Each writer counts only its own commits. Two precede the rounds.
+            assert_eq!(node.position().commit, round + 3);
             let is_spender = committed.notary == [NotaryResult::Committed];
-            results.push((turn, committed.outgoing[0].sequence, is_spender));
+            results.push((committed.outgoing[0].sequence, is_spender));
         }
         results
     };
     let mut results = join_all(nodes.iter().map(rounds)).await.concat();
     results.sort();
-    let turns = BTreeSet::from_iter(results.iter().map(|(turn, ..)| *turn));
-    assert_eq!(turns.len(), results.len());
-    let sequences = results.iter().map(|(_, sequence, _)| *sequence);
+    let sequences = results.iter().map(|(sequence, _)| *sequence);
     assert!(sequences.eq(1..=3 * ROUNDS), "{results:?}");
     let spenders = results.iter().filter(|(.., is_spender)| *is_spender);
     assert_eq!(spenders.count() as u64, ROUNDS);
@@ -182,7 +180,7 @@ async fn topics_report_other_instances(#[values(Sqlite, Postgres)] engine: Engin
         let mut changes = writer.changes(topic);
         let unaffected = writer.changes(Topic::Requests);
         other.commit(unit).await;
-        // The follower is not polled meanwhile, so it sees this instance as the last writer.
+        // The follower is not polled meanwhile, so a later commit must not hide the change.
         writer.commit(UnitOfWork::new()).await.unwrap();
         tokio::select! {
             () = &mut following => panic!("the follower has stopped"),
@@ -194,28 +192,78 @@ async fn topics_report_other_instances(#[values(Sqlite, Postgres)] engine: Engin
     }
 }
 
-/// Another instance may have read the lost commit, so the term must not pass its turn. The loss
-/// itself is no evidence of a rollback.
+#[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_commit_ends_a_shared_term_without_quarantine() {
+async fn topic_survives_the_reuse_of_a_slot(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let (writer, service) = store.writer(shared_fence(&store, "a").await, Relevance::default());
+    let mut changes = writer.changes(Topic::Settings);
+    let first = join(db.store().await, "b").await;
+    first.set("name", "value").await;
+    lease::release(&first.store, first.writer.fence()).await.unwrap();
+    let second = join(db.store().await, "c").await;
+    assert_eq!(second.position().slot, first.position().slot);
+    tokio::spawn(service.follow_changes());
+    let changed = tokio::time::timeout(Duration::from_secs(20), changes.changed());
+    changed.await.expect("the change is reported").unwrap();
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn each_active_lease_has_a_slot_of_its_own(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let acquire = async |name: String| {
+        let mut candidate = Candidate::new(&store, name.as_str(), holder(&name), Policy::Always);
+        candidate.try_acquire().await
+    };
+    let mut fences = Vec::new();
+    for number in 0..SLOTS {
+        fences.push(acquired(acquire(format!("worker {number}")).await));
+    }
+    let refused = acquire("extra".into()).await.unwrap_err();
+    assert!(matches!(refused, Error::TooManyWriters), "{refused}");
+    // A restart ends the previous term first, so it needs no further slot.
+    acquired(acquire("worker 9".into()).await);
+
+    // A worker that has disappeared leaves an active lease.
+    db.run_sql("UPDATE leases SET renewed_at = 0 WHERE resource = 'worker 7'").await;
+    let extra = with_fence(store.clone(), acquired(acquire("extra".into()).await));
+    assert_eq!((extra.position().slot, extra.position().commit), (7, 2));
+    // A lease that an operator revives by hand must not continue a log that readers ignore.
+    db.run_sql("UPDATE leases SET released = 0 WHERE resource = 'worker 7'").await;
+    let revived = with_fence(store.clone(), fences[7].clone());
+    assert!(is_fenced(&revived.commit_error(UnitOfWork::new()).await));
+}
+
+/// A reader may have seen the interrupted commit before a failover lost it, so its log must never
+/// reach its number. The loss itself is no evidence of a rollback.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_after_a_lost_one_opens_a_new_log(#[values(false, true)] is_shared: bool) {
     let db = database(Postgres).await;
-    let a = join(db.store().await, "a").await;
-    let b = join(db.store().await, "b").await;
+    let a = if is_shared { join(db.store().await, "a").await } else { node(&db).await };
+    let before = a.position();
     db.run_sql(
         "CREATE SEQUENCE attempts;
          CREATE FUNCTION interrupt() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-             IF nextval('attempts') = 1 THEN PERFORM pg_terminate_backend(pg_backend_pid());
+             IF nextval('attempts') <= 2 THEN PERFORM pg_terminate_backend(pg_backend_pid());
                  PERFORM pg_sleep(10); END IF;
              RETURN NEW; END $$;
          CREATE CONSTRAINT TRIGGER interrupt AFTER UPDATE ON partitions
              INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION interrupt()",
     )
     .await;
-    b.set("name", "value").await;
-    let error = a.commit_error(claiming(1)).await;
-    assert!(is_fenced(&error), "{error}");
-    assert!(a.writer.partitions().is_empty());
-    assert_eq!(a.store.quarantine_status().await.unwrap(), None);
+    a.commit(claiming(1)).await;
+    a.set("name", "value").await;
+    assert!(a.writer.partitions().contains(partition(1)));
+    assert_eq!(a.position().commit, before.commit + 2);
+    a.store.verify_frontier(&before.clone().into(), "a reader").await.unwrap();
+
+    let lost = Position { commit: before.commit + 1, ..before };
+    let verified = a.store.verify_frontier(&lost.into(), "a reader").await;
+    assert!(matches!(verified, Err(Error::Quarantined { .. })), "{verified:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -238,15 +286,14 @@ async fn waiting_writer_renews_lease_and_sees_quarantine() {
 async fn unit_joins_transaction_that_waits_for_turn() {
     let db = database(Postgres).await;
     let node = join(db.store().await, "a").await;
-    let turn = || node.writer.position().borrow().as_ref().unwrap().batch;
-    let before = turn();
+    let before = node.position().commit;
     let holder = hold_turn(&db, "another program").await;
     let late = async {
         until_writer_waits(&db).await;
         tokio::join!(node.set("late", "1"), holder.batch_execute("ROLLBACK")).1.unwrap();
     };
     tokio::join!(node.set("early", "1"), late);
-    assert_eq!(turn(), before + 1);
+    assert_eq!(node.position().commit, before + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -309,8 +356,7 @@ async fn frozen_holder_is_evicted_and_wait_is_measured() {
 async fn operation_gets_its_own_transaction_in_order(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let node = join(db.store().await, "a").await;
-    let turn = || node.writer.position().borrow().as_ref().unwrap().batch;
-    let before = turn();
+    let before = node.position().commit;
     let flow = flow_in(1, 1);
     let starting = || UnitOfWork::step(start(flow, None));
     tokio::join!(
@@ -319,7 +365,7 @@ async fn operation_gets_its_own_transaction_in_order(#[values(Sqlite, Postgres)]
         node.commit(claiming(1)),
         node.commit(starting()),
     );
-    assert_eq!(turn(), before + 2);
+    assert_eq!(node.position().commit, before + 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -34,7 +34,7 @@ async fn stored(node: &Node) -> Vec<u64> {
 
 /// Returns the number of the writer's last commit.
 fn commits(node: &Node) -> u64 {
-    node.writer.position().borrow().as_ref().unwrap().batch
+    node.position().commit
 }
 
 fn never() -> Instant {

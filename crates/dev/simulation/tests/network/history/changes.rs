@@ -11,11 +11,16 @@ use rusqlite::functions::{Context, FunctionFlags};
 /// The epoch of a message queue, which is unique in the network, and a sequence number in it.
 pub(crate) type MessageId = ([u8; 16], i64);
 
+/// The id of a commit log, and the number of a commit in it.
+pub(crate) type CommitId = ([u8; 16], u64);
+
 pub(crate) type Changes = Arc<Mutex<Vec<Change>>>;
 
 pub(crate) enum Change {
     /// The transaction has taken the write turn with this number.
     Turn(u64),
+    /// The transaction has this number in a commit log.
+    Logged(CommitId),
     /// The partition with this number has a new owner.
     Granted(i64),
     /// A recovery has reset the queues.
@@ -57,7 +62,7 @@ pub(crate) struct FlowRow {
 impl Change {
     /// Returns whether only a writer with a fencing token may make this change.
     pub(crate) fn is_fenced(&self) -> bool {
-        !matches!(self, Self::Turn(_) | Self::Granted(_))
+        !matches!(self, Self::Turn(_) | Self::Logged(_) | Self::Granted(_))
     }
 }
 
@@ -70,8 +75,10 @@ const FLOW: &str = "'flow', NEW.flow_id, NEW.class, NEW.client_id, NEW.status, N
     CASE NEW.status WHEN 'HOSPITALISED' THEN NEW.checkpoint END";
 
 /// The event of each trigger, and the arguments with which it calls `observe`.
-const TRIGGERS: [(&str, &str); 23] = [
+const TRIGGERS: [(&str, &str); 25] = [
     ("UPDATE OF number ON write_turn", "'turn', NEW.number"),
+    ("INSERT ON commit_logs", "'logged', NEW.id, NEW.commits"),
+    ("UPDATE ON commit_logs WHEN NEW.commits > OLD.commits", "'logged', NEW.id, NEW.commits"),
     ("UPDATE OF term ON partitions WHEN NEW.term IS NOT OLD.term", "'granted', NEW.id"),
     ("UPDATE OF incarnation ON database_state", "'reset'"),
     ("INSERT ON flows", FLOW),
@@ -130,6 +137,7 @@ pub(crate) fn record(connection: &Connection) -> Changes {
 fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
     Ok(match row.get::<String>(0)?.as_str() {
         "turn" => Change::Turn(row.get::<i64>(1)? as u64),
+        "logged" => Change::Logged((row.get(1)?, row.get::<i64>(2)? as u64)),
         "granted" => Change::Granted(row.get(1)?),
         "reset" => Change::Reset,
         "flow" => Change::Flow(FlowRow {

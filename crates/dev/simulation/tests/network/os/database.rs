@@ -76,7 +76,7 @@ pub(crate) struct Database {
     /// Notified after each commit that changes a flow.
     pub(crate) flow_committed: Notify,
     pub(super) network: Arc<Network>,
-    pub(super) history: Arc<History>,
+    pub(crate) history: Arc<History>,
     pub(super) max_delay_millis: u64,
     pub(super) unlocked: Notify,
     lock_holder: Mutex<Option<Arc<Session>>>,

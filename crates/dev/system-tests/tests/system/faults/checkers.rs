@@ -54,15 +54,14 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
     (
         "PartyA",
         "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id,
-             process_started, host, (SELECT MAX(recorded_at) - 1 FROM transactions), last_batch,
-             substr(term, 2), started_at FROM lease_history",
+             process_started, host, (SELECT MAX(recorded_at) - 1 FROM transactions)
+             FROM lease_history",
         "but its term was",
     ),
     (
         "PartyA",
         "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id,
-             process_started, host, acquired_at - 1, last_batch, substr(term, 2), started_at
-             FROM lease_history",
+             process_started, host, acquired_at - 1 FROM lease_history",
         "out of order",
     ),
 ];

@@ -360,8 +360,6 @@ impl<'a> Startup<'a> {
     ) -> Result<StartedMessaging, NodeError> {
         let prepared = self.prepared;
         let options = prepared.messaging_options()?;
-        let notary_store = prepared.notary_database.as_ref().map(|shared| &shared.store);
-        let shared_position = notary.and_then(|it| it.shared_position.clone());
         let cluster_worker = notary.and_then(|it| it.cluster_worker.as_ref());
         let cluster = cluster_worker.zip(prepared.configuration.notary_ordering());
         let is_closed = prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);
@@ -370,8 +368,8 @@ impl<'a> Startup<'a> {
             open_notary: notary_key.filter(|_| !is_closed),
             router: router.clone(),
             identity: prepared.keys.legal_identity().key().clone(),
-            own: (prepared.store.clone(), self.writer.position()),
-            shared: notary_store.cloned().zip(shared_position),
+            own: self.writer.evidence().clone(),
+            shared: notary.and_then(|it| it.shared_evidence.clone()),
             history: cluster.map(|(worker, ordering)| {
                 WitnessedHistory::new(worker.clone(), ordering.accept_loss_up_to_page)
             }),

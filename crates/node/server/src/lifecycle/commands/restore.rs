@@ -206,7 +206,7 @@ pub fn relevance(node: &OfflineNode) -> Relevance {
 }
 
 /// Checks the databases against their high-water marks. A rollback quarantines the database and
-/// stores the start of the mark's term there, so that [`Operation::RecordRestore`] voids that mark.
+/// stores the start of the newest lost term there, so that [`Operation::RecordRestore`] voids it.
 pub async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
     let shared = node.prepared.notary_database.iter();
     for store in shared.map(|shared| &shared.store).chain([&node.prepared.store]) {

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use quorate_identity::X500Name;
 use quorate_node_flow_runner::notary_status::{Barrier, NotaryStatusServer};
-use quorate_node_network::witness::PositionWatch;
 use quorate_notary::cluster::Worker;
 use quorate_notary::{
     LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
     UniquenessProvider,
 };
+use quorate_storage::Evidence;
 
 use super::Startup;
 use crate::error::NodeError;
@@ -25,8 +25,8 @@ pub(crate) struct NotaryHandles {
     pub(crate) service: NotaryHandle,
     /// Set if the node is a worker of a notary cluster.
     pub(crate) cluster_worker: Option<Worker>,
-    /// The position of the notary workers' shared database, if they have one.
-    pub(super) shared_position: Option<PositionWatch>,
+    /// The evidence of the notary workers' shared database, if they have one.
+    pub(super) shared_evidence: Option<Evidence>,
     /// Responds to status queries.
     pub(super) status_server: Option<NotaryStatusServer>,
     /// Reports to the notary's other workers.
@@ -38,7 +38,7 @@ struct Backend {
     provider: Arc<dyn UniquenessProvider>,
     barrier: Barrier,
     cluster_worker: Option<Worker>,
-    shared_position: Option<PositionWatch>,
+    shared_evidence: Option<Evidence>,
 }
 
 impl Startup<'_> {
@@ -59,12 +59,12 @@ impl Startup<'_> {
                     provider: Arc::new(worker.clone()),
                     barrier: Barrier::Cluster(worker.clone()),
                     cluster_worker: Some(worker),
-                    shared_position: None,
+                    shared_evidence: None,
                 }
             }
             None => self.database_backend(&identity.party.name).await?,
         };
-        let Backend { provider, barrier, cluster_worker, shared_position } = backend;
+        let Backend { provider, barrier, cluster_worker, shared_evidence } = backend;
         let status_server = prepared.spent_states().map(|spent| NotaryStatusServer {
             store: spent.store.clone(),
             barrier,
@@ -98,7 +98,7 @@ impl Startup<'_> {
         let handles = NotaryHandles {
             service: handle,
             cluster_worker,
-            shared_position,
+            shared_evidence,
             status_server,
             report_server,
         };
@@ -114,11 +114,11 @@ impl Startup<'_> {
             check.enforce(core);
         }
         let mut spent_writer = writer.clone();
-        let mut shared_position = None;
+        let mut shared_evidence = None;
         let provider: Arc<dyn UniquenessProvider> = match &prepared.notary_database {
             Some(shared) => {
                 let shared_writer = shared.start_writer(core, self.writers).await?;
-                shared_position = Some(shared_writer.position());
+                shared_evidence = Some(shared_writer.evidence().clone());
                 spent_writer = shared_writer.clone();
                 Arc::new(SharedDatabaseProvider::new(shared_writer, writer.clone()))
             }
@@ -132,6 +132,6 @@ impl Startup<'_> {
             spent.activate(&spent_writer, writer).await?;
         }
         let barrier = Barrier::Database(Box::new(spent_writer));
-        Ok(Backend { provider, barrier, cluster_worker: None, shared_position })
+        Ok(Backend { provider, barrier, cluster_worker: None, shared_evidence })
     }
 }
