@@ -65,13 +65,28 @@ async fn roll_back_others(network: &mut Network, load: Load, cause: &str) -> Res
     save_others(network, "newer")?;
     restore_others(network, "older")?;
     network.run_all(&OTHERS).await;
-    network.leader(&OTHERS).await;
+    // With a higher term, the victim would win an election, and so be ahead of no leader.
+    let lost_term = highest_term(network, VICTIM);
+    while highest_term(network, network.leader(&OTHERS).await) < lost_term {
+        network.kill_all(&OTHERS);
+        network.run_all(&OTHERS).await;
+    }
     network.run(VICTIM).await;
     wait_for_cause(network, cause).await?;
     network.stop_all().await;
     restore_others(network, "newer")?;
     network.run_all(&ALL).await;
     Ok(submissions)
+}
+
+/// Returns the highest Raft term in the log of an orderer's last run.
+fn highest_term(network: &Network, number: usize) -> u64 {
+    let log = network.orderers[number].log();
+    let terms = log.split(" at term ").skip(1).filter_map(|rest| {
+        let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
+        digits.parse().ok()
+    });
+    terms.max().expect("the orderer has logged its term")
 }
 
 async fn wait_for_cause(network: &Network, cause: &str) -> Result<()> {
