@@ -60,6 +60,12 @@ pub(super) async fn cancel(
             return Ok(None);
         };
         transaction = add_signatures(&transaction, signatures)?;
+        if !transaction.missing_signers().is_empty() {
+            // The transaction cannot be recorded, but its inputs are spent. Other flows must not
+            // select them when this flow ends and releases its soft locks.
+            let inputs = transaction.wire().inputs().iter();
+            ctx.mark_consumed(inputs.map(|input| (*input, transaction.id())).collect()).await?;
+        }
     }
     // The flow of an issuance may have ended before its deposit.
     if !transaction.wire().needs_notary()

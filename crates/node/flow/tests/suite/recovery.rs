@@ -106,5 +106,8 @@ fn only_a_validating_notary_is_asked_for_missing_signatures() {
         node.notary_signs(&tx);
         assert_eq!(outcomes(&node), [outcome]);
         assert_eq!(node.requests.iter().any(asks), is_asked);
+        // The inputs are spent even if a withheld signature keeps the transaction in flight.
+        let marks = |request: &HostRequest| matches!(request, HostRequest::MarkConsumed { .. });
+        assert_eq!(node.requests.iter().any(marks), outcome == FinalityOutcome::InFlight);
     }
 }
