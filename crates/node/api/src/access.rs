@@ -1279,6 +1279,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn limited_guess_leaves_its_queue_without_waiting_for_a_hash() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = hashed_user(&hash).unwrap();
+        let source = authenticator.connection_from("10.0.0.1:1").source.clone();
+        let now = Instant::now();
+        for _ in 0..NEW_ADDRESS_LIMIT.burst {
+            lock(&authenticator.logins).record_failure("ops", &source, now);
+        }
+        let password = Password::from("guess");
+        let guess = Attempt { user: "ops".into(), password, source, now, was_delayed: false };
+        let _hashing = authenticator.hashing.lock().await;
+        let result = authenticator.verify_hash(guess).now_or_never().expect("it does not wait");
+        assert_eq!(result.unwrap_err().code, ErrorCode::TooManyAttempts);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn known_address_does_not_wait_for_the_hashes_of_guessers() {
         let hash = Password::new(PasswordHash::generate("secret").unwrap().to_string());
         // An anonymous client guesses the user's password, or another user guesses their own.
