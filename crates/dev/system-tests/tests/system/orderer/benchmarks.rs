@@ -127,21 +127,25 @@ async fn node_bench_runs_slow_contracts_on_two_instances() {
     assert_eq!(report["balances"]["correct"], true, "{report}");
 }
 
-/// Asserts a lower bound on the median latency of the first scenario.
-#[track_caller]
-fn assert_latency_at_least(report: &Value, millis: f64) {
-    let scenario = &report["scenarios"][0];
-    let median = scenario["latencyMillis"]["p50"].as_f64().unwrap();
-    // On a busy machine, no flow may finish within the measurement window.
-    assert!(scenario["completed"] == 0 || median >= millis, "{report}");
+/// Runs a node benchmark, and asserts a lower bound on the median latency of its first scenario.
+async fn bench_with_latency_of_at_least(millis: f64, arguments: &[&str]) -> Value {
+    // On a busy machine, no flow may finish within a short measurement window.
+    for seconds in ["--seconds=2", "--seconds=8", "--seconds=32"] {
+        let report = bench(&[arguments, &[seconds]].concat()).await;
+        let scenario = &report["scenarios"][0];
+        if scenario["completed"] != 0 {
+            assert!(scenario["latencyMillis"]["p50"].as_f64().unwrap() >= millis, "{report}");
+            return report;
+        }
+    }
+    panic!("no flow has finished");
 }
 
 #[tokio::test]
 async fn node_bench_simulates_a_slow_and_distant_database() {
     let simulation = ["node", "--database=postgres", "--row-delay-ms=200", "--round-trip-ms=10"];
-    let load = ["--scenarios=issue", "--seconds=1", "--warmup=0", "--clients=1"];
-    let report = bench(&[simulation, load].concat()).await;
-    assert_latency_at_least(&report, 210.0);
+    let load = ["--scenarios=issue", "--warmup=0", "--clients=1"];
+    let report = bench_with_latency_of_at_least(210.0, &[&simulation[..], &load].concat()).await;
     assert!(report["simulations"][1]["measuredMillis"].as_f64().unwrap() >= 10.0, "{report}");
     assert!(report["scenarios"][0]["cpuBusyPercent"].is_number(), "{report}");
 }
@@ -152,9 +156,8 @@ async fn node_bench_simulates_a_slow_and_distant_database() {
 async fn node_bench_limits_instances_with_cgroups() {
     let simulation = ["node", "--cpu-limit=0.1", "--slow-contract"];
     let payer = ["--mode=hot-warm", "--instances=2"];
-    let load = ["--scenarios=issue", "--seconds=2", "--warmup=1", "--clients=8"];
-    let report = bench(&[&simulation[..], &payer, &load].concat()).await;
-    assert_latency_at_least(&report, 400.0);
+    let load = ["--scenarios=issue", "--warmup=1", "--clients=8"];
+    bench_with_latency_of_at_least(400.0, &[&simulation[..], &payer, &load].concat()).await;
 }
 
 /// The benchmark fails if a payment fails or a balance is wrong.
