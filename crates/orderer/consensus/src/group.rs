@@ -669,19 +669,34 @@ impl Group {
             && !log.is_up_to_date(request.index, request.log_term)
     }
 
-    /// Returns whether `message` proves that a current leader has other entries than those that
-    /// this member has committed. That is possible only if members were rolled back.
-    pub fn contradicts_committed(&self, message: &Message) -> bool {
+    /// Returns the first committed index at which `message` shows that a current leader has another
+    /// entry than this member. That is possible only if members were rolled back.
+    pub fn contradicted_index(&self, message: &Message) -> Option<LogIndex> {
         let raft = &self.node.raft;
         let log = &raft.raft_log;
+        if message.msg_type != MessageType::MsgAppend || message.term < raft.term {
+            return None;
+        }
         // The `raft` crate reports term 0 for a compacted entry.
-        let differs = |index: u64, term: u64| {
+        let differs = |&(index, term): &(u64, u64)| {
             index <= log.committed && log.term(index).is_ok_and(|own| own != 0 && own != term)
         };
-        message.msg_type == MessageType::MsgAppend
-            && message.term >= raft.term
-            && (differs(message.index, message.log_term)
-                || message.entries.iter().any(|entry| differs(entry.index, entry.term)))
+        let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
+        let mut shown = [(message.index, message.log_term)].into_iter().chain(entries);
+        shown.find(differs).map(|(index, _)| LogIndex(index))
+    }
+
+    /// Returns whether `response` proves that a follower has committed an entry that this leader
+    /// lacks. Such a follower cannot append the leader's entries.
+    ///
+    /// Fabric's orderer sends no commit index in responses, so the result is `false` for it.
+    pub fn is_from_diverged_follower(&self, response: &Message) -> bool {
+        let raft = &self.node.raft;
+        let rejects_committed = response.reject && (1..=response.commit).contains(&response.index);
+        response.msg_type == MessageType::MsgAppendResponse
+            && raft.state == StateRole::Leader
+            && response.term == raft.term
+            && (rejects_committed || response.commit > raft.raft_log.last_index())
     }
 
     fn role(&self) -> Role {

@@ -21,7 +21,7 @@
 //! | `activity` | The set of active consenters |
 //! | `failover` | The detection of a crashed leader, and the early campaigns that follow |
 //! | `eviction` | The leaderless period, and the checks whether this orderer was removed |
-//! | `rollback` | The check whether the leader lacks blocks of this ledger |
+//! | `rollback` | The check whether consenters disagree about what is committed |
 //! | `departure` | The leadership transfer when this orderer shuts down or is removed |
 //!
 //! `driver` holds the task and all I/O. [`checks`] validates messages and [`assembly`] finalises
@@ -44,7 +44,7 @@ mod messages;
 mod ordering;
 mod outbox;
 mod peer;
-pub(crate) mod rollback;
+mod rollback;
 mod setup;
 mod snapshots;
 mod state_machine;
@@ -63,6 +63,7 @@ pub use self::driver::{
 pub use self::events::{Action, Event, ForwardId, Halt, Now, Ticket, View};
 pub use self::leaders::{LeaderHistory, LeaderPeriod, MAX_LEADER_PERIODS};
 pub use self::peer::{ForwardError, Transaction};
+pub use self::rollback::Divergence;
 pub use self::setup::{ChannelSetup, SetupError, applied_index};
 pub use self::state_machine::Channel;
 pub use self::status::{Gauges, RaftStatus};

@@ -42,7 +42,7 @@ use super::label::{Label, format_ids, log};
 use super::messages::RaftMessages;
 use super::ordering::{Context, Pipeline, ProposalLimit};
 use super::outbox::Outbox;
-use super::rollback::RollbackCheck;
+use super::rollback::{Divergence, RollbackCheck};
 use super::setup::{ChannelSetup, SetupError};
 use super::snapshots::Snapshotter;
 use super::status::{Gauges, RaftStatus};
@@ -149,9 +149,9 @@ impl Channel {
         self.group.is_recovering()
     }
 
-    /// Returns whether the ledger has blocks that the leader has not committed.
-    pub fn is_ahead_of_leader(&self) -> bool {
-        self.rollback.is_ahead()
+    /// Returns how this orderer's history differs from that of other consenters, if it does.
+    pub fn divergence(&self) -> Option<Divergence> {
+        self.rollback.divergence()
     }
 
     pub(super) fn is_halted(&self) -> bool {
@@ -333,7 +333,7 @@ impl Channel {
 
     fn on_tick(&mut self, status: &Status) {
         let now = self.now.monotonic;
-        self.rollback.tick(now, status, &self.label);
+        self.rollback.tick(now, status, self.chain.raft_index(), &self.label);
         let awaited = self.group.probe_term(self.chain.consenters().ids());
         if !awaited.is_empty() || status.members.is_empty() {
             self.eviction.on_not_admitted(now, awaited);

@@ -14,7 +14,6 @@ use serde_json::json;
 
 use super::{ChannelRole, Registrar, channel_info};
 use crate::api::participation::ChannelStatus;
-use crate::channel::rollback::AHEAD_OF_LEADER;
 use crate::channel::{Member, RaftStatus};
 
 /// Whether this orderer presents a pair of client and server certificates. Channels usually list
@@ -94,8 +93,8 @@ impl Registrar {
                     };
                     overview.raft = Some(raft_overview(&raft_status, &rotated, certificate_expiry));
                 }
-                if consenter.handle.is_ahead_of_leader() {
-                    overview.advice = Some(AHEAD_OF_LEADER.to_owned());
+                if let Some(divergence) = consenter.handle.divergence() {
+                    overview.advice = Some(divergence.to_string());
                 }
             }
             ChannelRole::Follower(follower) => overview.replication = follower.state().progress,
@@ -192,9 +191,9 @@ pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
             if channel.is_recovering() {
                 recovering.push(name.clone());
             }
-            if channel.is_ahead_of_leader() {
+            if let Some(divergence) = channel.divergence() {
                 unavailable = true;
-                reason = Some(AHEAD_OF_LEADER.to_owned());
+                reason = Some(divergence.to_string());
             }
             leader.0
         });

@@ -8,7 +8,7 @@ use quorate_consensus::RaftId;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::{BlockNumber, block};
-use quorate_orderer::channel::{Ack, Halt};
+use quorate_orderer::channel::{Ack, Divergence, Halt};
 use quorate_testkit::tier;
 use rand::RngExt as _;
 
@@ -738,7 +738,7 @@ fn follower_ahead_of_its_leader_is_reported_before_the_fork() {
         later.crash(victim);
         later.restart(victim);
         later.advance(5_000);
-        assert!(!later.nodes[&victim].core.is_ahead_of_leader());
+        assert_eq!(later.nodes[&victim].core.divergence(), None);
         let chain = later.nodes[&victim].chain.clone();
         later.crash(victim);
         let (_, disk) = later.down.remove(&victim).unwrap();
@@ -753,7 +753,10 @@ fn follower_ahead_of_its_leader_is_reported_before_the_fork() {
         }
         world.down.insert(victim, (chain, disk));
         world.restart(victim);
-        world.run_until("the report", 10, |world| world.nodes[&victim].core.is_ahead_of_leader());
+        world.run_until("the report", 10, |world| {
+            world.nodes[&victim].core.divergence() == Some(Divergence::AheadOfLeader)
+        });
+        assert_eq!(world.nodes[&world.leader().unwrap()].core.divergence(), None);
     }
 }
 

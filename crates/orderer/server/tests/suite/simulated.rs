@@ -28,8 +28,8 @@ use quorate_orderer::channel::checks::{
     self, MessageKind, Rejection, UpdateContext, ValidationRules,
 };
 use quorate_orderer::channel::{
-    Ack, Action, Channel, ChannelSetup, Event, ForwardError, ForwardId, Halt, Now, Submission,
-    SubmitError, Ticket, Transaction, View, applied_index,
+    Ack, Action, Channel, ChannelSetup, Divergence, Event, ForwardError, ForwardId, Halt, Now,
+    Submission, SubmitError, Ticket, Transaction, View, applied_index,
 };
 use quorate_orderer::config::ChannelOptions;
 use quorate_runtime::Entropy;
@@ -690,6 +690,8 @@ impl Simulation {
             let Some(node) = self.nodes.get_mut(&id) else {
                 return;
             };
+            // No test restores a majority that then follows an intact leader.
+            assert_ne!(node.core.divergence(), Some(Divergence::ContradictedByFollowers));
             if node.waiting.is_empty() || !node.core.accepts_submissions() {
                 return;
             }

@@ -163,6 +163,9 @@ table! {
     orderer_is_ahead:
         "A restored orderer is ahead of its leader",
         Orderer, OthersRestored => NotReady("leader has not committed");
+    orderer_leads_restored_majority:
+        "An orderer leads a majority that was restored, and has since elected a leader of its own",
+        Orderer, LeadsRestored => NotReady("followers have committed other Raft entries");
 }
 
 #[test]

@@ -290,16 +290,16 @@ fn only_a_current_leader_with_other_committed_entries_contradicts() {
     // The log starts after entry 10 and is committed up to entry 11. Entry 12 is the last.
     let mut member = restored(3).settled();
     member.receive(append(3, (10, 2), &[3, 3], 11));
-    for (message, contradicts) in [
-        (append(3, (10, 2), &[3, 3], 0), false),
-        (append(3, (11, 2), &[], 0), true),
-        (append(4, (10, 1), &[], 0), true),
-        (append(4, (10, 2), &[4], 0), true),
-        (append(4, (11, 3), &[4], 0), false),
-        (append(4, (9, 1), &[], 0), false),
-        (append(2, (11, 2), &[], 0), false),
-        (Message { msg_type: MsgRequestVote, ..append(4, (11, 2), &[], 0) }, false),
+    for (message, index) in [
+        (append(3, (10, 2), &[3, 3], 0), None),
+        (append(3, (11, 2), &[], 0), Some(11)),
+        (append(4, (10, 1), &[], 0), Some(10)),
+        (append(4, (10, 2), &[4], 0), Some(11)),
+        (append(4, (11, 3), &[4], 0), None),
+        (append(4, (9, 1), &[], 0), None),
+        (append(2, (11, 2), &[], 0), None),
+        (Message { msg_type: MsgRequestVote, ..append(4, (11, 2), &[], 0) }, None),
     ] {
-        assert_eq!(member.group.contradicts_committed(&message), contradicts, "{message:?}");
+        assert_eq!(member.group.contradicted_index(&message), index.map(LogIndex), "{message:?}");
     }
 }

@@ -15,6 +15,7 @@ use super::submissions::{PendingSubmission, SubmissionSender};
 use crate::channel::events::{Halt, View};
 use crate::channel::label::{Label, log};
 use crate::channel::leaders::{LeaderHistory, LeaderPeriod};
+use crate::channel::rollback::Divergence;
 use crate::channel::status::RaftStatus;
 use crate::channel::{Submission, SubmitError};
 
@@ -36,7 +37,7 @@ struct Shared {
     history: watch::Receiver<LeaderHistory>,
     halted: watch::Receiver<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
-    is_ahead: Arc<AtomicBool>,
+    divergence: watch::Receiver<Option<Divergence>>,
     submissions: SubmissionSender,
     inbox: InboxSender,
     control: mpsc::Sender<ControlRequest>,
@@ -63,7 +64,7 @@ impl ChannelHandle {
             history: watch::Sender::new(LeaderHistory::default()),
             halted: watch::Sender::new(None),
             is_recovering: Arc::default(),
-            is_ahead: Arc::default(),
+            divergence: watch::Sender::new(None),
         };
         let (control, requests) = mpsc::channel(MAX_QUEUED_CONTROL_REQUESTS);
         let shared = Arc::new(Shared {
@@ -75,7 +76,7 @@ impl ChannelHandle {
             history: publisher.history.subscribe(),
             halted: publisher.halted.subscribe(),
             is_recovering: publisher.is_recovering.clone(),
-            is_ahead: publisher.is_ahead.clone(),
+            divergence: publisher.divergence.subscribe(),
             submissions,
             inbox,
             control,
@@ -120,9 +121,9 @@ impl ChannelHandle {
         self.shared.is_recovering.load(Ordering::Acquire)
     }
 
-    /// Returns whether the ledger has blocks that the leader has not committed.
-    pub fn is_ahead_of_leader(&self) -> bool {
-        self.shared.is_ahead.load(Ordering::Acquire)
+    /// Returns how this orderer's history differs from that of other consenters, if it does.
+    pub fn divergence(&self) -> Option<Divergence> {
+        *self.shared.divergence.borrow()
     }
 
     /// Returns whether another orderer leads and validates forwarded messages before responding.
@@ -215,7 +216,7 @@ pub(super) struct Publisher {
     history: watch::Sender<LeaderHistory>,
     halted: watch::Sender<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
-    is_ahead: Arc<AtomicBool>,
+    divergence: watch::Sender<Option<Divergence>>,
 }
 
 impl Publisher {
@@ -235,8 +236,8 @@ impl Publisher {
         self.halted.send_replace(Some(halt));
     }
 
-    pub(super) fn set_ahead_of_leader(&self, is_ahead: bool) {
-        self.is_ahead.store(is_ahead, Ordering::Release);
+    pub(super) fn set_divergence(&self, divergence: Option<Divergence>) {
+        self.divergence.send_replace(divergence);
     }
 
     pub(super) fn set_recovering(&self, is_recovering: bool) {

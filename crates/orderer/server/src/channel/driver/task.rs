@@ -335,7 +335,7 @@ impl Driver {
         // Publish the flag before any new leader, because readiness requires both a leader and a
         // complete WAL.
         self.publisher.set_recovering(self.core.is_recovering());
-        self.publisher.set_ahead_of_leader(self.core.is_ahead_of_leader());
+        self.publisher.set_divergence(self.core.divergence());
         for action in actions {
             match action {
                 Action::Append(block) => self.ledger.append(&block).map_err(Stop::LedgerFailed)?,
