@@ -31,8 +31,10 @@ impl JumpingClock {
     /// Returns a program and arguments that execute the command that follows with this clock. They
     /// need root.
     pub fn launcher(&self) -> Vec<String> {
-        // libfaketime leaves files in /dev/shm when its process is killed.
-        let script = r#"mount -t tmpfs tmpfs /dev/shm && exec env "$@""#;
+        // libfaketime leaves files in /dev/shm when its process is killed. The private namespace must
+        // not keep another test's `VolatileDisk` mounted.
+        let script = r#"findmnt -rno TARGET -O commit=3600 | xargs -r umount -l
+            mount -t tmpfs tmpfs /dev/shm && exec env "$@""#;
         let private = ["unshare", "--mount", "sh", "-c", script, "sh"].map(str::to_owned);
         let variables = [
             format!("LD_PRELOAD={LIBFAKETIME_PATH}"),

@@ -80,6 +80,12 @@ impl VolatileDisk {
             assert!(Instant::now() < deadline, "a file in {} is open", self.path().display());
             sleep(Duration::from_millis(20));
         }
+        // While another mount namespace has the file system, a mount would reuse its failed state.
+        let devices = || Command::new("losetup").arg("-j").arg(self.image()).output();
+        while !devices().expect("`losetup` runs").stdout.is_empty() {
+            assert!(Instant::now() < deadline, "{} is mounted elsewhere", self.path().display());
+            sleep(Duration::from_millis(20));
+        }
         self.attach();
     }
 
