@@ -74,7 +74,7 @@ pub async fn submit(registry: &Registry, csr: &[u8], client: &str) -> Result<Str
         status: Status::Pending,
         changed_at: registry.now(),
     };
-    // Check without the write turn first, so that a flood of refused requests blocks no writer.
+    // Check without the write lock first, so that a flood of refused requests blocks no writer.
     let known = admit(registry, &mut registry.read().await?, &request).await?;
     if let Some(id) = known {
         return Ok(id);

@@ -66,7 +66,7 @@ pub(crate) async fn publish(
     signed: &SignedNodeInfo,
     throttle: impl FnOnce(&X500Name) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    // Check without the write turn first, so that only a member's own changes delay other writers.
+    // Check without the write lock first, so that only a member's own changes delay other writers.
     let published = registry.published().await?;
     let now = registry.now();
     registry.check_signers(&published)?;

@@ -273,7 +273,7 @@ impl Registry {
     }
 
     /// Returns the newest state after comparing it with the high-water mark and `reported`. It takes
-    /// the write turn only to set the quarantine.
+    /// the write lock only to set the quarantine.
     async fn verify(&self, reported: Option<MapId>) -> Result<Arc<Published>, Error> {
         let (published, lost) = self.inspect(&mut self.read().await?, reported).await?;
         if lost.is_some() {

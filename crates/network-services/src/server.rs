@@ -1,6 +1,6 @@
 //! One instance of the network services: the listener, periodic re-signing, health and metrics.
 //!
-//! There is no leader. Every instance re-signs whatever is due when it gets the write turn.
+//! There is no leader. Every instance re-signs whatever is due when it gets the write lock.
 
 mod api;
 #[cfg(feature = "fuzzing")]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_flow::{
     Action, App, Checkpoint, Context, Envelope, Event, Flow, FlowError, FlowId, FlowRegistry,
     FlowStart, FlowStatus, InboxId, Machine, NetworkView, Origin, Owner, Reply, Responder, Session,
-    SessionMessage, StatesToRecord, StepCommit, describe_entry, standard,
+    SessionMessage, StatesToRecord, StepCommit, StreamId, describe_entry, standard,
 };
 use quorate_identity::{KeyPair, Party};
 use quorate_ledger::network::NotaryInfo;
@@ -139,16 +139,11 @@ impl Node {
     }
 
     fn deliver(&mut self, sequence: u64, envelope: Envelope) {
-        let peer = envelope.sender.clone();
-        let inbox = InboxId { peer, sequence };
+        let stream = StreamId { peer: envelope.sender.clone(), partition: envelope.partition() };
+        let inbox = InboxId { stream, sequence };
         let envelope = Box::new(envelope);
         self.inbox.insert(inbox.clone(), envelope.clone());
-        self.handle(Event::Deliver {
-            inbox,
-            partitions: envelope.partitions(),
-            envelope,
-            seed: [(sequence + 1) as u8; 32],
-        });
+        self.handle(Event::Deliver { inbox, envelope, seed: [(sequence + 1) as u8; 32] });
     }
 
     fn handle(&mut self, event: Event) {

@@ -12,6 +12,10 @@ pub(crate) fn arm() {
     if std::env::var_os("TEST_SMALL_FILES").is_some() {
         fail::cfg("small_files", "return").expect("the action is valid");
     }
+    // Storage sends `COMMIT` in a round trip of its own while any failpoint with this prefix is set.
+    if std::env::var_os("TEST_SEPARATE_COMMIT").is_some() {
+        fail::cfg("commit::before_nothing", "off").expect("the action is valid");
+    }
     let Ok(setting) = std::env::var("TEST_FAILPOINT") else {
         return;
     };

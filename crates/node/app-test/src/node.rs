@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_flow::{
     Action, App, BackchainLimits, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStatus,
     FlowTimeout, FlowView, HostError, HostRequest, InboxId, Limits, Machine, NetworkView, Origin,
-    Owner, Reply, RetryPolicy, ScheduledAttempt, Selection, Shortage, StepCommit,
+    Owner, Reply, RetryPolicy, ScheduledAttempt, Selection, Shortage, StepCommit, StreamId,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::network::NetworkParameters;
@@ -82,12 +82,7 @@ impl Environment {
     }
 
     fn delivery(&mut self, inbox: InboxId, envelope: Envelope) -> Event {
-        Event::Deliver {
-            inbox,
-            partitions: envelope.partitions(),
-            envelope: Box::new(envelope),
-            seed: self.seed(),
-        }
+        Event::Deliver { inbox, envelope: Box::new(envelope), seed: self.seed() }
     }
 }
 
@@ -318,9 +313,8 @@ impl MockNode {
     }
 
     pub(crate) fn receive(&mut self, envelope: Envelope, env: &mut Environment) {
-        let peer = envelope.sender.clone();
-        let sequence = env.next_number();
-        let inbox = InboxId { peer, sequence };
+        let stream = StreamId { peer: envelope.sender.clone(), partition: envelope.partition() };
+        let inbox = InboxId { stream, sequence: env.next_number() };
         self.store.inbox.insert(inbox.clone(), envelope.clone());
         self.handle(env.delivery(inbox, envelope), env);
     }
@@ -397,7 +391,7 @@ impl MockNode {
                 env.send(reply.map(|reply| *reply));
                 None
             }
-            Action::EndSessions { inbox, messages, .. } => {
+            Action::EndSessions { inbox, messages } => {
                 self.store.inbox.remove(&inbox);
                 env.send(messages);
                 None

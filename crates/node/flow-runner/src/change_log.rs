@@ -38,7 +38,7 @@ const NOTIFY_SHARDS: usize = 32;
 ///
 /// The driver's log starts at the process start time in microseconds, so that every number from an
 /// earlier process is lower than the numbers of this process. A copy of the log in the database has
-/// the database's numbers.
+/// the database's numbers. These have gaps, and the changes of one commit share a number.
 pub struct FlowChangeLog {
     log: Mutex<LogState>,
     /// The sequence number of the latest entry in the flow change log.
@@ -51,16 +51,20 @@ pub struct FlowChangeLog {
 pub(crate) type FlowChange = (FlowId, Option<Arc<FlowRecord>>);
 
 struct LogState {
+    /// The lowest number after which no change has been evicted.
+    start: u64,
     latest: u64,
     buffer: ChangeBuffer,
+    /// The number of each change in `buffer`.
+    numbers: VecDeque<u64>,
     finished: FinishedFlows,
 }
 
 impl LogState {
-    fn since(&self, after: u64) -> Option<impl Iterator<Item = &FlowChange>> {
-        let new_count = usize::try_from(self.latest.checked_sub(after)?).ok()?;
-        let seen_count = self.buffer.changes.len().checked_sub(new_count)?;
-        Some(self.buffer.changes.range(seen_count..))
+    fn since(&self, after: u64) -> Option<impl Iterator<Item = (u64, &FlowChange)>> {
+        let seen = self.numbers.partition_point(|number| *number <= after);
+        let changes = self.numbers.range(seen..).copied().zip(self.buffer.changes.range(seen..));
+        (self.start..=self.latest).contains(&after).then_some(changes)
     }
 }
 
@@ -132,7 +136,9 @@ impl FlowChangeLog {
     pub(crate) fn starting_after(number: u64) -> Self {
         Self {
             log: Mutex::new(LogState {
+                start: number,
                 latest: number,
+                numbers: VecDeque::new(),
                 buffer: ChangeBuffer::default(),
                 finished: FinishedFlows::default(),
             }),
@@ -143,21 +149,37 @@ impl FlowChangeLog {
 
     /// Appends a change of `flow`. `record` is the final record if the flow has finished.
     pub fn push(&self, flow: FlowId, record: Option<Arc<FlowRecord>>) {
-        let is_finished = record.is_some();
-        let number = {
-            let mut log = lock(&self.log);
-            if let Some(record) = record.as_ref().filter(|record| needs_result_cache(record)) {
-                log.finished.insert(record);
+        self.append(|latest| latest + 1, [(flow, record)]);
+    }
+
+    /// Appends the changes of one commit, whose `number` must exceed [`Self::latest`].
+    pub(crate) fn push_commit(&self, number: u64, changes: Vec<FlowChange>) {
+        self.append(|_| number, changes);
+    }
+
+    fn append(&self, next: impl FnOnce(u64) -> u64, changes: impl IntoIterator<Item = FlowChange>) {
+        let log = &mut *lock(&self.log);
+        log.latest = next(log.latest);
+        for (flow, record) in changes {
+            if let Some(record) = &record {
+                self.shard(flow).send_replace(log.latest);
+                if needs_result_cache(record) {
+                    log.finished.insert(record);
+                }
             }
-            log.latest += 1;
             log.buffer.push((flow, record));
-            while log.buffer.evict_one().is_some() {}
-            log.latest
-        };
-        self.latest.send_replace(number);
-        if is_finished {
-            self.shard(flow).send_replace(number);
+            log.numbers.push_back(log.latest);
+            while log.buffer.evict_one().is_some() {
+                log.start = log.numbers.pop_front().expect("each change has a number");
+            }
         }
+        self.latest.send_replace(log.latest);
+    }
+
+    /// Records that there are no further changes up to `number`.
+    pub(crate) fn complete_to(&self, number: u64) {
+        let mut log = lock(&self.log);
+        log.latest = number.max(log.latest);
     }
 
     /// Empties the log and continues after `number`, if that is ahead of the log. Earlier cursors
@@ -165,7 +187,9 @@ impl FlowChangeLog {
     pub(crate) fn skip_to(&self, number: u64) {
         let mut log = lock(&self.log);
         if number > log.latest {
+            log.start = number;
             log.latest = number;
+            log.numbers.clear();
             log.buffer = ChangeBuffer::default();
             for channel in self.finish_shards.iter().chain([&self.latest]) {
                 channel.send_replace(number);
@@ -173,13 +197,13 @@ impl FlowChangeLog {
         }
     }
 
-    /// Returns the sequence number of the latest flow change.
+    /// Returns the number up to which the log is complete.
     pub(crate) fn latest(&self) -> u64 {
         lock(&self.log).latest
     }
 
     /// Returns one batch of the flow changes that follow sequence number `after`, together with the
-    /// number of the last change in the batch.
+    /// number after which the next batch starts. A batch contains whole commits.
     ///
     /// Returns `None` if `after` was not issued by this process or the changes that follow it have
     /// been evicted.
@@ -187,14 +211,16 @@ impl FlowChangeLog {
         let log = lock(&self.log);
         let mut batch = Vec::new();
         let mut bytes = 0;
-        for change in log.since(after)? {
+        let mut last = after;
+        for (number, change) in log.since(after)? {
             bytes += record_bytes(change);
-            if bytes > MAX_BATCH_BYTES && !batch.is_empty() {
-                break;
+            if bytes > MAX_BATCH_BYTES && !batch.is_empty() && number > last {
+                return Some((last, batch));
             }
             batch.push(change.clone());
+            last = number;
         }
-        Some((after + batch.len() as u64, batch))
+        Some((log.latest, batch))
     }
 
     /// Returns the final record of a flow that recently finished in this process. Flows with a
@@ -217,7 +243,7 @@ impl FlowChangeLog {
     /// Waits until `flow` finishes after change log position `after`, or until the log has lost
     /// changes that follow it. Use it if checking a flow's status is expensive.
     pub(crate) async fn wait_for_finish(&self, flow: FlowId, mut after: u64) {
-        let is_finish = |(id, record): &FlowChange| *id == flow && record.is_some();
+        let is_finish = |(_, (id, record)): (u64, &FlowChange)| *id == flow && record.is_some();
         loop {
             self.wait_for_possible_finish(flow, after).await;
             let log = lock(&self.log);
@@ -455,6 +481,21 @@ mod tests {
             number = last;
         }
         assert_eq!(changes.since(number), Some((number, Vec::new())));
+    }
+
+    #[test]
+    fn commit_is_returned_whole_or_reported_as_lost() {
+        let changes = FlowChangeLog::starting_after(100);
+        let large = |bytes| (flow(1), finished_record(flow(1), "x".repeat(bytes)));
+        let read = |after| changes.since(after).map(|(next, batch)| (next, batch.len()));
+        changes.push_commit(105, vec![large(MAX_BATCH_BYTES); 2]);
+        changes.push_commit(110, vec![(flow(2), None)]);
+        changes.complete_to(120);
+        let expected = [Some((105, 2)), Some((120, 1)), Some((120, 0)), None];
+        assert_eq!([102, 105, 115, 121].map(read), expected);
+        // This evicts one of the first commit's changes.
+        changes.push_commit(130, vec![large(MAX_RECORD_BYTES - 2 * MAX_BATCH_BYTES)]);
+        assert_eq!([104, 105].map(read), [None, Some((110, 1))]);
     }
 
     #[test]

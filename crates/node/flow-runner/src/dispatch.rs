@@ -1,7 +1,7 @@
 //! Hands notarisation requests to the notary and all other inbox messages to the flow driver.
 
 use futures::future::BoxFuture;
-use quorate_flow::{Envelope, InboxId, PartitionSet, SessionMessage, standard};
+use quorate_flow::{Envelope, InboxId, SessionMessage, standard};
 use quorate_node_network::router::InboxConsumer;
 use quorate_notary::NotaryHandle;
 
@@ -14,14 +14,14 @@ pub struct InboxDispatcher {
 }
 
 impl InboxConsumer for InboxDispatcher {
-    fn consume(&self, messages: Vec<(InboxId, Envelope, PartitionSet)>) -> BoxFuture<'_, ()> {
+    fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            for (inbox, envelope, partitions) in messages {
+            for (inbox, envelope) in messages {
                 match &self.notary {
                     Some(notary) if is_notarisation(&envelope) => {
                         notary.submit(inbox, envelope).await;
                     }
-                    _ => self.flows.deliver(inbox, envelope, partitions).await,
+                    _ => self.flows.deliver(inbox, envelope).await,
                 }
             }
         })

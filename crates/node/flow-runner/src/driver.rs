@@ -303,14 +303,9 @@ impl FlowDriver {
     fn apply(&mut self, command: DriverCommand) {
         match command {
             DriverCommand::Start(request) => self.request_start(request),
-            DriverCommand::Deliver { inbox, envelope, partitions, .. } => {
+            DriverCommand::Deliver { inbox, envelope, .. } => {
                 let seed = self.context.entropy.bytes();
-                self.handle_event(Event::Deliver {
-                    inbox,
-                    envelope: Box::new(envelope),
-                    partitions,
-                    seed,
-                });
+                self.handle_event(Event::Deliver { inbox, envelope: Box::new(envelope), seed });
             }
             DriverCommand::Restore(flows, completed) => {
                 for checkpoint in flows {
@@ -517,11 +512,11 @@ impl FlowDriver {
                     unit
                 });
             }
-            Action::EndSessions { inbox, partitions, messages } => {
-                tracing::debug!(peer = %inbox.peer, "ending the sessions that a peer has lost");
+            Action::EndSessions { inbox, messages } => {
+                tracing::debug!(peer = %inbox.stream.peer, "ending the sessions that a peer has lost");
                 self.queue_commit(None, StepSummary::default(), move || {
                     let mut unit = UnitOfWork::new();
-                    unit.consumed_in.push((inbox.clone(), partitions));
+                    unit.consumed.push(inbox.clone());
                     unit.outgoing.clone_from(&messages);
                     unit
                 });
@@ -773,9 +768,7 @@ impl FlowDriver {
                     self.context.traces.record(*span);
                 }
                 if !summary.recorded.is_empty() {
-                    let host = &self.context.host;
-                    host.publish_vault_updates(&committed.vault_updates);
-                    host.cache_recorded(&summary.recorded);
+                    self.context.host.cache_recorded(&summary.recorded);
                 }
                 let Some(flow) = flow else {
                     return;

@@ -18,7 +18,7 @@ use quorate_flow::{
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
 use quorate_ledger::limits::MAX_LOAD_BYTES;
 use quorate_ledger::network::FormerNotary;
-use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery, VaultUpdate};
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
 use quorate_ledger::{
     Attachment, AttachmentId, Contract, ContractRef, NotarisationRequest, SignedTransaction,
@@ -33,7 +33,7 @@ use quorate_storage::{
     CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, SelectionError,
     Selector, Store, UnitOfWork, Writer,
 };
-use tokio::sync::{SemaphorePermit, broadcast, watch};
+use tokio::sync::{SemaphorePermit, watch};
 
 use super::contracts::Contracts;
 use super::deposits::{Cause, DepositError, Depositor};
@@ -77,9 +77,6 @@ const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
 /// The maximum number of unfinalised transactions that a recovery flow receives per request.
 const IN_FLIGHT_PAGE_SIZE: u32 = 100;
 
-/// How many vault updates a subscriber may lag behind before it must read them from the database.
-const VAULT_UPDATE_CAPACITY: usize = 4_096;
-
 /// The services that the node provides to flows.
 pub struct FlowHost {
     store: Store,
@@ -100,7 +97,6 @@ pub struct FlowHost {
     cache: Mutex<TransactionCache>,
     pub(crate) load_budget: LoadBudget,
     selector: Selector,
-    updates: broadcast::Sender<VaultUpdate>,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
     /// such transactions starts after it.
     in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
@@ -187,7 +183,6 @@ impl FlowHost {
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
             cache: Mutex::new(TransactionCache::default()),
             load_budget: LoadBudget::new(),
-            updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
             in_flight_cursor: tokio::sync::Mutex::default(),
             parameters: Mutex::default(),
         }
@@ -242,19 +237,6 @@ impl FlowHost {
     /// Returns the number of flows that are waiting to select states.
     pub(crate) fn waiting_selections(&self) -> usize {
         self.selector.waiting()
-    }
-
-    /// Broadcasts vault updates to all subscribers.
-    pub(crate) fn publish_vault_updates(&self, updates: &[VaultUpdate]) {
-        for update in updates {
-            // Sending fails only if there are no subscribers.
-            let _ = self.updates.send(update.clone());
-        }
-    }
-
-    /// Subscribes to future vault updates.
-    pub fn updates(&self) -> broadcast::Receiver<VaultUpdate> {
-        self.updates.subscribe()
     }
 
     /// Caches transactions that were just recorded, because they are likely to be spent or sent to
@@ -426,8 +408,7 @@ impl FlowHost {
             HostRequest::InFlight { id, before } => self.in_flight(id, before).await,
             HostRequest::MarkConsumed { states } => {
                 let unit = UnitOfWork::consumed_elsewhere(states);
-                let committed = self.writer.commit(unit).await.map_err(commit_error)?;
-                self.publish_vault_updates(&committed.vault_updates);
+                self.writer.commit(unit).await.map_err(commit_error)?;
                 Ok(Reply::Done)
             }
             HostRequest::States { refs } => self.states(&refs).await,

@@ -314,9 +314,8 @@ impl InFlightResolver {
         let permit = forgeries.permit(&unit.recordings, now, &self.shutdown).await;
         let Some(permit) = permit else { return Ok(()) };
         unit.settings.extend(permit.setting.clone());
-        let committed = self.writer.commit(unit).await?;
+        self.writer.commit(unit).await?;
         drop(permit);
-        self.host.publish_vault_updates(&committed.vault_updates);
         match finality {
             Finality::Final => {
                 tracing::info!(transaction = %tx, "an in-flight transaction is now final");

@@ -324,7 +324,8 @@ impl NotaryStatusServer {
         let witnesses =
             witnesses.upgrade().ok_or_else(|| QueryFailure::refused("this worker is stopping"))?;
         // The response replaces the peer's witness, which may be the only evidence of a rollback.
-        witnesses.check_witness(peer, witness).await.map_err(QueryFailure::internal)?;
+        let checked = witnesses.check_returned(&peer, Vec::from_iter(witness)).await;
+        checked.map_err(QueryFailure::internal)?;
         self.barrier.before_read().await?;
         let consumers = self.store.consumers(&request.states).await?;
         let committed = Vec::from_iter(self.store.notarised(&request.transactions).await?);

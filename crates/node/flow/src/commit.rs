@@ -9,7 +9,7 @@ use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClientId, ClientTag, FlowId, ScopedClientId};
+use crate::ids::{ClientId, ClientTag, FlowId, ScopedClientId, StreamId};
 use crate::in_doubt::UnknownOutcome;
 use crate::message::Envelope;
 use crate::transfer::StagedWrites;
@@ -286,12 +286,12 @@ impl Deposit {
     }
 }
 
-/// Identifies a message in the inbox by its sender and its sequence number in the sender's queue.
+/// Identifies a message in the inbox.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct InboxId {
-    /// The legal name of the sending party.
-    pub peer: X500Name,
-    /// The message's sequence number in the sender's queue to this node.
+    /// The stream on which the message has arrived. Its peer is the sending node.
+    pub stream: StreamId,
+    /// The message's number among those received on the stream. Numbers start at 1 and increase.
     pub sequence: u64,
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 mod partition;
 
-pub use partition::{Partition, PartitionSet};
+pub use partition::{Partition, PartitionSet, StreamId};
 
 /// Maximum length of a client ID, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;
@@ -122,13 +122,14 @@ impl ClientTag {
 
 impl FlowId {
     /// Derives the ID of the responder flow for a session. The ID is deterministic, so a duplicate
-    /// of the session's first message cannot start a second flow.
+    /// of the session's first message cannot start a second flow. It has the initiator's partition.
     pub fn for_responder(initiator: &X500Name, session: SessionId) -> Self {
         Self::from_hash(&SecureHash::sha256_parts(&[
             b"quorate responder",
             initiator.to_string().as_bytes(),
             session.as_bytes(),
         ]))
+        .in_partition(Partition::of_session(session))
     }
 
     /// Returns this ID, changed so that the flow belongs to `partition`.
@@ -139,6 +140,11 @@ impl FlowId {
 }
 
 impl SessionId {
+    /// Returns the ID that stands for all sessions of `partition` in a reset.
+    pub(crate) const fn of_reset(partition: Partition) -> Self {
+        Self(partition.embed([0; 16]))
+    }
+
     /// Derives the ID of session number `index` that `flow` opens on behalf of the party `me`. The
     /// ID contains the flow's partition, so that replies reach the instance that runs the flow.
     pub fn opened_by(me: &X500Name, flow: FlowId, index: u32) -> Self {

@@ -77,7 +77,7 @@ pub use error::{FlowError, HostError};
 pub use holding::Holding;
 pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet,
-    ScopedClientId, SessionId,
+    ScopedClientId, SessionId, StreamId,
 };
 pub use recovered::{Consent, Recovered};
 pub use registry::{

@@ -202,7 +202,7 @@ impl PendingMessage {
         {
             *text = truncate_reason(text);
         }
-        let permit = budget.try_acquire(&inbox.peer, evictable_size(&body));
+        let permit = budget.try_acquire(&inbox.stream.peer, evictable_size(&body));
         Self {
             inbox,
             sequence,
@@ -305,7 +305,7 @@ impl PendingMessage {
         if let Content::Evicted { last, .. } = self.content {
             self.content = match body {
                 Some(body) => {
-                    let permit = budget.try_acquire(&self.inbox.peer, evictable_size(&body));
+                    let permit = budget.try_acquire(&self.inbox.stream.peer, evictable_size(&body));
                     Content::InMemory(body, permit)
                 }
                 None => Content::evicted(last),

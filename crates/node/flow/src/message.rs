@@ -3,7 +3,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
 
-use crate::ids::{ClientTag, FlowId, Partition, PartitionSet, SessionId};
+use crate::ids::{ClientTag, Partition, PartitionSet, SessionId, StreamId};
 use crate::trace::TraceContext;
 
 /// The first byte of an encoded envelope.
@@ -69,8 +69,8 @@ pub enum SessionMessage {
     },
     /// Reports that the sender has no flow for this session. It ends the session.
     Lost,
-    /// Reports that the sender has lost all its sessions with the recipient, because its database
-    /// was restored. It belongs to no session. See [`Envelope::reset`].
+    /// Reports that the sender has lost one partition's sessions with the recipient, because its
+    /// database was restored. It belongs to no session. See [`Envelope::resets`].
     Reset,
     /// Reports that a draining notary worker starts no responder, so another worker should be asked.
     Draining,
@@ -167,30 +167,25 @@ impl Envelope {
         }
     }
 
-    /// Creates the message with which the node `sender`, after a database restore, makes the node
-    /// `recipient` fail every session between the two. Both are legal names of nodes. The sender
-    /// must queue it before any message of a new flow.
-    pub fn reset(sender: X500Name, recipient: X500Name) -> Self {
-        let endpoint = (SessionId::from_bytes([0; 16]), true);
-        let owner = Owner::anonymous(0);
-        Self::new(sender, recipient, endpoint, 0, owner, SessionMessage::Reset)
+    /// Creates the messages, one for each partition, with which the node `sender` makes the node
+    /// `recipient` fail every session between the two after a database restore. Both are legal names
+    /// of nodes. The sender must queue them before any message of a new flow.
+    pub fn resets(sender: &X500Name, recipient: X500Name) -> impl Iterator<Item = Self> {
+        PartitionSet::ALL.iter().map(move |partition| {
+            let endpoint = (SessionId::of_reset(partition), true);
+            let owner = Owner::anonymous(0);
+            Self::new(sender.clone(), recipient.clone(), endpoint, 0, owner, SessionMessage::Reset)
+        })
     }
 
-    /// Returns the recipient's partitions that must process the message: all of them for a
-    /// [reset](Self::reset), and otherwise the partition of the receiving flow.
-    pub fn partitions(&self) -> PartitionSet {
-        match self.body {
-            SessionMessage::Reset => PartitionSet::ALL,
-            _ => self.session_partition().into(),
-        }
+    /// Returns the partition of the flows at both ends of the message's session.
+    pub fn partition(&self) -> Partition {
+        Partition::of_session(self.session)
     }
 
-    /// Returns the partition of the flow at the receiving end of the message's session.
-    pub(crate) fn session_partition(&self) -> Partition {
-        match self.from_initiator {
-            true => Partition::of_flow(FlowId::for_responder(&self.sender, self.session)),
-            false => Partition::of_initiator(self.session),
-        }
+    /// Returns the stream in which the sender queues the message.
+    pub fn outbound_stream(&self) -> StreamId {
+        StreamId { peer: self.recipient.clone(), partition: self.partition() }
     }
 
     /// Converts a message that can never be delivered into two error messages with the text

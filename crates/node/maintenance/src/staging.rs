@@ -1,5 +1,5 @@
 //! Deletes the staged data of finished backchain transfers. A flow's last commit does not delete
-//! it, because a long backchain would hold the write turn for seconds.
+//! it, because a long backchain would occupy the writer and hold the feeds back for seconds.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_flow::{Partition, StreamId};
 use quorate_identity::X500Name;
 use quorate_runtime::{ManualClock, Metrics};
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
@@ -184,11 +185,12 @@ async fn tasks_delete_only_expired_rows() {
     let peer: X500Name = "O=PartyB, L=Osaka, C=JP".parse().unwrap();
     for epoch in 1..=3 {
         let message = Received {
-            peer: peer.clone(),
+            stream: StreamId { peer: peer.clone(), partition: Partition::FIRST },
             epoch: [epoch; 16],
             sequence: 1,
             envelope: vec![epoch].into(),
-            partitions: quorate_flow::PartitionSet::ALL,
+            witness: None,
+            is_repeat: false,
         };
         let unit = UnitOfWork::receive(vec![message]);
         writer.commit(unit).await.unwrap();

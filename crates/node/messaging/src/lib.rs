@@ -9,9 +9,8 @@
 //!
 //! * A message is acknowledged only after the receiver has confirmed that it is durable, through
 //!   the [`Durable`] future that [`Inbound::deliver`] returns.
-//! * The messages of one peer are delivered in queue order, at least once. A message may be
-//!   delivered again after a lost connection, and (sender, epoch, sequence) identifies the
-//!   duplicate.
+//! * The messages of one stream are delivered in order, at least once. A message may be delivered
+//!   again after a lost connection, and its sender and [`MessageId`] identify the duplicate.
 //! * The sender named in a message matches the TLS certificate of the connection on which it
 //!   arrived.
 //! * A peer that is down, slow or malicious affects only its own connections.
@@ -62,8 +61,9 @@ pub use broker::{Broker, BrokerConfig, BrokerConnector, BrokerTlsError, BrokerUn
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 pub use query::{QueryClient, QueryError, QueryHandler, probe_directly};
 pub use queues::{
-    DeliveryError, Durable, Epoch, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue, Outgoing,
-    QueueError,
+    DeliveryError, Durable, Epoch, Inbound, Incoming, MAX_RETURNED_WITNESS_BYTES,
+    MAX_WITNESS_BYTES, MessageId, OutboundQueue, Outgoing, PerStream, QueueError, Stored,
+    StreamNumber,
 };
 pub use security::Security;
 pub use service::{BindError, Handle, Messaging};

@@ -1,7 +1,7 @@
 //! The record of each peer, through which its sending and receiving tasks signal each other and
 //! report their status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -18,6 +18,9 @@ use crate::transport::HostAndPort;
 
 /// Number of connection events that are buffered for a slow subscriber.
 const EVENT_BUFFER: usize = 256;
+
+/// Maximum number of one peer's open inbound links. Each of its instances has one.
+const MAX_LINKS_PER_PEER: usize = 16;
 
 /// The peers that this node sends to or has received messages from. Their number grows with the
 /// size of the network.
@@ -102,11 +105,23 @@ pub(crate) struct Peer {
     /// message that caused a batch to be rejected.
     pub(crate) unbatched_remaining: AtomicU64,
     state: Mutex<PeerState>,
-    /// Held by the one inbound connection of this peer that may deliver messages.
-    pub(crate) delivery_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Cancels the peer's newest inbound connection, which holds the delivery lock or is waiting
-    /// for it.
-    newest_connection: Mutex<CancellationToken>,
+    /// Held by the inbound link of this peer that is delivering a batch.
+    pub(crate) delivery_lock: tokio::sync::Mutex<()>,
+    /// The signals that close the peer's inbound links, oldest first.
+    links: Mutex<VecDeque<Arc<CancellationToken>>>,
+}
+
+/// An inbound link's place among those of its peer. Dropping it frees the place.
+pub(crate) struct LinkPermit<'a> {
+    peer: &'a Peer,
+    /// Cancelled when a newer link has taken the place.
+    pub(crate) superseded: Arc<CancellationToken>,
+}
+
+impl Drop for LinkPermit<'_> {
+    fn drop(&mut self) {
+        lock(&self.peer.links).retain(|link| !Arc::ptr_eq(link, &self.superseded));
+    }
 }
 
 /// The parts of a peer's status other than its counters.
@@ -114,9 +129,7 @@ pub(crate) struct Peer {
 pub(crate) struct PeerState {
     pub(crate) addresses: Vec<HostAndPort>,
     pub(crate) outbound: OutboundState,
-    pub(crate) inbound_connected: bool,
     pub(crate) unsettled: usize,
-    pub(crate) accepted_up_to: u64,
     pub(crate) last_error: Option<String>,
     /// The time at which the task that sends to the peer was last notified that the peer had
     /// connected to this node.
@@ -136,8 +149,8 @@ impl Peer {
             received: AtomicU64::new(0),
             unbatched_remaining: AtomicU64::new(0),
             state: Mutex::default(),
-            delivery_lock: Arc::default(),
-            newest_connection: Mutex::new(CancellationToken::new()),
+            delivery_lock: tokio::sync::Mutex::default(),
+            links: Mutex::default(),
         }
     }
 
@@ -166,12 +179,18 @@ impl Peer {
         }
     }
 
-    /// Registers a new inbound connection from this peer and cancels the previous one. The returned
-    /// token is cancelled when the new connection is superseded in turn.
-    pub(crate) fn supersede(&self) -> CancellationToken {
-        let token = CancellationToken::new();
-        std::mem::replace(&mut *lock(&self.newest_connection), token.clone()).cancel();
-        token
+    /// Registers a new inbound link from this peer. If it has too many, the oldest is closed, because
+    /// that one most likely belongs to an instance that has failed.
+    pub(crate) fn add_link(&self) -> LinkPermit<'_> {
+        let superseded = Arc::new(CancellationToken::new());
+        let mut links = lock(&self.links);
+        links.push_back(superseded.clone());
+        if links.len() > MAX_LINKS_PER_PEER
+            && let Some(oldest) = links.pop_front()
+        {
+            oldest.cancel();
+        }
+        LinkPermit { peer: self, superseded }
     }
 
     fn status(&self) -> PeerStatus {
@@ -180,11 +199,10 @@ impl Peer {
             peer: self.name.clone(),
             addresses: state.addresses.clone(),
             outbound: state.outbound.clone(),
-            inbound_connected: state.inbound_connected,
+            inbound_connected: !lock(&self.links).is_empty(),
             unsettled: state.unsettled,
             sent: self.sent.load(Ordering::Relaxed),
             accepted: self.accepted.load(Ordering::Relaxed),
-            accepted_up_to: state.accepted_up_to,
             received: self.received.load(Ordering::Relaxed),
             last_error: state.last_error.clone(),
         }

@@ -40,8 +40,6 @@ pub struct PeerStatus {
     pub sent: u64,
     /// The number of messages that the peer has accepted since startup.
     pub accepted: u64,
-    /// The sequence number of the last message that the peer accepted, or 0 if there is none.
-    pub accepted_up_to: u64,
     /// The number of messages accepted from the peer since startup, including duplicates.
     pub received: u64,
     /// The reason for the last disconnect, failed connection attempt or rejected message. It is

@@ -145,7 +145,7 @@ impl RouterMetrics {
         self.connected.with_label_values(labels).set(i64::from(connected));
     }
 
-    /// Removes the series of a queue that another instance now sends.
+    /// Removes the series of a peer to which only other instances send now.
     pub(crate) fn remove_peer_queue(&self, peer: &str) {
         for gauges in [&self.length, &self.age, &self.connected] {
             // The series does not exist until the queue has been reported once.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::{Envelope, InboxId, SessionMessage};
+use quorate_flow::{Envelope, InboxId, Partition, SessionMessage, StreamId};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
     ComponentGroup, FilteredTransaction, NotarisationResponse, SignedTransaction, StateRef,
@@ -145,10 +145,11 @@ async fn has_decision_in_inbox(
     workers: Vec<X500Name>,
 ) -> Result<bool, quorate_storage::Error> {
     for peer in workers {
-        let mut after = InboxId { peer, sequence: 0 };
+        let mut after =
+            InboxId { stream: StreamId { peer, partition: Partition::FIRST }, sequence: 0 };
         loop {
             let mut page = store.inbox(Some(&after), SCAN_PAGE_SIZE).await?;
-            page.retain(|message| message.id.peer == after.peer);
+            page.retain(|message| message.id.stream.peer == after.stream.peer);
             if page.iter().any(|message| is_decision(&message.envelope)) {
                 return Ok(true);
             }

@@ -132,7 +132,7 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         query::<GetReport>(GetReport),
         reply::<GetReport>(report),
         query::<WitnessQuery>(WitnessQuery),
-        reply::<WitnessQuery>(vec![(name, vec![6_u8])]),
+        reply::<WitnessQuery>(vec![(name, vec![vec![6_u8]])]),
         query::<EvidenceQuery>(&evidence_query),
         verified_reply::<EvidenceQuery>(evidence, move |page| {
             page.verify(&evidence_query).is_some()

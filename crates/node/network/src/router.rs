@@ -1,13 +1,13 @@
 //! Routes messages between the durable queues, peer connections, flows and the notary.
 //!
-//! Any instance receives messages from any peer. A batch is written to the inbox in one commit and
-//! is then acknowledged. The owner of each message's partition dispatches it to the flows or the
-//! notary service (`inbox`). The owner of a peer's partition sends its queue (`outbox`).
+//! Messages travel in streams, one for each peer and partition. The partition's owner sends a stream
+//! (`outbox`), and dispatches its messages to the flows or the notary service (`inbox`). Any instance
+//! receives any stream. It writes a batch to the inbox in one commit, and then acknowledges it.
 //! Messages from the node to itself (loopback) take the same path without a connection.
 //!
-//! An instance with an exclusive lease usually bypasses the inbox. The writer
-//! [buffers](Writer::buffer) the batch in memory, and the router dispatches it at once. The batch
-//! is acknowledged after the commit that consumes it or, after `MAX_BUFFER_TIME`, stores it.
+//! The owner usually bypasses the inbox. The writer [buffers](Writer::buffer) the messages in memory,
+//! and the router dispatches them at once. They are acknowledged after the commit that consumes them
+//! or, after `MAX_BUFFER_TIME`, stores them.
 //!
 //! A *settlement* deletes the outbox messages that a peer has accepted. It usually joins another
 //! commit ([`Writer::settle_later`]). A lost settlement only causes messages to be sent again.
@@ -25,24 +25,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
-use quorate_flow::{Envelope, MessageError, PartitionSet, SessionMessage};
+use quorate_flow::{Envelope, MessageError, Partition, PartitionSet, SessionMessage, StreamId};
 use quorate_identity::X500Name;
 use quorate_messaging::{
-    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, OutboundQueue, Outgoing, PeerStatus,
-    QueueError,
+    DeliveryError, Durable, Handle, Incoming, MessageId, Outgoing, PeerStatus, PerStream,
+    QueueError, StreamNumber,
 };
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Shutdown, Tasks};
 use quorate_storage::{
     BufferedBatch, CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store,
-    Topic, UnitOfWork, Writer,
+    StoredBy, Topic, UnitOfWork, Writer,
 };
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 pub use self::inbox::InboxConsumer;
-use self::inbox::InboxCursors;
+use self::inbox::{Arrived, InboxCursors};
 use self::outbox::Outboxes;
 use self::spans::MessageSpans;
 use crate::map::NetworkSnapshot;
@@ -62,8 +61,8 @@ const MAX_SETTLEMENT_DELAY: Duration = Duration::from_millis(200);
 /// How often the metrics of the P2P message queues are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The delay before retrying a failed read of the queues that other instances have changed.
-const CATCH_UP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// The delay before retrying a failed read or write of the queues.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The delay before retrying a failed delivery of messages from the node to itself.
 const LOOPBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -174,15 +173,21 @@ impl MessageRouter {
         self.inbox.adopt(partitions).await
     }
 
-    /// Returns when no more messages of `partitions` are dispatched or sent to peers.
+    /// Returns when no more messages of `partitions` are dispatched or sent to peers, and those that
+    /// were dispatched are in the database.
     pub async fn release(&self, partitions: PartitionSet) {
-        let inbox = &self.inbox;
-        let outboxes = &self.outboxes;
-        let ((), peers) = tokio::join!(inbox.release(partitions), outboxes.release(partitions));
-        for peer in peers {
-            self.spans.finish_send_spans(&peer, u64::MAX);
-            self.metrics.remove_peer_queue(peer.as_str());
-        }
+        tokio::join!(self.inbox.release(partitions), self.outboxes.release(partitions));
+        self.spans.finish_released_spans(partitions);
+        // An adoption reads only the database, so it would miss a buffered message.
+        let storing = async {
+            for retries in 0..u32::MAX {
+                match self.stop_on_loss(self.writer.store_buffered_in(partitions).await) {
+                    Err(CommitError::Transient(_)) => sleep(RETRY_BACKOFF.delay(retries)).await,
+                    _ => return,
+                }
+            }
+        };
+        self.shutdown.run(storing).await;
         self.flush_settlements().await;
     }
 
@@ -201,7 +206,7 @@ impl MessageRouter {
         loop {
             self.settlement_pending.notified().await;
             let accepted_at = Instant::now();
-            tokio::time::sleep(MAX_SETTLEMENT_DELAY).await;
+            sleep(MAX_SETTLEMENT_DELAY).await;
             if self.writer.settled_at() > Some(accepted_at) {
                 // Another commit includes the settlement. Check again later, because it may fail.
                 self.settlement_pending.notify_one();
@@ -214,7 +219,7 @@ impl MessageRouter {
     /// Updates the metrics of the P2P message queues periodically.
     async fn update_metrics(&self) {
         loop {
-            tokio::time::sleep(METRICS_INTERVAL).await;
+            sleep(METRICS_INTERVAL).await;
             self.outboxes.report(&self.metrics);
         }
     }
@@ -222,38 +227,31 @@ impl MessageRouter {
     /// Picks up the messages that other instances add to the inbox or to the outbox.
     async fn follow(&self, topic: Topic, mut changes: watch::Receiver<u64>) {
         let is_inbox = matches!(topic, Topic::Inbox);
-        let mut next_turn = 0;
         loop {
-            tokio::select! {
-                Ok(()) = changes.changed() => {}
-                () = self.dispatch_failed.notified(), if is_inbox => {}
+            let stored_by = tokio::select! {
+                Ok(()) = changes.changed() => StoredBy::NonOwner,
+                () = self.dispatch_failed.notified(), if is_inbox => StoredBy::Anyone,
                 // The writer has stopped, so the instance is stopping too.
                 else => std::future::pending().await,
-            }
-            let mut retries = 0_u32;
-            next_turn = loop {
-                let caught_up = if is_inbox {
-                    self.inbox.catch_up(next_turn).await
-                } else {
-                    self.outboxes.catch_up(next_turn).await
-                };
-                match caught_up {
-                    Ok(turn) => break turn,
-                    Err(error) if retries == 0 => {
-                        let error = error_chain(&error);
-                        tracing::warn!(error, "cannot read new messages, retrying");
-                    }
-                    Err(_) => {}
-                }
-                tokio::time::sleep(CATCH_UP_BACKOFF.delay(retries)).await;
-                retries = retries.saturating_add(1);
             };
+            for retries in 0..u32::MAX {
+                let caught_up = match is_inbox {
+                    true => self.inbox.catch_up(stored_by).await,
+                    false => self.outboxes.catch_up().await,
+                };
+                let Err(error) = caught_up else { break };
+                if retries == 0 {
+                    let error = error_chain(&error);
+                    tracing::warn!(error, "cannot read new messages, retrying");
+                }
+                sleep(RETRY_BACKOFF.delay(retries)).await;
+            }
         }
     }
 
     /// Passes outgoing messages that were just committed to the tasks that send them.
     pub fn enqueued(&self, queued: Vec<Queued>) {
-        let is_sent_here = |message: &&Queued| self.outboxes.owns(&message.peer);
+        let is_sent_here = |message: &&Queued| self.outboxes.owns(&message.stream);
         self.spans.start_send_spans(queued.iter().filter(is_sent_here));
         self.outboxes.push(queued);
     }
@@ -263,7 +261,7 @@ impl MessageRouter {
         self.outboxes.close();
     }
 
-    /// Waits until a peer's messages have been rejected for a gap in their sequence numbers. It
+    /// Waits until a peer's stream skips sequence numbers, or starts after its first one. It
     /// supports one caller, and is cancellation-safe.
     pub(crate) async fn wait_for_gap(&self) {
         self.gap_found.notified().await;
@@ -274,95 +272,108 @@ impl MessageRouter {
         self.outboxes.peer_status(peer)
     }
 
-    /// Stores one peer's messages in the inbox, and passes the new ones that belong to this
-    /// instance to the flows or the notary.
-    async fn receive(&self, unit: UnitOfWork, envelopes: Vec<Envelope>) -> Result<(), CommitError> {
-        let partitions: Vec<_> = unit.received.iter().map(|new| new.partitions).collect();
-        let outcomes = self.commit(unit).await?.received;
-        let outcomes = outcomes.into_iter().zip(envelopes).zip(partitions);
-        let new = outcomes.filter_map(|((outcome, envelope), partitions)| match outcome {
-            ReceiveOutcome::Accepted(inbox) => Some((inbox, envelope, partitions)),
-            ReceiveOutcome::Duplicate => None,
-        });
-        let new: Vec<_> = new.collect();
-        if let Err(error) = self.inbox.dispatch(new).await {
-            // The messages are durable, so they are acknowledged and dispatched later.
-            let error = error_chain(&error);
-            tracing::warn!(error, "cannot read a peer's earlier messages, retrying");
-            self.dispatch_failed.notify_one();
+    /// Passes one peer's messages that belong to this instance to the flows or the notary. Those that
+    /// cannot be buffered are first written to the inbox, together with `unit`.
+    async fn receive(
+        &self,
+        batch: BTreeMap<StreamId, Arrived>,
+        mut unit: UnitOfWork,
+    ) -> Result<Vec<BufferedBatch>, CommitError> {
+        let mut cursors = self.inbox.lock(&batch).await;
+        let mut buffered = Vec::new();
+        let mut stored = Vec::new();
+        for (stream, arrived) in batch {
+            // A loopback message must enter the inbox in the commit that deletes it from the outbox.
+            if self.own_names.contains(&stream.peer) {
+                stored.push(arrived);
+                continue;
+            }
+            match cursors.dispatch_buffered(&self.writer, &stream, arrived).await {
+                Ok(batch) => buffered.push(batch),
+                Err(arrived) => stored.push(arrived),
+            }
         }
-        Ok(())
+        if stored.is_empty() {
+            return Ok(buffered);
+        }
+        unit.received.extend(stored.iter().flat_map(|arrived| arrived.messages.iter().cloned()));
+        let mut outcomes = self.commit(unit).await?.received.into_iter();
+        for arrived in stored {
+            let outcomes = Vec::from_iter(outcomes.by_ref().take(arrived.messages.len()));
+            let is_first = matches!(&outcomes[0], ReceiveOutcome::Accepted(id) if id.sequence == 1);
+            if is_first && arrived.messages[0].sequence > 1 {
+                // The database may have lost the whole stream.
+                self.gap_found.notify_one();
+            }
+            if let Err(error) = cursors.dispatch_stored(arrived, outcomes).await {
+                // The messages are durable, so they are acknowledged and dispatched later.
+                let error = error_chain(&error);
+                tracing::warn!(error, "cannot read a peer's earlier messages, retrying");
+                self.dispatch_failed.notify_one();
+            }
+        }
+        Ok(buffered)
     }
 
     async fn run_loopback(&self) {
-        let mut last_delivered = BTreeMap::new();
         loop {
             self.outboxes.wait_for_loopback().await;
             for own_name in &self.own_names {
-                let last_delivered = last_delivered.entry(own_name).or_default();
-                while let Err(error) = self.deliver_loopback_queue(own_name, last_delivered).await {
+                while let Err(error) = self.deliver_loopback_queue(own_name).await {
                     let error = error_chain(&error);
                     tracing::warn!(error, "cannot deliver loopback messages, retrying");
-                    tokio::time::sleep(LOOPBACK_RETRY_DELAY).await;
+                    sleep(LOOPBACK_RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Moves the node's messages to itself after sequence number `last_delivered` into the inbox,
-    /// and advances `last_delivered`. If the partition moves meanwhile, two instances may move the
-    /// same batch, and the inbox discards the duplicates.
-    async fn deliver_loopback_queue(
-        &self,
-        own_name: &X500Name,
-        last_delivered: &mut u64,
-    ) -> Result<(), LoopbackError> {
-        while self.outboxes.owns(own_name) {
-            let (epoch, batch) =
-                self.outboxes.next_messages(own_name, *last_delivered, LOOPBACK_BATCH_SIZE).await?;
-            let Some(last) = batch.last().map(|message| message.sequence) else {
+    /// Moves the node's messages to itself into the inbox. If a partition moves meanwhile, two
+    /// instances may move the same batch, and the inbox discards the duplicates.
+    async fn deliver_loopback_queue(&self, own_name: &X500Name) -> Result<(), LoopbackError> {
+        loop {
+            let messages =
+                self.outboxes.next_messages(own_name, |_| 0, LOOPBACK_BATCH_SIZE).await?;
+            if messages.is_empty() {
                 return Ok(());
-            };
-            let mut received = Vec::with_capacity(batch.len());
-            let mut envelopes = Vec::with_capacity(batch.len());
-            for message in batch {
-                let envelope = Envelope::decode(&message.body)?;
-                received.push(Received {
-                    peer: own_name.clone(),
-                    epoch,
-                    sequence: message.sequence,
-                    envelope: message.body,
-                    partitions: envelope.partitions(),
-                });
-                envelopes.push(envelope);
             }
-            let mut unit = UnitOfWork::receive(received);
-            unit.settled.push((own_name.clone(), last));
-            self.receive(unit, envelopes).await?;
-            self.acknowledge(own_name, last);
-            *last_delivered = last;
+            let mut batch: BTreeMap<StreamId, Arrived> = BTreeMap::new();
+            let mut last = BTreeMap::new();
+            for Queued { stream, sequence, epoch, envelope } in messages {
+                last.insert(stream.clone(), sequence);
+                let arrived = batch.entry(stream.clone()).or_default();
+                arrived.envelopes.push(Envelope::decode(&envelope)?);
+                let message =
+                    Received { stream, epoch, sequence, envelope, witness: None, is_repeat: true };
+                arrived.messages.push(message);
+            }
+            let settled = last.clone().into_iter().collect();
+            self.receive(batch, UnitOfWork { settled, ..UnitOfWork::default() }).await?;
+            for (stream, up_to) in last {
+                self.acknowledge(&stream, up_to);
+            }
         }
-        Ok(())
     }
 
     /// Fails the flow session of a message that is too large to send.
     ///
     /// The message is replaced with an error for the peer's flow. The local flow receives an error
     /// as if the peer had sent it. Both are committed atomically.
-    async fn fail_oversized_message(
+    pub(crate) async fn replace_oversized(
         &self,
         peer: &X500Name,
-        sequence: u64,
+        id: MessageId,
         reason: &str,
     ) -> Result<(), QueueError> {
-        let failure = format!("cannot replace message {sequence} to {peer} with an error");
-        let (_, found) = self
+        let failure = format!("cannot replace message {id} to {peer} with an error");
+        let sequence = id.sequence;
+        let found = self
             .outboxes
-            .next_messages(peer, sequence.saturating_sub(1), 1)
+            .read_stored(&stream_of(peer, id.stream), sequence..=sequence, 1)
             .await
             .map_err(|error| QueueError::with_source(failure.clone(), error))?;
         let envelope = match found.first() {
-            Some(message) if message.sequence == sequence => Envelope::decode(&message.body)
+            Some(message) if message.sequence == sequence => Envelope::decode(&message.envelope)
                 .map_err(|error| QueueError::with_source(failure.clone(), error))?,
             _ => return Err(QueueError::new(failure)),
         };
@@ -396,20 +407,19 @@ impl MessageRouter {
         outcome
     }
 
-    /// Waits until buffered messages are durable, and writes them to the inbox at `deadline`.
-    ///
-    /// Flows already have these messages. If the commit is rejected or its outcome is unknown, the
-    /// instance therefore stops serving, and the peer resends them.
-    async fn wait_until_durable(
-        &self,
-        buffered: BufferedBatch,
-        deadline: Instant,
-    ) -> Result<(), CommitError> {
-        let outcome = self.writer.wait_until_durable(buffered, deadline).await;
+    /// Stops the instance if a commit of buffered messages was rejected or has an unknown outcome.
+    /// Flows already have these messages, and the peer resends them.
+    fn stop_on_loss(&self, outcome: Result<(), CommitError>) -> Result<(), CommitError> {
         if let Err(error @ (CommitError::Unknown(_) | CommitError::Rejected(_))) = &outcome {
             self.shutdown.fail(Arc::new(error.clone()));
         }
         outcome
+    }
+
+    /// Writes the buffered messages of `peer` to the inbox.
+    pub(crate) async fn store_buffered_from(&self, peer: &X500Name) -> Result<(), DeliveryError> {
+        let stored = self.stop_on_loss(self.writer.store_buffered_from(peer).await);
+        stored.map_err(|error| self.delivery_error(peer, &error))
     }
 
     /// Logs why a peer's messages were not stored, and returns the error for that peer.
@@ -419,6 +429,9 @@ impl MessageRouter {
         if let CommitError::Rejected(rejection) = error
             && !matches!(**rejection, RejectionError::Mispredicted { .. })
         {
+            if matches!(**rejection, RejectionError::UnexpectedDuplicate { .. }) {
+                return DeliveryError::temporary(reason);
+            }
             if matches!(**rejection, RejectionError::SequenceGap { .. }) {
                 // The peer may be lying, so only a witness can quarantine the database.
                 self.gap_found.notify_one();
@@ -438,115 +451,121 @@ impl MessageRouter {
         DeliveryError::temporary("the receiving node is temporarily unable to store the message")
     }
 
-    fn acknowledge(&self, peer: &X500Name, up_to: u64) {
-        self.spans.finish_send_spans(peer, up_to);
-        self.outboxes.acknowledge(peer, up_to, &self.metrics);
+    fn acknowledge(&self, stream: &StreamId, up_to: u64) {
+        self.spans.finish_send_spans(stream, up_to);
+        for queued_at in self.outboxes.settle(stream, up_to) {
+            self.metrics.send.observe(queued_at.elapsed().as_secs_f64());
+        }
     }
-}
 
-impl OutboundQueue for MessageRouter {
-    fn fetch(
+    /// Implements [`quorate_messaging::OutboundQueue::fetch`].
+    pub(crate) async fn fetch(
         &self,
         peer: &X500Name,
-        after: u64,
+        after: PerStream<u64>,
         limit: usize,
-    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
-        let peer = peer.clone();
-        Box::pin(async move {
-            let messages = self.outboxes.next_messages(&peer, after, limit).await;
-            messages.map_err(|error| {
-                let message = format!("cannot read the outbound queue for {peer}");
-                QueueError::with_source(message, error)
-            })
-        })
+    ) -> Result<Vec<Outgoing>, QueueError> {
+        let after = |partition| after[stream_number(partition)];
+        let messages = self.outboxes.next_messages(peer, after, limit).await.map_err(|error| {
+            QueueError::with_source(format!("cannot read the outbound queue for {peer}"), error)
+        })?;
+        let outgoing = |Queued { stream, sequence, epoch, envelope }| Outgoing {
+            id: MessageId { stream: stream_number(stream.partition), epoch, sequence },
+            body: envelope,
+        };
+        Ok(messages.into_iter().map(outgoing).collect())
     }
 
-    fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>> {
-        self.writer.settle_later(peer, up_to);
-        self.acknowledge(peer, up_to);
+    /// Implements [`quorate_messaging::OutboundQueue::settled`].
+    pub(crate) fn settled(&self, peer: &X500Name, id: MessageId) {
+        let stream = stream_of(peer, id.stream);
+        self.writer.settle_later(&stream, id.sequence);
+        self.acknowledge(&stream, id.sequence);
         self.settlement_pending.notify_one();
-        Box::pin(async { Ok(()) })
     }
 
-    fn replace_oversized(
-        &self,
-        peer: &X500Name,
-        sequence: u64,
-        reason: &str,
-    ) -> BoxFuture<'_, Result<(), QueueError>> {
-        let peer = peer.clone();
-        let reason = reason.to_owned();
-        Box::pin(async move { self.fail_oversized_message(&peer, sequence, &reason).await })
-    }
-}
-
-impl Inbound for MessageRouter {
-    fn deliver(
+    /// Implements [`quorate_messaging::Inbound::deliver`].
+    pub(crate) async fn deliver(
         &self,
         from: X500Name,
-        epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
-        Box::pin(async move {
-            let mut opened = self.opened.subscribe();
-            let opening = async { opened.wait_for(|opened| *opened).await.is_ok() };
-            if !*self.opened.borrow() && self.shutdown.run(opening).await != Some(true) {
-                return Err(DeliveryError::temporary("the receiving node is stopping"));
+    ) -> Result<Durable<'_>, DeliveryError> {
+        let mut opened = self.opened.subscribe();
+        let opening = async { opened.wait_for(|opened| *opened).await.is_ok() };
+        if !*self.opened.borrow() && self.shutdown.run(opening).await != Some(true) {
+            return Err(DeliveryError::temporary("the receiving node is stopping"));
+        }
+        let timer = self.metrics.receive.start_timer();
+        self.metrics.received.inc_by(batch.len() as u64);
+        let arriving = self.metrics.inbound(batch.len());
+        let batch = self.decode(&from, batch)?;
+        let receive_spans =
+            self.spans.start_receive_spans(batch.values().flat_map(|it| &it.envelopes));
+        let deadline = Instant::now() + MAX_BUFFER_TIME;
+        let buffered = self.receive(batch, UnitOfWork::new()).await;
+        let buffered = buffered.map_err(|error| self.delivery_error(&from, &error))?;
+        let durable = async move {
+            for batch in buffered {
+                let stored =
+                    self.stop_on_loss(self.writer.wait_until_durable(batch, deadline).await);
+                stored.map_err(|error| self.delivery_error(&from, &error))?;
             }
-            let mut witness = None;
-            let timer = self.metrics.receive.start_timer();
-            self.metrics.received.inc_by(batch.len() as u64);
-            let arriving = self.metrics.inbound(batch.len());
-            let mut received = Vec::with_capacity(batch.len());
-            let mut envelopes = Vec::with_capacity(batch.len());
-            {
-                let network = self.network.borrow();
-                check_member(&from, &network)?;
-                for message in batch {
-                    let envelope = Envelope::decode(&message.body)
-                        .map_err(|error| DeliveryError::permanent(error_chain(&error)))?;
-                    check_addresses(&envelope, &from, &self.own_names, &network)?;
-                    received.push(Received {
-                        peer: from.clone(),
-                        epoch,
-                        sequence: message.sequence,
-                        envelope: message.body.into(),
-                        partitions: envelope.partitions(),
-                    });
-                    envelopes.push(envelope);
-                    witness = message.witness.or(witness);
-                }
-            }
-            let receive_spans = self.spans.start_receive_spans(&envelopes);
-            let deadline = Instant::now() + MAX_BUFFER_TIME;
-            // The commits of the node's messages to itself could overlap with buffering.
-            let may_buffer = !self.own_names.contains(&from);
-            let buffer = |after| {
-                may_buffer.then(|| self.writer.buffer(&received, witness.as_deref(), after))?
-            };
-            let dispatched = self.inbox.dispatch_buffered(&from, envelopes, buffer).await;
-            let buffered = match dispatched {
-                Ok(buffered) => Some(buffered),
-                Err(envelopes) => {
-                    let mut unit = UnitOfWork::receive(received);
-                    unit.witness = witness.map(|witness| (from.clone(), witness));
-                    let stored = self.receive(unit, envelopes).await;
-                    stored.map_err(|error| self.delivery_error(&from, &error))?;
-                    None
-                }
-            };
-            let durable = async move {
-                if let Some(buffered) = buffered {
-                    let stored = self.wait_until_durable(buffered, deadline).await;
-                    stored.map_err(|error| self.delivery_error(&from, &error))?;
-                }
-                self.spans.finish_spans(receive_spans);
-                timer.observe_duration();
-                drop(arriving);
-                Ok(())
-            };
-            Ok(durable.boxed())
-        })
+            self.spans.finish_spans(receive_spans);
+            timer.observe_duration();
+            drop(arriving);
+            Ok(())
+        };
+        Ok(durable.boxed())
+    }
+
+    /// Validates the messages of a peer, and groups them by stream.
+    fn decode(
+        &self,
+        from: &X500Name,
+        batch: Vec<Incoming>,
+    ) -> Result<BTreeMap<StreamId, Arrived>, DeliveryError> {
+        let network = self.network.borrow();
+        check_member(from, &network)?;
+        let mut streams: BTreeMap<StreamId, Arrived> = BTreeMap::new();
+        for Incoming { id, body, witness, is_repeat } in batch {
+            let envelope = Envelope::decode(&body)
+                .map_err(|error| DeliveryError::permanent(error_chain(&error)))?;
+            check_addresses(&envelope, from, &self.own_names, &network)?;
+            let stream = check_stream(&envelope, from, id)?;
+            let arrived = streams.entry(stream.clone()).or_default();
+            let MessageId { epoch, sequence, .. } = id;
+            let message =
+                Received { stream, epoch, sequence, envelope: body.into(), witness, is_repeat };
+            arrived.messages.push(message);
+            arrived.envelopes.push(envelope);
+        }
+        Ok(streams)
+    }
+}
+
+/// Returns the number of the streams that carry the messages of `partition`.
+pub fn stream_number(partition: Partition) -> StreamNumber {
+    StreamNumber::new(partition.index()).expect("each partition has a stream")
+}
+
+fn stream_of(peer: &X500Name, number: StreamNumber) -> StreamId {
+    let partition = Partition::new(number.get()).expect("each stream has a partition");
+    StreamId { peer: peer.clone(), partition }
+}
+
+/// Returns the stream of a message, if that belongs to the partition of its session. On another
+/// stream, the message would reach an instance that does not run its flow.
+fn check_stream(
+    envelope: &Envelope,
+    from: &X500Name,
+    id: MessageId,
+) -> Result<StreamId, DeliveryError> {
+    let stream = stream_of(from, id.stream);
+    match envelope.partition() {
+        partition if partition == stream.partition => Ok(stream),
+        partition => Err(DeliveryError::permanent(format!(
+            "message {id} belongs to a session that uses stream {partition}"
+        ))),
     }
 }
 
@@ -644,6 +663,16 @@ mod tests {
         }
         let (clock, _) = Clock::manual(now.0 * 1_000_000);
         NetworkMap::load(path, path, &own_info, clock).unwrap().snapshot()
+    }
+
+    #[test]
+    fn message_must_use_the_stream_of_its_session() {
+        let reset = Envelope::resets(&name("PartyB"), name("PartyA")).nth(3).unwrap();
+        for (number, is_accepted) in [(3, true), (4, false)] {
+            let id =
+                MessageId { stream: StreamNumber::new(number).unwrap(), ..MessageId::default() };
+            assert_eq!(check_stream(&reset, &name("PartyB"), id).is_ok(), is_accepted);
+        }
     }
 
     #[test]

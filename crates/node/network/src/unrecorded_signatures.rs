@@ -12,7 +12,7 @@ use quorate_flow::{
     StatesToRecord,
 };
 use quorate_ledger::{SignedTransaction, TransactionSignature, TxId};
-use quorate_storage::{CommitError, Error, Store, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Error, Store, StoredBy, UnitOfWork, Writer};
 
 use crate::map::NetworkSnapshot;
 
@@ -102,12 +102,12 @@ async fn read_inbox(
 ) -> Result<ReceivedSignatures, Error> {
     let notaries = network.notaries().iter().map(|it| it.identity.owning_key.clone());
     let mut received = ReceivedSignatures::new(notaries.collect());
-    for head in store.inbox_heads(0).await? {
+    for head in store.inbox_heads(partitions, StoredBy::Anyone).await? {
         let mut after = 0;
-        while !head.is_empty && after < head.last_number {
-            let page = store.inbox_page(&head.peer, after, head.last_number, partitions).await?;
-            for (_, bytes, _) in page.messages {
-                if let Ok(envelope) = Envelope::decode(&bytes) {
+        while !head.is_empty && after < head.end.number {
+            let page = store.inbox_page(&head.stream, after, head.end.number).await?;
+            for message in page.messages {
+                if let Ok(envelope) = Envelope::decode(&message.envelope) {
                     received.add_message(envelope);
                 }
             }

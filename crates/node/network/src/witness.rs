@@ -1,7 +1,8 @@
 //! Detects a rollback of this node's database from what its peers have received.
 //!
 //! A *witness* is the frontier of the node's last commits, signed by the node. It travels with the
-//! node's messages, and each peer keeps the last one. The peer returns it when the node connects,
+//! node's messages, and a peer keeps the last one of each stream. The peer returns the highest one of
+//! each lease term when the node connects,
 //! and the node sends nothing until it has checked that its database contains those commits. In a
 //! *survey*, a node asks all members for their witnesses: when it becomes active, or else when it
 //! finds a gap in a peer's messages. See [`Survey`].
@@ -28,10 +29,11 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use quorate_flow::Partition;
 use quorate_identity::{KeyPair, PublicKey, Signature, SignatureScheme, SigningKey, X500Name};
 use quorate_messaging::{
-    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue,
-    Outgoing, QueueError,
+    DeliveryError, Durable, Handle, Inbound, Incoming, MAX_RETURNED_WITNESS_BYTES,
+    MAX_WITNESS_BYTES, MessageId, OutboundQueue, Outgoing, PerStream, QueueError, Stored,
 };
 use quorate_notary::cluster::Worker;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
@@ -42,7 +44,7 @@ use tokio::time::{sleep, timeout};
 
 use super::map::NetworkSnapshot;
 use super::peer_queries::{PeerClient, PeerQuery, QueryFailure, QueryRouter};
-use super::router::MessageRouter;
+use super::router::{MessageRouter, stream_number};
 
 /// The prefixes of the signed messages, which no other use of these keys shares.
 const KEY_DOMAIN: &[u8] = b"Quorate witness key v1\0";
@@ -60,9 +62,13 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Maximum number of members that a survey asks at a time.
 const SURVEY_CONCURRENCY: usize = 64;
-/// Maximum number of witnesses that one member returns in a survey: two for each worker, and a
-/// retirement witness.
-const MAX_SURVEY_WITNESSES: usize = 33;
+/// Maximum number of nodes whose witnesses one member returns in a survey.
+const MAX_SURVEY_NODES: usize = 16;
+/// Maximum size in bytes of the witnesses of one node's messages in a survey's response.
+const MAX_SURVEY_BYTES_PER_NODE: usize = 3 * MAX_WITNESS_BYTES;
+/// Maximum number of witnesses that a member holds for one node: one for each stream, that of a status
+/// response, and a retirement witness.
+const MAX_WITNESSES_PER_NODE: usize = Partition::COUNT + 2;
 /// The poll interval while a survey waits for a firewall bridge to connect.
 const BRIDGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often an open notary asks one member for a retirement witness, and how long it waits.
@@ -198,15 +204,42 @@ fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
     Some(positions)
 }
 
-/// Asks for the caller's witness, and for those of the other workers of its notary.
+/// Returns the highest of `witnesses` in each lease term, in the order of the terms' first ones, as
+/// far as their encoding fits into `max_bytes`. Within a term, a higher witness implies the lower ones.
+/// Signatures are not checked, because a peer can only displace its own witnesses.
+fn highest_per_term(witnesses: Vec<Vec<u8>>, max_bytes: usize) -> Vec<Vec<u8>> {
+    let commits =
+        |frontier: &Frontier| frontier.positions().map(|it| u128::from(it.commit)).sum::<u128>();
+    let mut terms: Vec<(PublicKey, u128, Vec<u8>)> = Vec::new();
+    for witness in witnesses {
+        let Ok(Witness::V1(signed)) = borsh::from_slice(&witness) else { continue };
+        let Positions { own, shared, pages } = &signed.positions;
+        let height = commits(own) + commits(shared) + u128::from(*pages);
+        match terms.iter_mut().find(|(key, ..)| *key == signed.key) {
+            Some((_, highest, _)) if *highest >= height => {}
+            Some(term) => *term = (signed.key, height, witness),
+            None => terms.push((signed.key, height, witness)),
+        }
+    }
+    // The list and each witness have a length prefix.
+    let mut bytes = size_of::<u32>();
+    let fits = |witness: &Vec<u8>| {
+        bytes += size_of::<u32>() + witness.len();
+        bytes <= max_bytes
+    };
+    terms.into_iter().map(|(.., witness)| witness).take_while(fits).collect()
+}
+
+/// Asks for the caller's witnesses, and for those of the other workers of its notary.
 #[derive(BorshSerialize, BorshDeserialize)]
 pub(crate) struct WitnessQuery;
 
 impl PeerQuery for WitnessQuery {
     const NAME: &'static str = "witnesses";
-    // Each witness comes with a legal name, which is smaller.
-    const MAX_RESPONSE_BYTES: usize = MAX_SURVEY_WITNESSES * 2 * MAX_WITNESS_BYTES;
-    type Response = Vec<(X500Name, Vec<u8>)>;
+    // A node also has a legal name, a status witness and a retirement witness.
+    const MAX_RESPONSE_BYTES: usize =
+        MAX_SURVEY_NODES * (MAX_SURVEY_BYTES_PER_NODE + 2 * MAX_WITNESS_BYTES);
+    type Response = Vec<(X500Name, Vec<Vec<u8>>)>;
 }
 
 /// Returns the other nodes that provide one of the services of `node`.
@@ -256,17 +289,18 @@ pub fn serve(
         let notary = notary_key(&network.borrow(), &peer);
         let workers = fellow_workers(&network.borrow(), &peer);
         let mut nodes = vec![peer];
-        nodes.extend(workers.into_iter().take(MAX_SURVEY_WITNESSES / 2 - 1));
+        nodes.extend(workers.into_iter().take(MAX_SURVEY_NODES - 1));
         async move {
-            let retirement = retirement_witness(&store, notary).await?;
-            let mut witnesses = Vec::from_iter(retirement.map(|it| (nodes[0].clone(), it)));
+            let mut retirement = retirement_witness(&store, notary).await?;
+            let mut response = Vec::new();
             for node in nodes {
-                let of_status = status_witness(&store, &node).await?;
-                witnesses.extend(of_status.map(|witness| (node.clone(), witness)));
-                let stored = store.witness(&node).await?;
-                witnesses.extend(stored.map(|witness| (node, witness)));
+                let mut witnesses = Vec::from_iter(retirement.take());
+                witnesses.extend(status_witness(&store, &node).await?);
+                let stored = store.received_from(&node).await?.witnesses;
+                witnesses.extend(highest_per_term(stored, MAX_SURVEY_BYTES_PER_NODE));
+                response.push((node, witnesses));
             }
-            Ok::<_, QueryFailure>(witnesses)
+            Ok::<_, QueryFailure>(response)
         }
     });
 }
@@ -487,7 +521,12 @@ impl Witnesses {
                 tracing::debug!(peer = %member, error, "a member did not return its witness");
                 Vec::new()
             });
-            for (signer, witness) in witnesses.into_iter().take(MAX_SURVEY_WITNESSES) {
+            let mut signed = Vec::new();
+            for (signer, witnesses) in witnesses.into_iter().take(MAX_SURVEY_NODES) {
+                let witnesses = witnesses.into_iter().take(MAX_WITNESSES_PER_NODE);
+                signed.extend(witnesses.map(|witness| (signer.clone(), witness)));
+            }
+            for (signer, witness) in signed {
                 if self.check_not_retired(member, &witness).is_err() {
                     // Messages must stay blocked until the instance has stopped.
                     std::future::pending::<()>().await;
@@ -529,12 +568,35 @@ impl Witnesses {
             let member = members[index];
             let response = peers.ask(member, WitnessQuery, RETIREMENT_POLL_INTERVAL).await;
             // A retirement witness comes first.
-            if let Some((_, witness)) = response.unwrap_or_default().first()
+            if let Some((_, witnesses)) = response.unwrap_or_default().first()
+                && let Some(witness) = witnesses.first()
                 && self.check_not_retired(member, witness).is_err()
             {
                 return;
             }
         }
+    }
+
+    /// Checks the untrusted witnesses that `peer` has returned, once the instance may send.
+    ///
+    /// # Errors
+    /// Returns an error if one proves a rollback or a retirement, or if the database cannot be read.
+    pub async fn check_returned(
+        &self,
+        peer: &X500Name,
+        witnesses: Vec<Vec<u8>>,
+    ) -> Result<(), QueueError> {
+        if !self.wait_until_cleared().await {
+            return Err(QueueError::new("this node is stopping"));
+        }
+        for witness in witnesses.into_iter().take(MAX_WITNESSES_PER_NODE) {
+            self.check_not_retired(peer, &witness)?;
+            match authenticate(&witness, self.context.identity.public()) {
+                Some(positions) => self.verify(peer, &positions).await?,
+                None => log_invalid(peer, &witness),
+            }
+        }
+        Ok(())
     }
 
     /// Stops the instance if `witness` shows that its notary has retired.
@@ -598,23 +660,26 @@ impl OutboundQueue for Witnesses {
     fn fetch(
         &self,
         peer: &X500Name,
-        after: u64,
+        after: PerStream<u64>,
         limit: usize,
-    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
-        self.context.router.fetch(peer, after, limit)
+    ) -> BoxFuture<'_, Result<Vec<Outgoing>, QueueError>> {
+        let peer = peer.clone();
+        Box::pin(async move { self.context.router.fetch(&peer, after, limit).await })
     }
 
-    fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>> {
-        self.context.router.settled(peer, up_to)
+    fn settled(&self, peer: &X500Name, id: MessageId) {
+        self.context.router.settled(peer, id);
     }
 
     fn replace_oversized(
         &self,
         peer: &X500Name,
-        sequence: u64,
+        id: MessageId,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
-        self.context.router.replace_oversized(peer, sequence, reason)
+        let peer = peer.clone();
+        let reason = reason.to_owned();
+        Box::pin(async move { self.context.router.replace_oversized(&peer, id, &reason).await })
     }
 
     fn witness(&self) -> Option<Arc<[u8]>> {
@@ -637,26 +702,14 @@ impl OutboundQueue for Witnesses {
         latest.as_ref().map(|(_, witness)| Arc::clone(witness))
     }
 
-    fn check_witness(
+    fn check_witnesses(
         &self,
         peer: X500Name,
-        witness: Option<Vec<u8>>,
+        witnesses: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
         Box::pin(async move {
-            if !self.wait_until_cleared().await {
-                return Err(QueueError::new("this node is stopping"));
-            }
-            let Some(witness) = witness else {
-                return Ok(());
-            };
-            self.check_not_retired(&peer, &witness)?;
-            match authenticate(&witness, self.context.identity.public()) {
-                Some(positions) => self.verify(&peer, &positions).await,
-                None => {
-                    log_invalid(&peer, &witness);
-                    Ok(())
-                }
-            }
+            let decoded = witnesses.and_then(|bytes| borsh::from_slice(&bytes).ok());
+            self.check_returned(&peer, decoded.unwrap_or_default()).await
         })
     }
 }
@@ -665,32 +718,24 @@ impl Inbound for Witnesses {
     fn deliver(
         &self,
         from: X500Name,
-        epoch: Epoch,
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         Box::pin(async move {
             if !self.wait_until_cleared().await {
                 return Err(DeliveryError::temporary("the receiving node is stopping"));
             }
-            self.context.router.deliver(from, epoch, batch).await
+            self.context.router.deliver(from, batch).await
         })
     }
 
-    fn stored_witness(
-        &self,
-        peer: X500Name,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, DeliveryError>> {
+    fn stored(&self, peer: X500Name) -> BoxFuture<'_, Result<Stored, DeliveryError>> {
         Box::pin(async move {
             if self.context.network.borrow().node(&peer).is_none() {
-                return Ok(None);
+                return Ok(Stored::default());
             }
-            let store = self.context.own.store();
+            self.context.router.store_buffered_from(&peer).await?;
             let notary = notary_key(&self.context.network.borrow(), &peer);
-            let stored = match retirement_witness(store, notary).await {
-                Ok(None) => store.witness(&peer).await,
-                retirement => retirement,
-            };
-            stored.map_err(|error| {
+            read_stored(self.context.own.store(), &peer, notary).await.map_err(|error| {
                 let error = error_chain(&error);
                 tracing::warn!(%peer, error, "cannot read a peer's witness; the peer will retry");
                 DeliveryError::temporary(
@@ -699,6 +744,27 @@ impl Inbound for Witnesses {
             })
         })
     }
+}
+
+async fn read_stored(
+    store: &Store,
+    peer: &X500Name,
+    notary: Option<PublicKey>,
+) -> Result<Stored, StoreError> {
+    let received = store.received_from(peer).await?;
+    let witnesses = match retirement_witness(store, notary).await? {
+        Some(retirement) => vec![retirement],
+        None => highest_per_term(received.witnesses, MAX_RETURNED_WITNESS_BYTES),
+    };
+    let id = |(partition, epoch, sequence)| MessageId {
+        stream: stream_number(partition),
+        epoch,
+        sequence,
+    };
+    Ok(Stored {
+        witnesses: (!witnesses.is_empty()).then(|| encode(&[], &witnesses)),
+        last: received.last.into_iter().map(id).collect(),
+    })
 }
 
 #[cfg(test)]
@@ -727,6 +793,21 @@ mod tests {
         let identity = SigningKey::from(KeyPair::generate(SignatureScheme::EcdsaP256));
         let positions = Positions { own: frontier(SLOTS), shared: frontier(SLOTS), pages: 7 };
         assert!(TermKey::certify(&identity).unwrap().sign(&positions).len() <= MAX_WITNESS_BYTES);
+    }
+
+    #[test]
+    fn highest_witness_of_each_term_is_returned() {
+        let identity = SigningKey::from(KeyPair::ed25519_from_seed(&[1; 32]));
+        let [one, other] = [(); 2].map(|()| TermKey::certify(&identity).unwrap());
+        let sign = |key: &TermKey, slots| {
+            key.sign(&Positions { own: frontier(slots), shared: frontier(0), pages: 0 })
+        };
+        // A delayed connection may store a lower witness last.
+        let stored = vec![sign(&one, 1), vec![0xff], sign(&other, 1), sign(&one, 3), sign(&one, 2)];
+        let expected = vec![sign(&one, 3), sign(&other, 1)];
+        let size = encode(&[], &expected).len();
+        assert_eq!(highest_per_term(stored.clone(), size), expected);
+        assert_eq!(highest_per_term(stored, size - 1), expected[..1]);
     }
 
     #[test]

@@ -448,7 +448,8 @@ mod tests {
         let owner = Owner { instance: String::new(), generation: 1 };
         let body = SessionMessage::Data { payload: Vec::new(), last: true };
         let envelope = Envelope::new(peer.clone(), peer.clone(), session, 0, owner, body);
-        handle.submit(InboxId { peer, sequence: 1 }, envelope).await;
+        let stream = quorate_flow::StreamId { peer, partition: envelope.partition() };
+        handle.submit(InboxId { stream, sequence: 1 }, envelope).await;
     }
 
     #[test]

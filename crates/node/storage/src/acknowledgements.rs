@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::Store;
 use crate::error::{Error, ErrorContext};
 use crate::lease::begin;
+use crate::row_locks::RowLock;
 use crate::sql::values;
 
 /// How long an acknowledgement waits for a lock.
@@ -19,6 +20,7 @@ impl Store {
         self.verify().await?;
         let operation = "storing an acknowledgement";
         let mut connection = begin(self, LOCK_TIMEOUT).await?;
+        RowLock::Settings.acquire(&mut connection).await?;
         for (name, value) in settings {
             let sql = "DELETE FROM settings WHERE name = $1";
             connection.execute(operation, sql, values![*name]).await?;

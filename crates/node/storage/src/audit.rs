@@ -112,16 +112,14 @@ impl Store {
     }
 
     /// Returns a request to delete the deduplication state of up to [`MAX_CLEANUP_ROWS`] epochs
-    /// (incarnations) of peers' message queues that were replaced before `before`. It omits current
-    /// epochs, and any epoch that received a message after the next one started.
+    /// (incarnations) of peers' message streams whose last message was followed by one of another
+    /// epoch before `before`.
     pub async fn outdated_epochs(&self, before: Timestamp) -> Result<Cleanup, Error> {
         let operation = "finding superseded epochs of peers' queues";
-        let sql = "SELECT m.peer, m.epoch FROM inbound_epochs m WHERE m.base + m.sequence <=
-                       (SELECT MAX(n.base) FROM inbound_epochs n
-                        WHERE n.peer = m.peer AND n.begun_at < $1)
-                   ORDER BY m.peer, m.epoch LIMIT $2";
+        let sql =
+            "SELECT peer, partition_id, epoch FROM former_epochs WHERE ended_at < $1 LIMIT $2";
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
-        let key = |row: &Row| Ok((row.text(0)?, row.epoch(1)?));
+        let key = |row: &Row| Ok((row.text(0)?, row.partition(1)?, row.epoch(2)?));
         let superseded = self.fetch_all(operation, sql, parameters, key).await?;
         Ok(Cleanup(Outdated::Epochs { superseded, before }))
     }

@@ -65,7 +65,8 @@ impl BackfillPage {
         let sql = format!(
             "DELETE FROM \"{}\" AS a WHERE a.tx_id BETWEEN $1 AND $2 AND NOT EXISTS
                 (SELECT 1 FROM vault_states v
-                 WHERE v.tx_id BETWEEN $1 AND $2 AND v.tx_id = a.tx_id AND v.idx = a.idx)",
+                 WHERE v.tx_id BETWEEN $1 AND $2 AND v.tx_id = a.tx_id AND v.idx = a.idx
+                     AND v.state IS NOT NULL)",
             mapped.table.name
         );
         let range = values![self.tx_range.0.as_slice(), self.tx_range.1.as_slice()];
@@ -113,7 +114,7 @@ impl TableScan {
         connection: &mut Connection,
     ) -> Result<BackfillPage, Error> {
         let sql = "SELECT tx_id, idx, state FROM vault_states WHERE (tx_id, idx) > ($1, $2)
-                   ORDER BY tx_id, idx LIMIT $3";
+                       AND state IS NOT NULL ORDER BY tx_id, idx LIMIT $3";
         let parameters = values![self.after.0.as_slice(), self.after.1, PAGE_SIZE];
         let found = connection.fetch(OPERATION, sql, parameters).await?;
         let mut page = BackfillPage {

@@ -1,7 +1,7 @@
 //! Notifies an instance of what other instances have committed.
 //!
-//! A write transaction under a shared lease records its number in its commit log, in the column of
-//! each [`Topic`] that it may change. Every instance with such a lease polls the logs of the other
+//! A write transaction records its number in its commit log, in the column of
+//! each [`Topic`] that it may change. Every instance with a shared lease polls the logs of the other
 //! slots. `LISTEN` is not used, because SQLite has no equivalent and a notification can be lost in
 //! a failover.
 
@@ -33,9 +33,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A kind of data whose changes other instances can follow. See [`crate::Writer::changes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
-    /// Messages were received.
+    /// Messages were received for a partition that their instance does not own.
     Inbox,
-    /// Messages were queued for peers.
+    /// Messages were queued in a partition that their instance does not own.
     Outbox,
     /// Transactions were recorded, states were consumed or marked as forged, or soft locks were
     /// released.
@@ -53,16 +53,10 @@ impl Topic {
     const ALL: [Self; 6] =
         [Self::Inbox, Self::Outbox, Self::Vault, Self::FlowChanges, Self::Requests, Self::Settings];
 
-    /// Returns one SQL parameter for each topic: whether `units` may change it.
-    pub(crate) fn parameters(units: &[Arc<PreparedUnit>]) -> Vec<Value> {
-        let is_changed = |topic: Self| units.iter().any(|unit| topic.is_changed_by(unit));
-        Self::ALL.map(|topic| is_changed(topic).into()).into()
-    }
-
     fn is_changed_by(self, unit: &PreparedUnit) -> bool {
         match self {
-            Self::Inbox => !unit.received.is_empty(),
-            Self::Outbox => !unit.outgoing.is_empty() || unit.notary.is_some(),
+            // These depend on the writer's partitions.
+            Self::Inbox | Self::Outbox => false,
             Self::Vault => {
                 !unit.recordings.is_empty()
                     || !unit.consumed_elsewhere.is_empty()
@@ -76,13 +70,33 @@ impl Topic {
     }
 }
 
+/// The topics that a commit may change.
+#[derive(Clone, Copy)]
+pub(crate) struct Topics([bool; Topic::ALL.len()]);
+
+impl Topics {
+    /// Returns the topics that `units` may change, other than those of messages.
+    pub(crate) fn of(units: &[Arc<PreparedUnit>]) -> Self {
+        Self(Topic::ALL.map(|topic| units.iter().any(|unit| topic.is_changed_by(unit))))
+    }
+
+    pub(crate) fn insert(&mut self, topic: Topic) {
+        self.0[topic as usize] = true;
+    }
+
+    /// Returns one SQL parameter for each topic: whether it is in the set.
+    pub(crate) fn parameters(self) -> [Value; Topic::ALL.len()] {
+        self.0.map(Value::from)
+    }
+}
+
 /// The channels of all topics for one writer.
 #[derive(Default)]
 pub(crate) struct Changes {
     topics: [watch::Sender<u64>; Topic::ALL.len()],
     /// Fires when the writer itself has committed a change to [`Topic::Vault`].
     own_vault: watch::Sender<()>,
-    /// How long the writer's last transaction took, including its wait for the turn.
+    /// How long the writer's last transaction took.
     transaction_time: Mutex<Duration>,
 }
 
@@ -103,7 +117,7 @@ impl Changes {
         }
     }
 
-    /// Notes how long a transaction of the writer took, including its wait for the turn.
+    /// Notes how long a transaction of the writer took.
     pub(crate) fn note_transaction_time(&self, elapsed: Duration) {
         *lock(&self.transaction_time) = elapsed;
     }

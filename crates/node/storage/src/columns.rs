@@ -1,6 +1,6 @@
 //! Converts ids, times and states to bind parameters, and decodes them from result rows.
 
-use quorate_flow::{Audience, FlowId, StatesToRecord};
+use quorate_flow::{Audience, FlowId, Partition, StatesToRecord};
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TransactionState, TxId};
@@ -11,6 +11,12 @@ use crate::sql::{Row, Value};
 impl From<&FlowId> for Value {
     fn from(flow: &FlowId) -> Self {
         flow.as_bytes().into()
+    }
+}
+
+impl From<Partition> for Value {
+    fn from(partition: Partition) -> Self {
+        i64::from(partition.index()).into()
     }
 }
 
@@ -108,6 +114,11 @@ impl Row {
             1 => StatesToRecord::OnlyRelevant,
             _ => StatesToRecord::AllVisible,
         })
+    }
+
+    pub(crate) fn partition(&self, column: usize) -> Result<Partition, Error> {
+        let partition = u8::try_from(self.int(column)?).ok().and_then(Partition::new);
+        partition.ok_or_else(|| Error::corrupt("partition", "its id is invalid"))
     }
 
     pub(crate) fn timestamp(&self, column: usize) -> Result<Timestamp, Error> {

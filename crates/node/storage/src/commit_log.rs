@@ -4,7 +4,7 @@
 //! A log occupies one of 64 slots. That keeps a [`Frontier`] small, however many logs there have
 //! been.
 //!
-//! This module opens logs, and compares evidence with them. The fence check counts the commits, and
+//! This module opens and closes logs, and compares evidence with them. The fence counts the commits, and
 //! `rollback` decides what follows from a loss.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,7 +162,7 @@ pub(crate) async fn free_slot(connection: &mut Connection) -> Result<Option<u8>,
 }
 
 /// Opens a log for a new lease term in a [free slot](free_slot), and returns the position of the
-/// open transaction. That transaction must hold the write turn.
+/// open transaction. That transaction must hold the control row.
 pub(crate) async fn open(
     connection: &mut Connection,
     slot: u8,
@@ -182,23 +182,69 @@ pub(crate) async fn open(
     append(connection, slot, term, generation, started).await
 }
 
-/// Moves the open transaction from the log that has counted it at `counted` to a new log of the
-/// same term, and returns its new position.
+/// Closes the logs whose lease terms have ended. That waits for their commits in progress, and makes
+/// all later ones fail. Call it after a change of the leases, in the same transaction.
+pub(crate) async fn close_ended(connection: &mut Connection) -> Result<(), Error> {
+    let sql = "UPDATE commit_logs SET term = NULL WHERE is_latest = 1 AND term IS NOT NULL AND
+                   NOT EXISTS (SELECT 1 FROM leases l WHERE l.term = commit_logs.term AND l.released = 0)";
+    connection.execute("closing commit logs", sql, values![]).await.map(drop)
+}
+
+/// The outcome of a commit that was in doubt.
+pub(crate) enum Outcome {
+    Committed,
+    /// The commit is absent, and can no longer take effect.
+    Absent {
+        /// The writer's last position. Its log is closed if the term has ended.
+        continues_at: Position,
+    },
+}
+
+/// Determines the outcome of the commit after `last`, in a transaction that the caller commits.
+/// Returns `None` if the database has neither that commit nor exactly those before it.
 ///
-/// A writer does this after a commit whose outcome was in doubt has proved absent. A reader may
-/// have seen that commit before a failover lost it. The old log never reaches its number, so the
-/// reader's evidence still shows the loss.
-pub(crate) async fn reopen(
+/// If the commit is absent, its log is replaced. The commit may still be on its way, or a reader may
+/// have seen it before a failover lost it. The old log never reaches its number, so it fails its
+/// fence, and the reader's evidence still shows the loss.
+pub(crate) async fn settle(
     connection: &mut Connection,
     term: &[u8; 16],
-    counted: &Position,
-) -> Result<Position, Error> {
-    let sql = "UPDATE commit_logs SET commits = commits - 1 WHERE id = $1";
-    connection.execute(OPENING, sql, values![&counted.log]).await?;
-    append(connection, counted.slot, term, int(counted.generation)?, counted.started).await
+    last: &Position,
+) -> Result<Option<Outcome>, Error> {
+    let operation = "checking the outcome of an interrupted commit";
+    // These updates change nothing. They wait for the interrupted transaction, and as writes they
+    // make the caller's commit wait for the synchronous standby.
+    let sql =
+        "UPDATE commit_logs SET commits = commits WHERE slot = $1 AND is_latest = 1 AND term = $2
+               RETURNING id, commits";
+    let open = connection.fetch_one(operation, sql, values![i64::from(last.slot), term]).await?;
+    let sql = "UPDATE commit_logs SET commits = commits WHERE id = $1 RETURNING commits";
+    let mut found = connection.fetch_one(operation, sql, values![&last.log]).await?;
+    if found.is_none() {
+        // Another term may have taken the slot during the wait. Only a new snapshot shows the copy.
+        found = connection.fetch_one(operation, sql, values![&last.log]).await?;
+    }
+    let next = last.commit.saturating_add(1);
+    match found.map(|row| row.count(0)).transpose()? {
+        Some(count) if count == next => return Ok(Some(Outcome::Committed)),
+        Some(count) if count == last.commit => {}
+        _ => return Ok(None),
+    }
+    let continues_at = match open {
+        None => last.clone(),
+        Some(row) if row.bytes(0)? == last.log => {
+            append(connection, last.slot, term, int(last.generation)?, last.started).await?
+        }
+        // An earlier call has replaced the log, and its own commit was in doubt.
+        Some(row) => Position { log: row.array(0, "commit log id")?, commit: next, ..last.clone() },
+    };
+    Ok(Some(Outcome::Absent { continues_at }))
 }
 
 /// Closes the latest log of `slot`, if there is one, and adds a log that continues its count.
+///
+/// The new log takes over the slot's row. A statement that is waiting for that row, to end the term
+/// or to exclude all writers, would not find a new row.
 async fn append(
     connection: &mut Connection,
     slot: u8,
@@ -206,22 +252,31 @@ async fn append(
     generation: i64,
     started: Timestamp,
 ) -> Result<Position, Error> {
-    let sql = "UPDATE commit_logs SET is_latest = 0 WHERE slot = $1 AND is_latest = 1 RETURNING id";
+    let sql = "UPDATE commit_logs SET commits = commits WHERE slot = $1 AND is_latest = 1
+               RETURNING id, generation, started_at, commits";
     let previous = connection.fetch_one(OPENING, sql, values![i64::from(slot)]).await?;
-    let previous = previous.map(|row| row.bytes(0)).transpose()?;
-    // The topics are copied, because other instances may not have polled their last changes yet.
-    // The aggregates yield a row even if the slot is new.
-    let sql = "INSERT INTO commit_logs (id, slot, is_latest, term, generation, started_at, commits,
-                   inbox, outbox, vault, flow_changes, requests, settings)
-               SELECT {random16}, $1, 1, $2, $3, $4, COALESCE(MAX(commits), 0) + 1,
-                   COALESCE(MAX(inbox), 0), COALESCE(MAX(outbox), 0), COALESCE(MAX(vault), 0),
-                   COALESCE(MAX(flow_changes), 0), COALESCE(MAX(requests), 0),
-                   COALESCE(MAX(settings), 0)
-               FROM commit_logs WHERE id = $5
-               RETURNING (SELECT database_id FROM database_state), id, generation, commits";
-    let parameters = values![i64::from(slot), term, generation, started.as_micros(), previous];
+    let sql = match previous {
+        Some(_) => {
+            "UPDATE commit_logs
+             SET id = {random16}, term = $2, generation = $3, started_at = $4, commits = commits + 1
+             WHERE slot = $1 AND is_latest = 1
+             RETURNING (SELECT database_id FROM database_state), id, generation, commits"
+        }
+        None => {
+            "INSERT INTO commit_logs (id, slot, is_latest, term, generation, started_at, commits)
+             VALUES ({random16}, $1, 1, $2, $3, $4, 1)
+             RETURNING (SELECT database_id FROM database_state), id, generation, commits"
+        }
+    };
+    let parameters = values![i64::from(slot), term, generation, started.as_micros()];
     let row = connection.fetch_one(OPENING, sql, parameters).await?;
     let row = row.ok_or_else(DriverError::no_row).context(OPENING)?;
+    if let Some(old) = previous {
+        let sql = "INSERT INTO commit_logs (slot, is_latest, id, generation, started_at, commits)
+                   VALUES ($1, 0, $2, $3, $4, $5)";
+        let copy = values![i64::from(slot), old.bytes(0)?, old.int(1)?, old.int(2)?, old.int(3)?];
+        connection.execute(OPENING, sql, copy).await?;
+    }
     Ok(Position {
         database: row.array(0, "database id")?,
         slot,

@@ -54,7 +54,7 @@ const RESPONSE_TIMEOUT_FACTOR: u32 = 2;
 pub(crate) const APPLICATION_NAME: &str = "quorate";
 
 /// The PostgreSQL `application_name` of a session that is taking over a lease. It is
-/// terminated only if it stalls while it holds the write turn.
+/// terminated only if it stalls while it holds the control row.
 pub(crate) const CANDIDATE_APPLICATION_NAME: &str = "candidate for a quorate lease";
 
 /// The use of a database connection, which determines its session settings.
@@ -62,7 +62,7 @@ pub(crate) const CANDIDATE_APPLICATION_NAME: &str = "candidate for a quorate lea
 pub(crate) enum ConnectionPurpose {
     /// A connection for read-only queries.
     Read,
-    /// The connection on which the single writer task commits batches of changes.
+    /// The connection on which a writer commits batches of changes.
     Write,
     /// A connection for lease operations and for checking the database server's status.
     Control,
@@ -563,6 +563,11 @@ fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
             settings.push((method, "off".into()));
         }
     }
+    if purpose == ConnectionPurpose::Write {
+        // A writer that waits keeps its commit log locked, which delays the feeds and the release of
+        // its lease. This is longer than PostgreSQL's default delay before it finds a deadlock.
+        settings.push(("lock_timeout", "1500".into()));
+    }
     if let Some(schema) = options.postgres_schema() {
         settings.push(("search_path", quote_identifier(schema)));
     }
@@ -612,15 +617,10 @@ mod tests {
         let server = Postgres::shared().unwrap();
         let url = server.create_database("aborted").unwrap();
         let database = Database::open(Options::new(url.parse().unwrap())).await.unwrap();
-        for is_chained in [false, true] {
-            let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
-            connection.begin().await.unwrap();
-            connection.script("SELECT 1 / 0").await.unwrap_err();
-            match is_chained {
-                true => connection.commit_and_chain().await.unwrap_err(),
-                false => connection.commit().await.unwrap_err(),
-            };
-        }
+        let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
+        connection.begin().await.unwrap();
+        connection.script("SELECT 1 / 0").await.unwrap_err();
+        connection.commit().await.unwrap_err();
     }
 
     /// Checks that PostgreSQL plans only ad hoc queries from their parameter values, and that the

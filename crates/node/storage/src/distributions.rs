@@ -25,8 +25,7 @@ batch!(READ_RECIPIENTS, 0, [tx: Bytes],
      WHERE r.sent <> 0 AND r.visibility > 0 AND r.peer LIKE '%=%'");
 batch!(READ_CONSUMED, 0, [tx: Bytes, number: Int],
     "SELECT d.tx, d.number, COALESCE(
-         (SELECT v.status FROM vault_states v WHERE v.tx_id = d.tx AND v.idx = d.number),
-         (SELECT 1 FROM vault_consumptions c WHERE c.tx_id = d.tx AND c.idx = d.number), 0)
+         (SELECT v.status FROM vault_states v WHERE v.tx_id = d.tx AND v.idx = d.number), 0)
      FROM {rows}");
 
 /// A distribution record whose transaction is stored or archived.
@@ -147,7 +146,7 @@ impl Store {
         if self.engine() == crate::Engine::Postgres {
             // VACUUM holds such a lock briefly, but yields it to a writer.
             let sql = "WITH needed AS (SELECT name, to_regclass(name)::oid AS id FROM unnest(ARRAY[
-                    'transactions', 'vault_states', 'vault_consumptions', 'vault_locks']) AS name)
+                    'transactions', 'vault_states', 'vault_locks']) AS name)
                 SELECT concat('the session ', pid, ' has locked the table ', name)
                 FROM needed JOIN pg_locks ON relation = id
                 WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -164,8 +163,7 @@ impl Store {
                 return Ok(problems);
             }
         }
-        let sql =
-            "SELECT 1 FROM transactions, vault_states, vault_consumptions, vault_locks LIMIT 0";
+        let sql = "SELECT 1 FROM transactions, vault_states, vault_locks LIMIT 0";
         self.fetch_rows(operation, sql, values![]).await?;
         Ok(Vec::new())
     }
@@ -203,7 +201,7 @@ impl Store {
                        (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by), 0),
                        COALESCE(v.consumed_seq, 0)
                    FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status = 1
-                   ORDER BY v.tx_id, v.idx LIMIT $3";
+                       AND v.state IS NOT NULL ORDER BY v.tx_id, v.idx LIMIT $3";
         let (tx, index) = state_values(after);
         let decode =
             |row: &Row| Ok((row.state_ref(0)?, (row.int(2)? < 1).then_some(Cursor(row.count(3)?))));

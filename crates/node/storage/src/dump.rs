@@ -22,7 +22,7 @@ use crate::database::ConnectionPurpose;
 use crate::error::{Error, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{BatchStatement, Connection, Kind, Row, Value, values};
-use crate::{Store, backfill, lease, migrate};
+use crate::{Store, backfill, commit_log, feed, lease, migrate};
 
 /// The first bytes of a dump. The last one is the version of the format.
 const MAGIC: [u8; 8] = *b"QRTDUMP\x01";
@@ -185,7 +185,8 @@ impl Store {
             allow_slow_stream(&mut connection, RESTORING).await?;
             if self.engine() == Engine::Postgres {
                 // Every writer and every takeover needs a conflicting lock.
-                let locked = connection.script("LOCK TABLE write_turn, leases IN EXCLUSIVE MODE");
+                let locked = connection
+                    .script("LOCK TABLE row_locks, commit_logs, leases IN EXCLUSIVE MODE");
                 locked.await.context(RESTORING)?;
             }
             check_replaceable(&mut connection, conditions).await?;
@@ -195,6 +196,8 @@ impl Store {
             // This also frees all partitions, and no instance in the dump counts as a standby.
             let sql = "UPDATE leases SET released = 1, wait_interval = 0";
             connection.execute(RESTORING, sql, values![]).await?;
+            commit_log::close_ended(&mut connection).await?;
+            feed::continue_after_dump(&mut connection).await?;
             // See `Store::has_unrecorded_rollback`.
             let sql = "UPDATE database_state SET quarantine = $1, newest_evidence =
                 CASE WHEN newest_evidence < valid_from THEN valid_from ELSE newest_evidence END";
@@ -216,7 +219,7 @@ impl Store {
         connection: &mut Connection,
         input: &mut impl BufRead,
     ) -> Result<(), DumpError> {
-        for name in migrate::core_tables() {
+        for name in dumped_tables() {
             let table = Table::read(connection, name).await?;
             if SecureHash::deserialize_reader(input)? != table.fingerprint() {
                 return Err(DumpError::Columns(name));
@@ -235,6 +238,12 @@ impl Store {
     }
 }
 
+/// Returns the tables in a dump. `row_locks` holds no data, and other sessions may be waiting for
+/// its rows during a restore.
+fn dumped_tables() -> impl Iterator<Item = &'static str> {
+    migrate::core_tables().into_iter().filter(|name| *name != "row_locks")
+}
+
 async fn dump(
     connection: &mut Connection,
     output: &mut impl Write,
@@ -243,7 +252,7 @@ async fn dump(
     connection.begin_snapshot().await.context(DUMPING)?;
     allow_slow_stream(connection, DUMPING).await?;
     let mut tables = Vec::new();
-    for name in migrate::core_tables() {
+    for name in dumped_tables() {
         let sql = format!("SELECT COUNT(*) FROM {name}");
         let rows = connection.fetch_dynamic(DUMPING, sql, values![]).await?;
         let count = rows.first().map_or(Ok(0), |row| row.count(0))?;

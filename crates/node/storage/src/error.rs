@@ -50,6 +50,11 @@ pub(crate) enum DriverError {
     /// A parameter or a result does not suit its statement.
     #[error("{0}")]
     Invalid(String),
+    /// A statement has not found or changed the number of rows that it requires.
+    #[error("the rows that the commit depends on have changed or are missing")]
+    UnmetCondition,
+    #[error("another instance's commit does not end; check the database's locks and its standby")]
+    StalledCommit,
 }
 
 /// Returns the text to append to a SQLite error that indicates a problem with the database file.
@@ -393,6 +398,7 @@ impl DriverError {
                 | ffi::SQLITE_PROTOCOL => ErrorClass::Temporary,
                 _ => ErrorClass::Operation,
             },
+            Self::UnmetCondition | Self::StalledCommit => ErrorClass::Temporary,
             Self::Invalid(_) => ErrorClass::Operation,
         }
     }
@@ -483,6 +489,23 @@ impl Error {
             return false;
         };
         matches!(source.0, DriverError::Sqlite { code: ffi::SQLITE_BUSY, .. })
+    }
+
+    /// Returns whether a statement has not had the number of rows that it requires.
+    pub(crate) fn is_unmet(&self) -> bool {
+        matches!(self, Self::Database { source: DbMessage(DriverError::UnmetCondition), .. })
+    }
+
+    /// Returns whether a statement failed only because of the order in which concurrent commits ran.
+    pub(crate) fn is_race(&self) -> bool {
+        let Self::Database { source, .. } = self else {
+            return false;
+        };
+        let DriverError::Postgres { code, constraint, .. } = &source.0 else {
+            return false;
+        };
+        // `deadlock_detected`, or a consumer has drawn its block before the producer.
+        code == "40P01" || constraint.as_deref() == Some("vault_states_order")
     }
 
     /// Returns whether PostgreSQL cancelled a statement with `lock_not_available`.

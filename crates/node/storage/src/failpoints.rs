@@ -55,10 +55,10 @@ fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Con
         }
         contents.extend(unit.received.iter().map(|_| Content::Inbox));
         if let Some(last) = unit.buffered.last() {
-            let peer = &last.message.peer;
+            let stream = &last.message.stream;
             let number = last.number;
             let mut consumed = units.iter().flat_map(|unit| &unit.consumed);
-            let is_consumed = consumed.any(|id| (&id.peer, id.sequence) == (peer, number));
+            let is_consumed = consumed.any(|id| (&id.stream, id.sequence) == (stream, number));
             contents.push(match is_consumed {
                 true => Content::InboxBypass,
                 false => Content::Inbox,
@@ -73,6 +73,13 @@ fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Con
         }
     }
     contents
+}
+
+/// Returns whether a failpoint of [`before_commit`] is set. A commit on PostgreSQL then takes a round
+/// trip of its own, as if the network had cut the pipeline before its last statement.
+pub(crate) fn is_set_before_commit() -> bool {
+    fail::has_failpoints()
+        && fail::list().iter().any(|(name, _)| name.starts_with("commit::before"))
 }
 
 /// Marks the point where a batch is written but not committed.

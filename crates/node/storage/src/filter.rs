@@ -59,6 +59,10 @@ impl Filter {
             values: Vec::new(),
         };
         filter.condition = filter.translate(schemas, criteria)?;
+        if !requires_unconsumed(criteria) {
+            // A consumed state that the vault has never held has a row without content.
+            filter.condition = format!("(v.produced_seq IS NOT NULL AND {})", filter.condition);
+        }
         if filter.values.len() > MAX_QUERY_PARAMETERS {
             let count = filter.values.len();
             return Err(QueryError::TooManyValues { count });
@@ -360,6 +364,15 @@ impl Filter {
             self.tables(schemas, &states, true)
         );
         (sql, self.values)
+    }
+}
+
+/// Returns whether the criteria match only unconsumed states.
+fn requires_unconsumed(criteria: &Criteria) -> bool {
+    match criteria {
+        Criteria::Status(StateStatus::Unconsumed) => true,
+        Criteria::And(parts) => parts.iter().any(requires_unconsumed),
+        _ => false,
     }
 }
 

@@ -10,9 +10,10 @@ use quorate_flow::{FlowId, FlowStatus, FlowView, PartitionSet};
 use crate::Store;
 use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
-use crate::error::Error;
+use crate::error::{DriverError, Error, ErrorContext};
+use crate::feed::{FeedEnd, FeedWait};
 use crate::reads::{FlowRecord, MAX_ROWS, flow_record};
-use crate::sql::{Row, batch, int, mask, values};
+use crate::sql::{Connection, Row, batch, int, mask, values};
 use crate::unit::{Cleanup, Outdated, RequestId};
 
 /// The maximum number of database transactions whose flow changes one page contains.
@@ -50,15 +51,17 @@ pub struct StoredFlow {
     pub hospital_reason: Option<String>,
 }
 
-/// Consecutive entries of the log of flow changes. Entries are numbered in commit order.
+/// Consecutive commits in the log of flow changes. Their numbers increase, but have gaps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowChangePage {
-    /// The number that precedes the first of `changes`. It exceeds the requested number if the
-    /// entries in between have been deleted.
+    /// The number after which the page starts. It exceeds the requested number if commits in between
+    /// may have been deleted.
     pub after: u64,
-    /// The encoded changes.
-    pub changes: Vec<Vec<u8>>,
-    /// The number of the newest entry in the database, which may be beyond this page.
+    /// The number and the encoded changes of each commit.
+    pub commits: Vec<(u64, Vec<Vec<u8>>)>,
+    /// The number up to which the page is complete.
+    pub end: u64,
+    /// A number that no commit which ended before the read exceeds. It may be beyond this page.
     pub latest: u64,
 }
 
@@ -74,39 +77,26 @@ pub struct PendingRequest {
 }
 
 impl Store {
-    /// Returns the flow changes that follow the entry numbered `after`.
+    /// Returns the flow changes that follow the number `after`. The page is empty only if none was
+    /// committed before the call, so this may wait for another instance's commit in progress.
     pub async fn flow_changes(&self, after: u64) -> Result<FlowChangePage, Error> {
-        // One statement reads the counter and the rows, so that they are from the same snapshot.
-        let sql = "SELECT k.value, page.number,
-                (SELECT c.changes FROM flow_changes c WHERE c.number = page.number)
-            FROM counters k LEFT JOIN (
-                SELECT number, SUM(size) OVER (ORDER BY number) - size AS earlier_bytes FROM (
-                    SELECT number, LENGTH(changes) AS size FROM flow_changes
-                    WHERE number > $1 ORDER BY number LIMIT $2) AS sizes
-            ) AS page ON page.earlier_bytes < $3
-            WHERE k.name = 'flow_changes' ORDER BY page.number";
-        let parameters = values![int(after)?, MAX_PAGE_BATCHES, MAX_PAGE_BYTES];
-        let rows = self.fetch_rows("reading flow changes", sql, parameters);
-        let mut page = FlowChangePage::default();
-        let mut last = None;
-        for row in rows.await? {
-            page.latest = row.count(0)?;
-            if let Some(packed) = row.opt_bytes(2)? {
-                let changes = borsh::from_slice::<Vec<Vec<u8>>>(&packed);
-                let changes = changes.map_err(|error| Error::corrupt("flow changes", error))?;
-                page.changes.extend(changes);
-                last = Some(row.count(1)?);
+        let mut wait = FeedWait::new(self);
+        loop {
+            let reading = self.snapshot(async move |connection| {
+                let end = FeedEnd::read(connection, self).await?;
+                Ok((end, read_flow_changes(connection, after, end).await?))
+            });
+            let (end, page) = reading.await?;
+            if !page.commits.is_empty() || wait.is_complete(end).await? {
+                return Ok(page);
             }
         }
-        let count = page.changes.len() as u64;
-        page.after = last.map_or(page.latest, |last| last.saturating_sub(count));
-        Ok(page)
     }
 
     /// Finds the flow changes that are older than `retention` or exceed the limits of the log.
     pub async fn outdated_flow_changes(&self, retention: Duration) -> Result<Cleanup, Error> {
         let sql = "SELECT MAX(number) FROM (
-                SELECT number, recorded_at, MAX(number) OVER newer - number AS newer_changes,
+                SELECT number, recorded_at, SUM(entries) OVER newer - entries AS newer_changes,
                     SUM(LENGTH(changes)) OVER newer - LENGTH(changes) AS newer_bytes
                 FROM flow_changes WINDOW newer AS (ORDER BY number DESC)
             ) AS kept WHERE recorded_at <= {now} - $1 OR newer_changes > $2 OR newer_bytes > $3";
@@ -181,6 +171,44 @@ impl Store {
         };
         self.fetch_all("counting flows", sql, values![], decode).await
     }
+}
+
+async fn read_flow_changes(
+    connection: &mut Connection,
+    after: u64,
+    end: FeedEnd,
+) -> Result<FlowChangePage, Error> {
+    let operation = "reading flow changes";
+    let sql = "SELECT s.flow_change_offset, s.flow_changes_deleted, page.number,
+            (SELECT c.changes FROM flow_changes c WHERE c.number = page.number)
+        FROM database_state s LEFT JOIN (
+            SELECT number, SUM(size) OVER (ORDER BY number) - size AS earlier_bytes FROM (
+                SELECT number, LENGTH(changes) AS size FROM flow_changes WHERE number > $1
+                ORDER BY number LIMIT $2) AS sizes
+        ) AS page ON page.earlier_bytes < $3 AND page.number <= s.flow_change_offset + $4
+        WHERE s.singleton = 1 ORDER BY page.number";
+    let parameters = values![int(after)?, MAX_PAGE_BATCHES, MAX_PAGE_BYTES, end.watermark];
+    let rows = connection.fetch(operation, sql, parameters).await?;
+    let state = rows.first().ok_or_else(DriverError::no_row).context(operation)?;
+    let offset = state.int(0)?;
+    let number = |block: i64| offset.saturating_add(block).unsigned_abs();
+    let after = after.max(state.count(1)?);
+    let mut commits = Vec::new();
+    let mut bytes = 0;
+    let mut last = 0;
+    for row in &rows {
+        let Some(packed) = row.opt_bytes(3)? else { continue };
+        bytes += packed.len();
+        last = row.count(2)?;
+        // A commit that was in progress during a deletion can have a lower number than that.
+        if last > after {
+            let changes = borsh::from_slice::<Vec<Vec<u8>>>(&packed);
+            commits.push((last, changes.map_err(|error| Error::corrupt("flow changes", error))?));
+        }
+    }
+    let is_full = rows.len() >= MAX_PAGE_BATCHES as usize || bytes >= MAX_PAGE_BYTES as usize;
+    let complete = if is_full { last } else { number(end.watermark) };
+    Ok(FlowChangePage { after, commits, end: complete.max(after), latest: number(end.highest) })
 }
 
 fn stored_flow(row: &Row) -> Result<StoredFlow, Error> {

@@ -24,11 +24,12 @@
 //! | `replica` | Reads the replica of a notary cluster's worker |
 //! | `reads`, `queue_reads`, `deliveries`, `distributions`, `instances`, `packages`, `schedules` | Other reads |
 //! | `apply` | The writes, including the notary's decisions |
-//! | `progress`, `turn`, `write_health` | The fence check; the write turn; write outages |
+//! | `progress`, `write_health` | The fence, and commits in doubt; write outages |
+//! | `feed` | The order in which feeds show concurrent commits |
 //! | `rollback` | Checks positions and sets the quarantine |
 //! | `lease`, `replication` | Leases, takeover and failover history; PostgreSQL replication |
 //! | `spends` | Decides whether a request is a double spend, without I/O |
-//! | `commit_log` | The row in which each writer counts its commits |
+//! | `commit_log`, `row_locks` | The row in which each writer counts its commits; the rows that order some of them |
 //! | `mark`, `position` | The high-water mark file; the names of commits |
 //! | `sql` | One interface to both engines |
 //! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
@@ -60,6 +61,7 @@ mod driver;
 mod dump;
 mod error;
 mod failpoints;
+mod feed;
 mod filter;
 mod forged;
 mod instances;
@@ -82,6 +84,7 @@ mod reads;
 mod replica;
 mod replication;
 mod rollback;
+mod row_locks;
 mod running_time;
 mod schedules;
 mod schemas;
@@ -95,7 +98,6 @@ mod spent;
 mod sql;
 mod staging;
 mod timeline;
-mod turn;
 mod unit;
 mod vacuum;
 mod vault;
@@ -127,12 +129,14 @@ pub use options::{
 };
 pub use position::{Frontier, Position, SLOTS};
 pub use progress::Evidence;
-pub use queue_reads::{InboxHead, InboxPage, OutboxHead};
+pub use queue_reads::{
+    InboxHead, InboxMessage, InboxPage, OutboxHead, OutboxPeer, ReceivedFrom, StoredBy, StreamEnd,
+};
 pub use reads::browse::{PoolTotal, TransactionEntry};
 pub use reads::flow_search::{FlowFilter, FlowOrder, FlowPage, FlowPosition, ListedFlow};
 pub use reads::{
-    AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,
-    MAX_ROWS, OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
+    AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, MAX_ROWS,
+    StoredAttachment, StoredTransaction, UnfinishedFlows,
 };
 pub use replica::StoredReplica;
 pub use replication::Replication;

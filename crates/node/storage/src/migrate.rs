@@ -670,7 +670,7 @@ async fn migrate(
     let mut backfills = may_backfill && !has_active_instance(connection).await?;
     if backfills && !incomplete.is_empty() {
         // No instance may become active and record states during the backfill.
-        compatibility::take_turn(connection).await?;
+        crate::row_locks::exclude_writers(connection).await?;
         backfills = !has_active_instance(connection).await?;
     }
     if backfills {

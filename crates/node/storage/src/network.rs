@@ -1,6 +1,6 @@
 //! The database of the network services: certificate requests, node infos and the signed map.
 //!
-//! There are no leases. Write transactions take turns on one row, so each sees all earlier commits
+//! There are no leases. Write transactions all lock the same row, so each sees all earlier commits
 //! and no concurrent one. The rules for what may be written are in `quorate-network-services`.
 //!
 //! Start reading at [`NetworkStore`].
@@ -137,7 +137,7 @@ impl NetworkStore {
     /// Starts a write transaction, once no other is open. Dropping the session rolls it back.
     pub async fn write(&self) -> Result<Session, Error> {
         let database = self.0.database();
-        let operation = "waiting for the write turn";
+        let operation = "waiting for the write lock";
         let mut session =
             Session { guard: DiscardGuard(Some(database.control().await?)), in_transaction: true };
         let begun = database.queued(session.connection().begin()).await;
@@ -375,7 +375,7 @@ impl Session {
         sql: &'static str,
         parameters: Vec<Value>,
     ) -> Result<(), Error> {
-        assert!(self.in_transaction, "{operation} needs the write turn");
+        assert!(self.in_transaction, "{operation} needs the write lock");
         let executed = self.connection().execute(operation, sql, parameters);
         executed.await.map(drop)
     }

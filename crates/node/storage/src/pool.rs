@@ -162,13 +162,21 @@ pub(crate) struct Connection {
     /// Whether the connection is broken or read-only, so that it must not be reused.
     is_broken: bool,
     read_hook: Option<Arc<dyn ReadHook>>,
+    /// Whether the session is read-only outside explicit transactions. Never set in a pool.
+    pub(crate) forbids_autocommit: bool,
 }
 
 const ATTACHED: &str = "a connection is detached only when its handle is consumed";
 
 impl Connection {
     pub(crate) fn new(open: OpenConnection, slot: Option<Slot>) -> Self {
-        Self { open: Some(open), slot, is_broken: false, read_hook: None }
+        Self {
+            open: Some(open),
+            slot,
+            is_broken: false,
+            read_hook: None,
+            forbids_autocommit: false,
+        }
     }
 
     /// Sets the hook for the later reads. The connection must be outside a transaction.

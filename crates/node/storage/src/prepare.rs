@@ -1,17 +1,19 @@
 //! Converts units of work into database rows. This runs in the callers' tasks before the database
-//! transaction starts, so that the single writer task only has to write.
+//! transaction starts, so that the writer's task only has to write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use quorate_flow::{
     ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
-    PartitionSet, Recording, StatesToRecord, StepCommit,
+    Recording, StatesToRecord, StepCommit, StreamId,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{Criteria, QueryError};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
+use tokio::sync::watch;
 
 use crate::filter::Filter;
 use crate::schemas::Schemas;
@@ -48,13 +50,13 @@ pub(crate) fn may_block(unit: &UnitOfWork) -> bool {
 /// An encoded message that is to be added to a peer's outbox.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
-    pub(crate) peer: X500Name,
+    pub(crate) stream: StreamId,
     pub(crate) envelope: Arc<[u8]>,
 }
 
 impl Outgoing {
     pub(crate) fn new(envelope: &Envelope) -> Self {
-        Self { peer: envelope.recipient.clone(), envelope: envelope.encode().into() }
+        Self { stream: envelope.outbound_stream(), envelope: envelope.encode().into() }
     }
 }
 
@@ -64,6 +66,10 @@ pub(crate) struct BufferedMessage {
     pub(crate) message: Received,
     /// The inbox sequence number under which it was dispatched.
     pub(crate) number: u64,
+    /// Whether a commit that carries the message has succeeded or is in doubt. Unlike `is_durable`, it
+    /// is set before the writer plans its next commit.
+    pub(crate) is_written: AtomicBool,
+    pub(crate) is_durable: watch::Sender<bool>,
 }
 
 /// The parts of a flow step's commit that go into the flow's database row and journal. The step's
@@ -122,11 +128,9 @@ pub(crate) struct PreparedUnit {
     pub(crate) steps: Vec<PreparedStep>,
     pub(crate) lock: Option<Arc<PreparedLock>>,
     pub(crate) received: Vec<Received>,
-    /// The buffered messages that the unit carries, in each peer's order.
+    /// The buffered messages that the unit carries, in each stream's order.
     pub(crate) buffered: Vec<Arc<BufferedMessage>>,
-    pub(crate) witnesses: Vec<(X500Name, Vec<u8>)>,
     pub(crate) consumed: Vec<InboxId>,
-    pub(crate) consumed_in: Vec<(InboxId, PartitionSet)>,
     pub(crate) outgoing: Vec<Outgoing>,
     pub(crate) recordings: Vec<PreparedRecording>,
     /// The filter with which `recordings` were prepared.
@@ -140,7 +144,7 @@ pub(crate) struct PreparedUnit {
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
     pub(crate) rescheduled: Vec<quorate_flow::ScheduledRetry>,
     pub(crate) replaced: Vec<(u64, Outgoing)>,
-    pub(crate) settled: Vec<(X500Name, u64)>,
+    pub(crate) settled: Vec<(StreamId, u64)>,
     pub(crate) forgotten: Vec<FlowId>,
     pub(crate) recovered_client_tags: Vec<(ClientTag, TxId)>,
     pub(crate) attachments: Vec<NewAttachment>,
@@ -164,9 +168,7 @@ impl PreparedUnit {
             steps,
             lock,
             received,
-            witness,
             consumed,
-            consumed_in,
             outgoing,
             recordings,
             abandoned,
@@ -197,8 +199,6 @@ impl PreparedUnit {
         let mut prepared = Self {
             lock: lock.map(Arc::new),
             received,
-            witnesses: witness.into_iter().collect(),
-            consumed_in,
             relevance: relevance.clone(),
             abandoned,
             deliveries,

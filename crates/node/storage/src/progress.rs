@@ -1,5 +1,5 @@
-//! The writer's view of its lease term: the fence check, its last commit, its partitions, and the
-//! evidence of each commit.
+//! The writer's view of its lease term: the fence, its last commit, its partitions, and the evidence
+//! of each commit.
 //!
 //! The writer's commit log has the number of its last commit, and so does the writer. A difference
 //! shows that the database has been rolled back, or settles a commit whose outcome is in doubt.
@@ -7,14 +7,48 @@
 use quorate_flow::PartitionSet;
 use tokio::sync::watch;
 
+use crate::changes::Topics;
 use crate::error::{Error, ErrorContext};
 use crate::lease::{self, Fence};
 use crate::mark::Durability;
+use crate::options::Engine;
 use crate::position::{Frontier, Position};
 use crate::rollback::{MARK, WRITER};
-use crate::sql::{Connection, values};
-use crate::turn::{self, Turn};
+use crate::sql::{Connection, Step, batch, int, values};
 use crate::{Store, commit_log};
+
+const FENCING: &str = "checking the fence";
+
+/// Locks the log's row, which the end of the term has to wait for.
+const COUNT: &str = "UPDATE commit_logs SET commits = $3,
+        inbox = CASE WHEN $4 = 1 THEN $3 ELSE inbox END,
+        outbox = CASE WHEN $5 = 1 THEN $3 ELSE outbox END,
+        vault = CASE WHEN $6 = 1 THEN $3 ELSE vault END,
+        flow_changes = CASE WHEN $7 = 1 THEN $3 ELSE flow_changes END,
+        requests = CASE WHEN $8 = 1 THEN $3 ELSE requests END,
+        settings = CASE WHEN $9 = 1 THEN $3 ELSE settings END
+    WHERE id = $1 AND term = $2 AND commits = $3 - 1";
+
+/// Expands to the statement that draws the commit's block, given the SQL for the next block. It
+/// also checks the rows that [`COUNT`] would have read before its wait.
+macro_rules! draw {
+    ($next:literal) => {
+        concat!(
+            "UPDATE commit_logs SET block = ",
+            $next,
+            " FROM database_state s
+             WHERE id = $4 AND s.singleton = 1 AND (s.quarantine IS NULL OR $5 = 1) AND EXISTS (
+                 SELECT 1 FROM leases l
+                 WHERE l.resource = $1 AND l.generation = $2 AND l.term = $3 AND l.released = 0)"
+        )
+    };
+}
+
+// The same rule as in `Logs::loss`, which then explains the failure.
+batch!(FIND_LOSSES, 0, [origin: Bytes, log: Bytes, started: Int, number: Int],
+    "SELECT s.valid_from FROM {rows} CROSS JOIN database_state s
+     WHERE s.singleton = 1 AND d.started >= s.valid_from AND (d.origin <> s.database_id
+         OR COALESCE((SELECT l.commits FROM commit_logs l WHERE l.id = d.log), -1) < d.number)");
 
 /// The commits of one writer.
 pub(crate) struct Progress {
@@ -25,12 +59,8 @@ pub(crate) struct Progress {
     is_recovery: bool,
     /// The last commit that is known to have succeeded.
     committed: Commit,
-    /// The last commit that may have succeeded. It differs from `committed` while it is in doubt,
-    /// and after it has failed.
-    attempted: Commit,
-    /// Whether `attempted` was found to be absent. Its callers then repeat their work, so a server
-    /// that has it must not be written to.
-    is_refuted: bool,
+    /// The commit after `committed`, from when it is sent until its outcome is known.
+    in_doubt: Option<Commit>,
     /// The high-water mark that the last attempted commit was checked against.
     checked: Frontier,
     position: watch::Sender<Option<Position>>,
@@ -38,35 +68,9 @@ pub(crate) struct Progress {
 }
 
 /// A commit of the writer, with the partitions that the writer owns after it.
-#[derive(Clone)]
 struct Commit {
     position: Position,
     partitions: PartitionSet,
-}
-
-/// The result of the check with which every write transaction starts.
-pub(crate) enum FenceCheck {
-    Passed(Box<Admission>),
-    /// The writer must stop.
-    Failed(Error),
-}
-
-/// What a transaction that has passed the fence check may rely on.
-pub(crate) struct Admission {
-    pub(crate) turn: Turn,
-    /// The writer's last commit, which the database has confirmed.
-    previous: Commit,
-    /// The position that the transaction will have.
-    position: Position,
-    /// The high-water mark, whose commits the database has.
-    checked: Frontier,
-}
-
-impl Admission {
-    /// Returns the partitions that the transaction may write to.
-    pub(crate) fn partitions(&self) -> PartitionSet {
-        self.previous.partitions
-    }
 }
 
 /// Provides the positions that an instance sends to other nodes, so that they can later show that
@@ -101,23 +105,19 @@ impl Progress {
         if let Some(guard) = store.guard().filter(|_| !is_recovery) {
             guard.begin_serving();
         }
-        let acquisition = Commit {
-            position: fence.acquisition.clone(),
-            partitions: match fence.is_shared() {
-                true => PartitionSet::EMPTY,
-                false => PartitionSet::ALL,
-            },
+        let partitions = match fence.is_shared() {
+            true => PartitionSet::EMPTY,
+            false => PartitionSet::ALL,
         };
         Self {
             store: store.clone(),
             fence: fence.clone(),
             is_recovery,
-            committed: acquisition.clone(),
-            attempted: acquisition.clone(),
-            is_refuted: false,
+            committed: Commit { position: fence.acquisition.clone(), partitions },
+            in_doubt: None,
             checked: Frontier::default(),
             position: watch::Sender::new((!is_recovery).then(|| fence.acquisition.clone())),
-            partitions: watch::Sender::new(acquisition.partitions),
+            partitions: watch::Sender::new(partitions),
         }
     }
 
@@ -129,70 +129,65 @@ impl Progress {
         self.partitions.subscribe()
     }
 
+    /// Returns whether [`settle`](Self::settle) must succeed before the next commit.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.in_doubt.is_some()
+    }
+
+    /// Returns the position that the next commit will have, and the partitions that it may change.
+    pub(crate) fn next_commit(&self) -> (Position, PartitionSet) {
+        let Commit { position, partitions } = &self.committed;
+        (Position { commit: position.commit.saturating_add(1), ..position.clone() }, *partitions)
+    }
+
     /// Checks a new session, which may lead to another server, before it writes.
     pub(crate) async fn check_session(&self, connection: &mut Connection) -> Result<(), Error> {
         let database = &self.fence.acquisition.database;
         match self.store.check_timeline(connection, database).await {
-            // The fence check finds the flag.
+            // The fence finds the flag.
             Err(Error::Quarantined { .. }) => Ok(()),
             checked => checked,
         }
     }
 
-    /// Takes the turn. Checks that the fence is still the lease's current token, that the database
-    /// has exactly the writer's commits and those in the mark, and that it is not quarantined.
-    pub(crate) async fn check_fence(
-        &self,
-        connection: &mut Connection,
-        in_transaction: bool,
-    ) -> Result<FenceCheck, Error> {
-        let store = &self.store;
-        let fence = &self.fence;
+    /// Returns the first steps of the next commit. Their conditions are that the term has not ended,
+    /// that the database has exactly the writer's commits and those in the mark, and that it is not
+    /// quarantined.
+    pub(crate) fn fence_steps(&mut self, topics: Topics) -> Result<Vec<Step>, Error> {
+        let (next, _) = self.next_commit();
         // The instance must not continue on a database that has lost another instance's commit.
-        let checked = if self.is_recovery { Frontier::default() } else { store.mark_frontier() };
-        let mut taken = turn::take(store, connection, in_transaction, fence, &checked).await?;
-        if taken.is_none() && self.attempted.position.log != self.committed.position.log {
-            // The interrupted commit may have ended during the wait. The statement's snapshot did
-            // not show the log that it has opened.
-            connection.rollback().await.context("repeating the fence check")?;
-            taken = Box::pin(turn::take(store, connection, false, fence, &checked)).await?;
+        if !self.is_recovery {
+            self.checked = self.store.mark_frontier();
         }
-        if let Some(turn) = taken {
-            if let Some(reason) = turn.quarantine.clone().filter(|_| !self.is_recovery) {
-                return Ok(FenceCheck::Failed(Error::Quarantined { reason }));
-            }
-            let in_doubt = Some(&self.attempted).filter(|_| !self.is_refuted);
-            let mut known = [&self.committed].into_iter().chain(in_doubt);
-            let previous = known.find(|commit| commit.position == turn.previous);
-            if let Some(previous) = previous.filter(|_| !turn.has_lost_commits).cloned() {
-                let commit = previous.position.commit.saturating_add(1);
-                let mut position = Position { commit, ..previous.position.clone() };
-                if previous.position != self.attempted.position {
-                    let reopened = commit_log::reopen(connection, &fence.term, &position);
-                    position = Box::pin(reopened).await?;
-                }
-                let admission = Admission { turn, previous, position, checked };
-                return Ok(FenceCheck::Passed(Box::new(admission)));
+        let mut evidence = Vec::new();
+        for position in self.checked.positions() {
+            if position.log != next.log || position.commit >= next.commit {
+                let Position { database, log, started, commit, .. } = position;
+                evidence.extend(values![database, log, started.as_micros(), int(*commit)?]);
             }
         }
-        let error = lease::fenced_error(connection, fence).await;
-        Ok(FenceCheck::Failed(error))
+        let mut count = values![&next.log, &self.fence.term, int(next.commit)?];
+        count.extend(topics.parameters());
+        let draw = match self.store.engine() {
+            Engine::Postgres => draw!("nextval('quorate_blocks') + s.block_offset"),
+            // The transaction has the write lock.
+            Engine::Sqlite => draw!("(SELECT MAX(block) + 1 FROM commit_logs WHERE is_latest = 1)"),
+        };
+        let lease = [self.fence.key()?, values![&next.log, self.is_recovery]].concat();
+        // The mark comes first, because counting this commit could hide the loss of another.
+        let mut steps = vec![
+            Step::batch(FENCING, &FIND_LOSSES, Vec::new(), evidence).requiring(0),
+            Step::new(FENCING, COUNT, count).requiring(1),
+            Step::new(FENCING, draw, lease).requiring(1),
+        ];
+        steps.retain(|step| !step.is_empty());
+        Ok(steps)
     }
 
-    /// Notes that an admitted commit is about to be sent, after which the writer owns
-    /// `partitions`. If it `has_notary_decisions`, its results are not released until the
-    /// high-water mark is on disk.
-    pub(crate) fn begin_commit(
-        &mut self,
-        admission: Admission,
-        partitions: PartitionSet,
-        has_notary_decisions: bool,
-    ) {
-        // The fence check has settled any earlier doubt.
-        self.committed = admission.previous;
-        self.attempted = Commit { position: admission.position, partitions };
-        self.is_refuted = false;
-        self.checked = admission.checked;
+    /// Notes that the next commit is about to be sent, after which the writer owns `partitions`. If
+    /// it `has_notary_decisions`, its results are not released until the high-water mark is on disk.
+    pub(crate) fn begin_commit(&mut self, partitions: PartitionSet, has_notary_decisions: bool) {
+        self.in_doubt = Some(Commit { position: self.next_commit().0, partitions });
         if let Some(guard) = self.store.guard().filter(|_| !self.is_recovery) {
             guard.begin_commit(match has_notary_decisions {
                 true => Durability::Synced,
@@ -201,38 +196,47 @@ impl Progress {
         }
     }
 
-    /// Returns whether the interrupted commit succeeded, or `None` if the database has neither it
-    /// nor exactly the commits before it.
-    pub(crate) async fn probe(
+    /// Notes that the commit that was sent has certainly failed.
+    pub(crate) fn abort_commit(&mut self) {
+        self.in_doubt = None;
+    }
+
+    /// Returns whether the commit in doubt has succeeded. If not, it never will. Returns `None` if
+    /// the database has neither it nor exactly the commits before it.
+    ///
+    /// After an error or a cancellation, close the connection and call this again.
+    pub(crate) async fn settle(
         &mut self,
         connection: &mut Connection,
     ) -> Result<Option<bool>, Error> {
         let operation = "checking the outcome of an interrupted commit";
-        // This update changes nothing, but it waits for the row lock until the interrupted
-        // transaction has ended, and as a write it waits for the synchronous replica.
-        let sql = "UPDATE commit_logs SET commits = commits WHERE id = $1 RETURNING commits";
-        let mut last_commit = async |log: &[u8; 16]| {
-            let row = connection.fetch_one(operation, sql, values![log]).await?;
-            row.map(|row| row.count(0)).transpose()
-        };
-        let committed = &self.committed.position;
-        let attempted = &self.attempted.position;
-        // The transaction has locked this log even if it has opened another.
-        let found = last_commit(&committed.log).await?;
-        let found_attempt = match attempted.log == committed.log {
-            true => found,
-            false => last_commit(&attempted.log).await?,
-        };
-        if found_attempt == Some(attempted.commit) {
-            return Ok(Some(true));
-        }
-        self.is_refuted = found == Some(committed.commit);
-        Ok(self.is_refuted.then_some(false))
+        let begun = self.store.database().queued(connection.begin()).await;
+        begun.context(operation)?;
+        let last = &self.committed.position;
+        let settled = commit_log::settle(connection, &self.fence.term, last).await?;
+        connection.commit().await.context(operation)?;
+        Ok(settled.map(|outcome| match outcome {
+            commit_log::Outcome::Committed => {
+                self.confirm_commit();
+                true
+            }
+            commit_log::Outcome::Absent { continues_at } => {
+                self.in_doubt = None;
+                self.committed.position = continues_at;
+                false
+            }
+        }))
     }
 
-    /// Records that the last attempted commit has succeeded. Its results may then be released.
+    /// Notes that the commit that was sent has succeeded.
+    pub(crate) fn confirm_commit(&mut self) {
+        if let Some(commit) = self.in_doubt.take() {
+            self.committed = commit;
+        }
+    }
+
+    /// Raises the high-water mark to the last commit. Its results may then be released.
     pub(crate) async fn finish_commit(&mut self) -> Result<(), Error> {
-        self.committed = self.attempted.clone();
         self.partitions.send_replace(self.committed.partitions);
         if self.is_recovery {
             return Ok(());
@@ -243,8 +247,20 @@ impl Progress {
         Ok(())
     }
 
-    /// Returns the cause of a failed fence check. A rollback can look like a lost lease, so this
-    /// checks for one, and quarantines the database if it finds one.
+    /// Returns the error for a fence that has failed on `connection`.
+    pub(crate) async fn fence_error(&self, connection: &mut Connection) -> Error {
+        let sql = "SELECT quarantine FROM database_state WHERE singleton = 1";
+        if !self.is_recovery
+            && let Ok(Some(row)) = connection.fetch_one(FENCING, sql, values![]).await
+            && let Ok(Some(reason)) = row.opt_text(0)
+        {
+            return Error::Quarantined { reason };
+        }
+        lease::fenced_error(connection, &self.fence).await
+    }
+
+    /// Returns the cause of a failed fence. A rollback can look like a lost lease, so this checks
+    /// for one, and quarantines the database if it finds one.
     pub(crate) async fn diagnose(&self, error: Error) -> Error {
         if self.is_recovery || !matches!(error, Error::Fenced { .. }) {
             return error;
@@ -258,4 +274,10 @@ impl Progress {
         }
         error
     }
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&FIND_LOSSES]
 }

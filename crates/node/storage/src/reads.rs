@@ -1,4 +1,4 @@
-//! Reads stored transactions, flows, message queues, attachments and settings. Every list has a
+//! Reads stored transactions, flows, attachments and settings. Every list has a
 //! size limit or is read in pages.
 
 pub(crate) mod browse;
@@ -6,11 +6,10 @@ pub(crate) mod flow_search;
 mod takeover;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin,
-    PartitionSet, ScopedClientId,
+    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet,
+    ScopedClientId,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::{
@@ -22,8 +21,7 @@ use crate::apply::unpack;
 use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
 use crate::error::{DriverError, Error, ErrorContext};
-use crate::sql::{Connection, Row, Value, batch, int, mask, values};
-use crate::unit::Epoch;
+use crate::sql::{Row, Value, batch, mask, values};
 
 /// Maximum number of rows in one page of results.
 pub const MAX_ROWS: u32 = 10_000;
@@ -101,44 +99,6 @@ pub struct UnfinishedFlows {
     pub flows: Vec<Checkpoint>,
     /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<FlowId>,
-}
-
-/// A message from a peer that is stored in the inbox and that no flow has processed yet.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InboxMessage {
-    /// The sender and inbox sequence number of the message.
-    pub id: InboxId,
-    /// The encoded message, including its routing metadata (the envelope).
-    pub envelope: Arc<[u8]>,
-}
-
-/// A page of the messages queued for one peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OutboxPage {
-    /// The epoch (incarnation) of the outgoing queue to which the sequence numbers belong, or
-    /// `None` if no message was ever queued for the peer.
-    pub epoch: Option<Epoch>,
-    /// The queued messages in order, each as its sequence number and encoded envelope.
-    pub messages: Vec<(u64, Arc<[u8]>)>,
-    /// Whether more messages follow even though the page is not full. Either the page reached its
-    /// size limit, or the next messages belong to a later epoch. A later epoch is returned only
-    /// after the peer has accepted all earlier messages, so the page may be empty until then.
-    pub truncated: bool,
-}
-
-/// A summary of this node's queue of outgoing messages to one peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OutboxPeer {
-    /// The legal name of the peer.
-    pub peer: X500Name,
-    /// The id of the current incarnation of the queue, within which sequence numbers are unique.
-    pub epoch: Epoch,
-    /// The sequence number of the last message that was queued for the peer.
-    pub last_sequence: u64,
-    /// The number of queued messages that the peer has not accepted yet.
-    pub waiting: u64,
-    /// The time at which the oldest pending message was queued, by the database's clock.
-    pub oldest_at: Option<Timestamp>,
 }
 
 /// A transaction that has been recorded but is not final yet.
@@ -449,94 +409,6 @@ impl Store {
         rows.await?.iter().map(flow_record).collect()
     }
 
-    /// Returns a page of unconsumed inbox messages, ordered by peer and sequence number and
-    /// starting after `after`.
-    pub async fn inbox(
-        &self,
-        after: Option<&InboxId>,
-        limit: u32,
-    ) -> Result<Vec<InboxMessage>, Error> {
-        let operation = "reading the inbox";
-        let (peer, sequence) = match after {
-            Some(id) => (id.peer.as_str(), int(id.sequence)?),
-            None => ("", 0),
-        };
-        let mut reader = self.reader().await?;
-        let sql = "SELECT peer, sequence, CAST(LENGTH(envelope) AS BIGINT) FROM inbox
-                   WHERE (peer, sequence) > ($1, $2) ORDER BY peer, sequence LIMIT $3";
-        let parameters = values![peer, sequence, page_limit(limit)];
-        let size_rows = reader.fetch(operation, sql, parameters).await?;
-        let sizes = size_rows.iter().map(|row| row.count(2));
-        let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
-        let Some(last) = size_rows[..count_within_page(sizes)].last() else {
-            return Ok(Vec::new());
-        };
-        let last_peer = last.text(0)?;
-        let last_sequence = last.int(1)?;
-        let sql = "SELECT peer, sequence, envelope FROM inbox
-                   WHERE (peer, sequence) > ($1, $2) AND (peer, sequence) <= ($3, $4)
-                   ORDER BY peer, sequence";
-        let parameters = values![peer, sequence, last_peer, last_sequence];
-        let mut messages = Vec::new();
-        for row in reader.fetch(operation, sql, parameters).await? {
-            let peer = name(&row, 0)?;
-            let sequence = row.count(1)?;
-            messages.push(InboxMessage {
-                id: InboxId { peer, sequence },
-                envelope: row.bytes(2)?.into(),
-            });
-        }
-        Ok(messages)
-    }
-
-    /// Returns the encoded envelope of an inbox message, or `None` if the message is unknown or
-    /// already consumed.
-    pub async fn inbox_message(&self, id: &InboxId) -> Result<Option<Arc<[u8]>>, Error> {
-        let operation = "reading an inbox message";
-        let sql = "SELECT envelope FROM inbox WHERE peer = $1 AND sequence = $2";
-        let parameters = values![id.peer.as_str(), int(id.sequence)?];
-        let rows = self.fetch_rows(operation, sql, parameters).await?;
-        let envelope = rows.first().map(|row| row.bytes(0)).transpose();
-        Ok(envelope?.map(Into::into))
-    }
-
-    /// Returns a page of the messages queued for `peer` with sequence numbers greater than `after`,
-    /// in order.
-    pub async fn outbox(
-        &self,
-        peer: &X500Name,
-        after: u64,
-        limit: u32,
-    ) -> Result<OutboxPage, Error> {
-        let after = i64::try_from(after).unwrap_or(i64::MAX);
-        let store = self.covered();
-        retry_if_disconnected(|| async {
-            read_outbox(&mut store.reader().await?, peer, after, limit).await
-        })
-        .await
-    }
-
-    /// Returns a summary of the outgoing queue of every peer for which a message was ever queued.
-    pub async fn outbox_peers(&self) -> Result<Vec<OutboxPeer>, Error> {
-        let operation = "reading the outboxes";
-        let sql = "SELECT p.peer, p.epoch, p.last_sequence,
-                (SELECT COUNT(*) FROM outbox o WHERE o.peer = p.peer),
-                (SELECT o.enqueued_at FROM outbox o WHERE o.peer = p.peer
-                 ORDER BY o.sequence LIMIT 1)
-            FROM outbox_peers p ORDER BY p.peer LIMIT $1";
-        let decode = |row: &Row| {
-            Ok(OutboxPeer {
-                peer: name(row, 0)?,
-                epoch: row.epoch(1)?,
-                last_sequence: row.count(2)?,
-                waiting: row.count(3)?,
-                oldest_at: row.opt_timestamp(4)?,
-            })
-        };
-        let parameters = values![MAX_ROWS];
-        self.fetch_all(operation, sql, parameters, decode).await
-    }
-
     /// Returns the attachment with the given id, if it is stored.
     pub async fn attachment(&self, id: &AttachmentId) -> Result<Option<StoredAttachment>, Error> {
         let operation = "reading an attachment";
@@ -627,77 +499,13 @@ impl Store {
         self.fetch_all(operation, sql, parameters, value).await
     }
 
-    /// Returns the last witness that `peer` sent with its messages. A witness is the signed
-    /// position of the peer's database, with which the peer detects a rollback.
-    pub async fn witness(&self, peer: &X500Name) -> Result<Option<Vec<u8>>, Error> {
-        let operation = "reading a peer's witness";
-        let sql = "SELECT witness FROM inbound_peers WHERE peer = $1 AND witness IS NOT NULL";
-        let rows = self.fetch_rows(operation, sql, values![peer]).await?;
-        rows.first().map(|row| row.bytes(0)).transpose()
-    }
-
     /// Checks that the database responds, by reading one row.
     pub async fn ping(&self) -> Result<(), Error> {
         let mut control = self.database().control().await?;
         let operation = "running a health check query";
-        let sql = "SELECT value FROM counters WHERE name = 'vault'";
+        let sql = "SELECT incarnation FROM database_state WHERE singleton = 1";
         control.fetch_one(operation, sql, values![]).await.map(drop)
     }
-}
-
-async fn read_outbox(
-    reader: &mut Connection,
-    peer: &X500Name,
-    after: i64,
-    limit: u32,
-) -> Result<OutboxPage, Error> {
-    let operation = "reading an outbox";
-    // The result has one row without a message if none follows `after`.
-    let sql = "SELECT m.sequence, m.size, COALESCE(m.epoch, p.epoch), m.envelope, COALESCE(
-                   (SELECT o.epoch FROM outbox o WHERE o.peer = $1 ORDER BY o.sequence LIMIT 1),
-                   p.epoch)
-               FROM outbox_peers p LEFT JOIN (
-                   SELECT sequence, CAST(LENGTH(envelope) AS BIGINT) AS size, epoch,
-                       CASE WHEN LENGTH(envelope) <= $4 THEN envelope END AS envelope
-                   FROM outbox WHERE peer = $1 AND sequence > $2 ORDER BY sequence LIMIT $3
-               ) AS m ON true
-               WHERE p.peer = $1 ORDER BY m.sequence";
-    // Messages up to this size come with the first query, because a page of them is small enough.
-    let max_inline_bytes = int(MAX_PAGE_BYTES)? / page_limit(limit).max(1);
-    let parameters = values![peer, after, page_limit(limit), max_inline_bytes];
-    let mut rows = reader.fetch(operation, sql, parameters).await?;
-    let Some(first) = rows.first() else {
-        return Ok(OutboxPage::default());
-    };
-    let epoch = first.epoch(4)?;
-    if first.opt_int(0)?.is_none() {
-        rows.clear();
-    }
-    let mut sizes = Vec::with_capacity(rows.len());
-    for row in &rows {
-        if row.bytes(2)? != epoch {
-            break;
-        }
-        sizes.push(row.count(1)?);
-    }
-    let page = &rows[..count_within_page(sizes)];
-    let mut messages = Vec::with_capacity(page.len());
-    for row in page {
-        let sequence = row.count(0)?;
-        messages.extend(row.opt_bytes(3)?.map(|bytes| (sequence, bytes.into())));
-    }
-    if let Some(last) = page.last().filter(|_| messages.len() < page.len()) {
-        // Select by sequence range instead of by count, because the first messages may have been
-        // deleted since their sizes were read.
-        let sql = "SELECT sequence, envelope FROM outbox
-                   WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
-        let parameters = values![peer, after, last.int(0)?];
-        messages.clear();
-        for row in reader.fetch(operation, sql, parameters).await? {
-            messages.push((row.count(0)?, row.bytes(1)?.into()));
-        }
-    }
-    Ok(OutboxPage { epoch: Some(epoch), messages, truncated: page.len() < rows.len() })
 }
 
 pub(crate) fn decode_transaction(tx: TxId, bytes: &[u8]) -> Result<SignedTransaction, Error> {
@@ -728,7 +536,7 @@ fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>
 }
 
 /// Returns how many of the first items, with these sizes in bytes, fit into one page of results.
-fn count_within_page(sizes: impl IntoIterator<Item = u64>) -> usize {
+pub(crate) fn count_within_page(sizes: impl IntoIterator<Item = u64>) -> usize {
     let mut sum = 0_u64;
     let fits = |size: &u64| {
         let has_room = sum < MAX_PAGE_BYTES;

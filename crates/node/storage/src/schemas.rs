@@ -78,7 +78,7 @@ impl Schemas {
     }
 
     /// Marks the tables of applications that are not installed as needing a backfill, because this
-    /// process is about to record states without their rows. The caller holds the write turn.
+    /// process is about to record states without their rows. The caller holds the control row.
     pub(crate) async fn mark_others_incomplete(
         &self,
         connection: &mut Connection,

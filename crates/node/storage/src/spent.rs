@@ -168,19 +168,20 @@ impl Store {
         self.fetch_all(operation, sql, parameters, decode).await
     }
 
-    /// Returns up to `limit` of the messages of at most `max_bytes` that are queued for `peer`
-    /// after sequence number `after`. Unlike [`Store::outbox`], it includes all epochs.
+    /// Returns up to `limit` of the messages of at most `max_bytes` that are queued in `stream` after
+    /// sequence number `after`. Unlike [`Store::outbox`], it also works in a quarantine.
     pub async fn queued_messages(
         &self,
-        peer: &X500Name,
+        stream: &quorate_flow::StreamId,
         after: u64,
         max_bytes: u32,
         limit: u32,
     ) -> Result<Vec<(u64, Vec<u8>)>, Error> {
         let sql = "SELECT sequence, envelope FROM outbox
-                   WHERE peer = $1 AND sequence > $2 AND LENGTH(envelope) <= $3
-                   ORDER BY sequence LIMIT $4";
-        let parameters = values![peer, int(after)?, max_bytes, limit.min(MAX_ROWS)];
+                   WHERE peer = $1 AND partition_id = $2 AND sequence > $3 AND LENGTH(envelope) <= $4
+                   ORDER BY sequence LIMIT $5";
+        let parameters =
+            values![&stream.peer, stream.partition, int(after)?, max_bytes, limit.min(MAX_ROWS)];
         let decode = |row: &Row| Ok((row.count(0)?, row.bytes(1)?));
         self.fetch_all("reading the outbox", sql, parameters, decode).await
     }

@@ -4,6 +4,9 @@
 //! placeholders, which are expanded per engine:
 //!
 //! * `{now}`: microseconds since the Unix epoch, by the database's clock.
+//! * `{start}`: like `{now}`, but constant within a statement. On PostgreSQL, it is the start of the
+//!   transaction.
+//! * `{postgres text}`: text that only PostgreSQL gets.
 //! * `{random16}`: 16 random bytes.
 //! * `{bytes}` and `{text}`: the binary and text column types.
 //! * `{clustered}`: the option for a small table that is stored in its primary key index.
@@ -15,7 +18,7 @@
 //!
 //! Statements take the name of their operation, such as "reading the inbox", for error messages.
 
-mod combined;
+mod steps;
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -25,7 +28,7 @@ use futures::future::BoxFuture;
 use quorate_flow::PartitionSet;
 use quorate_runtime::tasks::error_chain;
 
-pub(crate) use self::combined::Combiner;
+pub(crate) use self::steps::{CommitFailure, Step, StepError};
 pub(crate) use crate::driver::Value;
 use crate::driver::postgres::Parameter;
 use crate::driver::sqlite::{SqliteRow, SqliteSession, SqliteSettings};
@@ -59,8 +62,14 @@ impl Engine {
             Self::Postgres => format!("= ANY(ARRAY(SELECT {value} FROM {{rows}}))"),
             Self::Sqlite => format!("IN (SELECT {value} FROM {{rows}})"),
         });
+        sql = expand_argument(&sql, "{postgres ", |text| match self {
+            Self::Postgres => text.to_owned(),
+            Self::Sqlite => String::new(),
+        });
+        let start = "CAST(extract(epoch FROM transaction_timestamp()) * 1000000 AS BIGINT)";
         for (placeholder, (postgres, sqlite)) in [
             ("{now}", now),
+            ("{start}", (start, now.1)),
             ("{random16}", (random, "randomblob(16)")),
             ("{bytes}", ("BYTEA", "BLOB")),
             // Sort by code point like SQLite, regardless of the database's locale.
@@ -230,17 +239,6 @@ impl BatchStatement {
 fn comma_separated(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
 }
-
-/// A multi-row SQL statement together with its parameters and input rows.
-pub(crate) struct BoundStatement {
-    pub(crate) statement: BatchStatement,
-    pub(crate) scalars: Vec<Value>,
-    pub(crate) rows: Vec<Value>,
-}
-
-/// The name of the column that precedes each statement's columns in a combined result. It is null
-/// except in that statement's rows.
-const PART_MARKER: &str = "part_marker";
 
 /// Declares a static [`BatchStatement`]: `batch!(NAME, scalars, [column: Kind, …], "sql")`. For
 /// a [deletion](BatchStatement::deletion), write `delete "table", ["key", …], "condition"` instead
@@ -467,12 +465,39 @@ impl Connection {
 
     /// Starts a read-write transaction.
     pub(crate) async fn begin(&mut self) -> SqlResult<()> {
-        let sql = match self.engine() {
+        self.execute_static(self.begin_sql(), Vec::new()).await.map(drop)
+    }
+
+    fn begin_sql(&self) -> &'static str {
+        match self.engine() {
+            Engine::Postgres if self.forbids_autocommit => "BEGIN READ WRITE",
             Engine::Postgres => "BEGIN",
             // A deferred transaction could fail midway when it tries to take the write lock.
             Engine::Sqlite => "BEGIN IMMEDIATE",
+        }
+    }
+
+    /// Makes a PostgreSQL session refuse writes outside the transactions that this type starts.
+    /// Fails if the session is read-only already, so that the operator's setting is respected.
+    pub(crate) async fn forbid_autocommit(&mut self) -> SqlResult<()> {
+        let Session::Postgres(session, watchdog) = self.start_request() else {
+            return self.finish_request(Ok(()));
         };
-        self.execute_static(sql, Vec::new()).await.map(drop)
+        // Unlike a write to a table, this waits for no lock. The rollback waits for no standby.
+        let sql = "BEGIN; SELECT nextval('quorate_blocks'); ROLLBACK;
+                   SET default_transaction_read_only = on";
+        let result = guarded(watchdog, Box::pin(session.script(sql))).await;
+        self.finish_request(result)?;
+        self.forbids_autocommit = true;
+        Ok(())
+    }
+
+    /// Undoes [`forbid_autocommit`](Self::forbid_autocommit).
+    pub(crate) async fn allow_autocommit(&mut self) -> SqlResult<()> {
+        match std::mem::take(&mut self.forbids_autocommit) {
+            true => self.script("RESET default_transaction_read_only").await,
+            false => Ok(()),
+        }
     }
 
     /// Starts a read transaction in which all reads see the same snapshot.
@@ -502,25 +527,14 @@ impl Connection {
 
     /// Commits the transaction. Fails if an earlier error has aborted it.
     pub(crate) async fn commit(&mut self) -> SqlResult<()> {
-        self.commit_with("COMMIT").await
-    }
-
-    /// Commits and starts the next transaction in one round trip. Use this only on PostgreSQL,
-    /// where starting a transaction takes no locks.
-    pub(crate) async fn commit_and_chain(&mut self) -> SqlResult<()> {
-        self.commit_with("COMMIT AND CHAIN").await
-    }
-
-    async fn commit_with(&mut self, sql: &'static str) -> SqlResult<()> {
         let result = match self.start_request() {
             Session::Postgres(session, watchdog) => {
                 // In an aborted transaction, `COMMIT` alone rolls back and reports no error.
-                guarded(watchdog, Box::pin(session.script(&format!("SELECT; {sql}")))).await
+                guarded(watchdog, Box::pin(session.script("SELECT; COMMIT"))).await
             }
-            Session::Sqlite(session) => session
-                .execute(expand_placeholders(Engine::Sqlite, sql), Vec::new())
-                .await
-                .map(drop),
+            Session::Sqlite(session) => {
+                session.execute("COMMIT".into(), Vec::new()).await.map(drop)
+            }
         };
         self.finish_request(result)
     }
@@ -622,8 +636,6 @@ impl<'a> Chunks<'a> {
 /// A result row from either database engine. Column indexes start at 0.
 pub(crate) struct Row {
     row: DriverRow,
-    /// The index in `row` of column 0. It is positive in a part of a combined result.
-    first_column: usize,
     /// The name of the operation that read the row, which is included in column decoding errors.
     operation: &'static str,
 }
@@ -636,7 +648,6 @@ enum DriverRow {
 macro_rules! getter {
     ($name:ident, $of:ty, $sqlite:ident) => {
         pub(crate) fn $name(&self, column: usize) -> Result<$of, Error> {
-            let column = self.first_column + column;
             match &self.row {
                 DriverRow::Postgres(row) => {
                     row.try_get(column).map_err(|error| DriverError::invalid(error_chain(&error)))
@@ -650,19 +661,7 @@ macro_rules! getter {
 
 impl Row {
     fn new(row: DriverRow, operation: &'static str) -> Self {
-        Self { row, first_column: 0, operation }
-    }
-
-    /// For a row of a combined result, returns the number of its statement and the index of that
-    /// statement's [`PART_MARKER`]. Returns `None` for the filler row of a statement without rows.
-    fn part(&self) -> Option<(usize, usize)> {
-        let DriverRow::Postgres(row) = &self.row else {
-            return None;
-        };
-        let columns = row.columns().iter().enumerate();
-        let markers = columns.filter(|(_, it)| it.name() == PART_MARKER).map(|(index, _)| index);
-        let is_set = |marker: usize| matches!(row.try_get(marker), Ok(Some(true)));
-        markers.enumerate().find(|(_, marker)| is_set(*marker))
+        Self { row, operation }
     }
 
     getter!(int, i64, Integer);

@@ -84,7 +84,7 @@ impl Store {
     }
 
     /// Returns the staged bytes of the transfers with `peer`, and the number of those transfers
-    /// that are ahead of `transfer`.
+    /// that are ahead of `transfer`. A transfer that another instance is still committing is missed.
     pub async fn staging_usage(
         &self,
         peer: &X500Name,

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::{
-    ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, PartitionSet, Recording, StepCommit,
+    ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, Partition, PartitionSet, Recording,
+    StepCommit, StreamId,
 };
 use quorate_identity::{PublicKey, SecureHash, SigningError, X500Name};
-use quorate_ledger::vault::{Criteria, VaultUpdate};
+use quorate_ledger::vault::Criteria;
 use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TxId};
 
 use crate::archived::{Import, Pruning};
@@ -18,7 +19,7 @@ use crate::backfill::BackfillPage;
 use crate::error::Error;
 use crate::spends::{NotaryResult, ReplicaCommit};
 
-/// Identifies one incarnation of a sender's message queue. Sequence numbers are comparable only
+/// Identifies one incarnation of a sender's message stream. Sequence numbers are comparable only
 /// within one epoch.
 pub type Epoch = [u8; 16];
 
@@ -47,19 +48,13 @@ impl Relevance {
 pub struct UnitOfWork {
     /// The flow steps to commit, each with the changes that a flow made since its last checkpoint.
     pub steps: Vec<StepCommit>,
-    /// A soft lock request to attempt after the steps, if they are committed. Its failure does not
-    /// reject the unit. See [`Committed::locked`].
+    /// A soft lock request to attempt with the steps, if they are committed. It cannot select states
+    /// that the unit produces. Its failure does not reject the unit. See [`Committed::locked`].
     pub lock: Option<LockRequest>,
     /// Messages from peers to add to the inbox. Duplicates are ignored.
     pub received: Vec<Received>,
-    /// A peer's witness, which replaces its previous one if a message from that peer is added to
-    /// the inbox. See [`crate::Store::witness`].
-    pub witness: Option<(X500Name, Vec<u8>)>,
     /// Messages to delete from the inbox, because they were handled or discarded outside a flow.
     pub consumed: Vec<InboxId>,
-    /// Messages that have been handled for some of their partitions. A message is deleted from the
-    /// inbox when all of its partitions have consumed it.
-    pub consumed_in: Vec<(InboxId, PartitionSet)>,
     /// Messages to queue for peers, other than those that flows send.
     pub outgoing: Vec<Envelope>,
     /// Ledger transactions to record, other than those that flows record.
@@ -83,11 +78,11 @@ pub struct UnitOfWork {
     /// The retries of the scheduled flows that fail in this unit.
     pub rescheduled: Vec<quorate_flow::ScheduledRetry>,
     /// Replacements for queued messages. Each envelope replaces the message with the given sequence
-    /// number in its recipient's outbox.
+    /// number in its stream.
     pub replaced: Vec<(u64, Envelope)>,
     /// Acknowledgements from peers. Each deletes the messages up to and including the given
-    /// sequence number from that peer's outbox.
-    pub settled: Vec<(X500Name, u64)>,
+    /// sequence number from the outbox of that stream.
+    pub settled: Vec<(StreamId, u64)>,
     /// Finished flows whose results are to be deleted, which frees their client ids for reuse.
     pub forgotten: Vec<FlowId>,
     /// The client tags that peers returned with transactions that this node had lost. The node then
@@ -150,10 +145,10 @@ pub enum Operation {
     /// Must be committed before a database that was restored from a backup is used again. It has
     /// these effects:
     ///
-    /// * Each outbox starts a new epoch, so that peers do not discard new messages as duplicates.
+    /// * Each stream starts a new epoch, so that peers do not discard new messages as duplicates.
     ///   Messages that were already queued keep their epoch and sequence number, so that peers can
     ///   still deduplicate them.
-    /// * The next message from each peer may skip sequence numbers.
+    /// * The next message of each stream may skip sequence numbers.
     /// * Unfinished flows are paused, because they would repeat work that they did after the
     ///   backup.
     /// * The next lease generation is one that no instance has held, and all other leases end.
@@ -224,23 +219,26 @@ impl UnitOfWork {
 /// A message received from a peer.
 #[derive(Debug, Clone)]
 pub struct Received {
-    /// The sender, as authenticated by its connection.
-    pub peer: X500Name,
-    /// The id of the incarnation of the sender's queue, within which sequence numbers are unique.
+    /// The stream of the message. Its peer is the sender, as authenticated by its connection.
+    pub stream: StreamId,
+    /// The id of the incarnation of the sender's stream, within which sequence numbers are unique.
     pub epoch: Epoch,
-    /// The message's sequence number in the sender's queue, starting at 1.
+    /// The message's sequence number in the sender's stream, starting at 1.
     pub sequence: u64,
     /// The encoded message, including its routing metadata (the envelope).
     pub envelope: Arc<[u8]>,
-    /// The partitions whose owners must process the message. See [`Envelope::partitions`].
-    pub partitions: PartitionSet,
+    /// The sender's witness, which replaces that of the stream if the message is new. See
+    /// [`crate::Store::received_from`].
+    pub witness: Option<Arc<[u8]>>,
+    /// Whether the message may be a duplicate. If it is one although this is `false`, the unit is
+    /// rejected with [`RejectionError::UnexpectedDuplicate`].
+    pub is_repeat: bool,
 }
 
 /// The result of adding a peer's message to the inbox: stored, or ignored as a duplicate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReceiveOutcome {
-    /// The message is in the inbox under this id. The id's sequence number is the sender's, plus an
-    /// offset if the sender's database has been recreated or restored from a backup.
+    /// The message is in the inbox under this id.
     Accepted(InboxId),
     /// The message was received before, so nothing changed. It can be acknowledged to the sender.
     Duplicate,
@@ -334,10 +332,9 @@ impl Cleanup {
 pub(crate) enum Outdated {
     RpcAudit(Vec<(Timestamp, InvocationId)>),
     Epochs {
-        /// The replaced epochs (incarnations) of peers' message queues, each with its peer's name.
-        superseded: Vec<(String, Epoch)>,
-        /// The deduplication state of a queue epoch is deleted only if the next epoch started
-        /// before this time.
+        /// The replaced epochs (incarnations) of peers' streams, each with its peer and partition.
+        superseded: Vec<(String, Partition, Epoch)>,
+        /// The deduplication state of an epoch is deleted only if it ended before this time.
         before: Timestamp,
     },
     /// Rows derived from one page of existing vault states, which replace those states' rows in an
@@ -376,9 +373,10 @@ pub struct NotaryEntry {
 
 /// Builds the notary's response messages from its decisions, in the same order.
 ///
-/// The callback runs inside the database transaction, so a response is queued if and only if its
-/// decision is durable. It must be fast, and it runs again if the transaction is retried. If it
-/// cannot sign the responses, it returns the error, and nothing in the unit is written.
+/// The responses are committed with the decisions, so one is queued if and only if its decision is
+/// durable. The callback must be fast. It may first be called with decisions that prove wrong and are
+/// never committed, so it must not release a response itself. If it cannot sign the responses, it
+/// returns the error, and nothing in the unit is written.
 pub type ResponseBuilder =
     Arc<dyn Fn(&[NotaryResult]) -> Result<Vec<Envelope>, SigningError> + Send + Sync>;
 
@@ -424,11 +422,11 @@ pub struct SignedSpends {
 /// A message that has been added to a peer's outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Queued {
-    /// The recipient of the message.
-    pub peer: X500Name,
-    /// The message's sequence number in the recipient's queue. Numbers start at 1 and have no gaps.
+    /// The stream of the message. Its peer is the recipient.
+    pub stream: StreamId,
+    /// The message's sequence number in the stream. Numbers start at 1 and have no gaps.
     pub sequence: u64,
-    /// The id of the incarnation of the outgoing queue, within which sequence numbers are unique.
+    /// The id of the incarnation of the stream, within which sequence numbers are unique.
     pub epoch: Epoch,
     /// The encoded message, including its routing metadata (the envelope).
     pub envelope: Arc<[u8]>,
@@ -442,8 +440,6 @@ pub struct Committed {
     pub outgoing: Vec<Queued>,
     /// Whether each received message was stored in the inbox or was a duplicate, in input order.
     pub received: Vec<ReceiveOutcome>,
-    /// The vault updates that the committed unit of work caused.
-    pub vault_updates: Vec<VaultUpdate>,
     /// The states that were granted to [`UnitOfWork::lock`]. If it is `None`, nothing was locked,
     /// and [`Writer::lock_states`](crate::Writer::lock_states) gives the reason.
     pub locked: Option<Vec<StateAndRef>>,
@@ -540,39 +536,50 @@ pub enum RejectionError {
     SettingChanged(String),
     /// A received message skips one or more sequence numbers.
     #[error(
-        "message {found} from {peer} does not follow message {last}, the last one in the \
+        "message {found} of stream {} from {} does not follow message {last}, the last one in the \
          recipient's database; if that database was restored from a backup, stop its node and \
-         run `quorate node recover` (a worker of a notary cluster recovers by itself)"
+         run `quorate node recover` (a worker of a notary cluster recovers by itself)",
+        .stream.partition, .stream.peer
     )]
     SequenceGap {
-        /// The sender of the message.
-        peer: X500Name,
-        /// The sequence number of the last message received from the sender.
+        /// The stream of the message.
+        stream: StreamId,
+        /// The sequence number of the stream's last message.
         last: u64,
+        /// The sequence number of the rejected message.
+        found: u64,
+    },
+    /// A received message has the number of a stored one, but is not marked as a
+    /// [repeat](Received::is_repeat). A copy of the sender may have used that number.
+    #[error(
+        "message {found} of stream {} from {} has meanwhile arrived on another connection; \
+         reconnect and send it again",
+        .stream.partition, .stream.peer
+    )]
+    UnexpectedDuplicate {
+        /// The stream of the message.
+        stream: StreamId,
         /// The sequence number of the rejected message.
         found: u64,
     },
     /// The database contradicts the inbox id under which a [buffered](crate::Writer::buffer)
     /// message was dispatched.
     #[error(
-        "message {sequence} from {peer} is not the next one in the database, so another process \
-         has changed the table inbound_epochs or inbound_peers; restart the node"
+        "message {sequence} of stream {} from {} is not the next one in the database, so another \
+         process has changed the table inbound_streams; restart the node",
+        .stream.partition, .stream.peer
     )]
     Mispredicted {
-        /// The sender of the message.
-        peer: X500Name,
-        /// The message's sequence number in the sender's queue.
+        /// The stream of the message.
+        stream: StreamId,
+        /// The message's sequence number in the sender's stream.
         sequence: u64,
     },
-    /// The commit would delete inbox messages that were already processed or never arrived.
+    /// The commit would delete an inbox message that was already processed or never arrived.
     #[error(
-        "{count} of the inbox messages that this unit of work consumes were already consumed or \
-         never arrived"
+        "an inbox message that this unit of work consumes was already consumed or never arrived"
     )]
-    AlreadyConsumed {
-        /// The number of messages that the commit would delete but that are not in the inbox.
-        count: u64,
-    },
+    AlreadyConsumed,
     /// The commit updates the checkpoint of a flow that does not exist or has finished.
     #[error("flow {0} is not in the database or has finished")]
     NoSuchFlow(FlowId),

@@ -2,14 +2,14 @@
 //!
 //! Peers choose the size of states, so both reads look at the sizes before they load large states.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod updates;
 
 use quorate_ledger::vault::{
-    Criteria, Cursor, Page, QueryError, SortKey, StateStatus, VaultQuery, VaultState, VaultUpdate,
-    page_length,
+    Criteria, Page, QueryError, SortKey, StateStatus, VaultQuery, VaultState, page_length,
 };
 use quorate_ledger::{StateAndRef, UniqueId};
 
+pub use self::updates::MAX_UPDATES;
 use crate::Store;
 use crate::error::Error;
 use crate::filter::Filter;
@@ -17,9 +17,6 @@ use crate::options::Engine;
 use crate::order::Order;
 use crate::schemas::Schemas;
 use crate::sql::{Connection, Row, Value, values};
-
-/// Maximum number of vault updates that one call returns.
-pub const MAX_UPDATES: u32 = 1_000;
 
 /// The largest state that the statement for a page returns, in bytes. A larger one is read
 /// separately, if it fits on the page.
@@ -124,79 +121,6 @@ impl Store {
             Ok(Page { states, total, number, size: page.size, next })
         });
         found.await
-    }
-
-    /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
-    /// A caller that continues from the cursor of the last update receives every update exactly
-    /// once. Large updates shorten the result; see [`page_length`].
-    pub async fn vault_updates_since(
-        &self,
-        cursor: Cursor,
-        limit: u32,
-    ) -> Result<Vec<VaultUpdate>, Error> {
-        let operation = "reading vault updates";
-        let after = i64::try_from(cursor.0).unwrap_or(i64::MAX);
-        let limit = limit.min(MAX_UPDATES);
-        self.snapshot(async move |connection| {
-            let sql = "SELECT seq, CAST(SUM(size) AS BIGINT) FROM (
-                        SELECT * FROM (SELECT produced_seq AS seq, SUM(LENGTH(state)) AS size
-                            FROM vault_states WHERE produced_seq > $1
-                            GROUP BY produced_seq ORDER BY produced_seq LIMIT $2) p
-                        UNION ALL
-                        SELECT * FROM (SELECT consumed_seq AS seq, SUM(LENGTH(state)) AS size
-                            FROM vault_states WHERE consumed_seq > $1
-                            GROUP BY consumed_seq ORDER BY consumed_seq LIMIT $2) c) both_kinds
-                    GROUP BY seq ORDER BY seq LIMIT $2";
-            // The extra row shows whether the last update has another part.
-            let sizes = connection.fetch(operation, sql, values![after, limit + 1]).await?;
-            let length = fitting_rows(&sizes, 1)?.min(limit as usize);
-            let Some(last) = sizes[..length].last() else {
-                return Ok(Vec::new());
-            };
-            let last = last.int(0)?;
-            let positions: BTreeSet<u64> =
-                sizes.iter().map(|row| row.count(0)).collect::<Result<_, _>>()?;
-            let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state
-                    FROM vault_states WHERE produced_seq > $1 AND produced_seq <= $2
-                    ORDER BY produced_seq, idx";
-            let consumed = "SELECT consumed_seq, consumed_by, consumed_at,
-                    tx_id, idx, state FROM vault_states
-                    WHERE consumed_seq > $1 AND consumed_seq <= $2
-                    ORDER BY consumed_seq, tx_id, idx";
-            let mut updates: BTreeMap<u64, VaultUpdate> = BTreeMap::new();
-            for (sql, is_new) in [(produced, true), (consumed, false)] {
-                let rows = connection.fetch(operation, sql, values![after, last]);
-                for row in rows.await? {
-                    let seq = row.count(0)?;
-                    let update = VaultUpdate {
-                        cursor: Cursor(seq),
-                        tx: row.tx_id(1)?,
-                        produced: Vec::new(),
-                        consumed: Vec::new(),
-                        recorded_at: row.timestamp(2)?,
-                        // Only the parts of one update have consecutive positions.
-                        more: positions.contains(&(seq + 1)),
-                    };
-                    let update = updates.entry(seq).or_insert(update);
-                    let state = row.state(3)?;
-                    match is_new {
-                        true => update.produced.push(state),
-                        false => update.consumed.push(state),
-                    }
-                }
-            }
-            Ok(updates.into_values().collect())
-        })
-        .await
-    }
-
-    /// Returns the cursor at the current end of the stream of vault updates.
-    pub async fn vault_cursor(&self) -> Result<Cursor, Error> {
-        let operation = "reading the vault cursor";
-        let sql = "SELECT value FROM counters WHERE name = 'vault'";
-        let rows = self.fetch_rows(operation, sql, values![]).await?;
-        let value = rows.first().map_or(Ok(0), |row| row.count(0));
-        Ok(Cursor(value?))
     }
 }
 

@@ -1,24 +1,23 @@
 //! Group commit: one task writes the units of work of all callers.
 //!
 //! Each commit waits for the disk, so the units that arrive during one database transaction share
-//! the next one. Every transaction starts with the fence check, which takes the write turn and
-//! updates the lease row under this writer's lease generation. That blocks a takeover and all other
-//! writers until the commit, returns the database's time, serves as a heartbeat, and counts the
-//! commit in the writer's log. If the connection breaks during the commit, that count later shows
-//! whether the commit succeeded. [`Progress`] implements this, and raises the high-water mark
-//! before any result is returned.
+//! the next one. The writer plans a batch (`apply`), and sends it with the fence in one round trip
+//! (`attempt`). The fence counts the commit in the writer's log, which blocks a takeover until the
+//! commit ends. If the connection breaks meanwhile, that count later shows whether the commit
+//! succeeded. [`Progress`] implements this, and raises the high-water mark before any result is
+//! returned.
 //!
-//! Units that arrive while the transaction waits for the turn join it. Otherwise they would wait
-//! for all other instances twice.
+//! On SQLite, a lease renewal has to wait for the open transaction. On PostgreSQL, the feeds do.
+//! [`BatchSizer`] therefore limits a batch to what the database can write quickly, however many units
+//! are queued.
 //!
-//! A lease renewal has to wait for the open transaction. [`BatchSizer`] therefore limits a batch to
-//! what the database can write quickly, however many units are queued.
+//! A unit with a rare [`Operation`](crate::Operation) gets a transaction of its own, at its place in
+//! the queue.
 //!
-//! A unit with a rare [`Operation`] gets a transaction of its own, at its place in the queue.
-//!
-//! If the database rejects a batch, the batch is bisected until the offending unit is isolated.
-//! Start reading at [`WriterService::run`].
+//! If the database rejects a batch, or it keeps conflicting with other writers, the batch is bisected
+//! until the offending unit is isolated. Start reading at [`WriterService::run`].
 
+mod attempt;
 mod write_behind;
 
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,36 +27,31 @@ use quorate_flow::{FlowId, LockTarget, PartitionSet};
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{StateAndRef, StateRef};
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
-use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Metrics};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
-use tracing::{debug, info, warn};
+use tracing::debug;
 
+use self::attempt::{AttemptError, Committer, RECONNECT_BACKOFF};
 pub use self::write_behind::BufferedBatch;
 use self::write_behind::WriteBehind;
 use crate::Store;
-use crate::apply::{self, Batch, BatchError, BatchResults};
+use crate::apply::{BatchError, BatchResults};
 use crate::changes::{Changes, Topic};
-use crate::database::{APPLICATION_NAME, ConnectionPurpose};
-use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
-use crate::failpoints;
+use crate::error::{DriverError, Error, ErrorClass};
 use crate::lease::Fence;
-use crate::options::Engine;
 use crate::prepare::{PreparedLock, PreparedUnit};
-use crate::progress::{Evidence, FenceCheck, Progress};
-use crate::running_time::timeout_while_running;
-use crate::sql::{Combiner, Connection, values};
-use crate::turn::TurnMetrics;
+use crate::progress::{Evidence, Progress};
 use crate::unit::{
-    CommitError, Committed, LockError, LockRequest, Operation, RejectionError, Relevance,
-    UnitOfWork,
+    CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
 };
 use crate::write_health::WriteHealth;
 
-/// The backoff before reconnecting to the database. Its maximum adds to the time of a failover.
-const RECONNECT_BACKOFF: Backoff =
-    Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
+/// The number of consecutive conflicts with other writers after which a batch is bisected.
+const MAX_CONFLICTS: u32 = 3;
+
+/// The backoff after each further conflict of a single unit.
+const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
 
 /// The delay before a write is retried that another session's lock has blocked.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -89,6 +83,11 @@ impl Job {
     /// Returns whether the job needs a database transaction of its own.
     fn runs_alone(&self) -> bool {
         matches!(self, Self::Unit(unit, _) if unit.operation.is_some())
+    }
+
+    /// Returns whether the job changes a notary's replica. The next such job must read its result.
+    fn changes_replica(&self) -> bool {
+        matches!(self, Self::Unit(unit, _) if unit.notary_replica.is_some())
     }
 
     fn fail(self, error: CommitError) {
@@ -166,7 +165,7 @@ impl Writer {
     }
 
     /// Returns a channel that fires when this writer has committed a change to [`Topic::Vault`].
-    pub(crate) fn own_vault_changes(&self) -> watch::Receiver<()> {
+    pub fn own_vault_changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe_to_own_vault()
     }
 
@@ -190,10 +189,6 @@ impl Writer {
         } else {
             PreparedUnit::new(unit, &self.relevance, self.store.schemas())
         };
-        for message in &prepared.received {
-            // The peer's buffered messages come first, and may belong to another epoch.
-            self.store_buffered(&message.peer).await?;
-        }
         self.submit(prepared, None).await
     }
 
@@ -272,7 +267,7 @@ pub enum WriterExit {
 pub struct WriterService {
     store: Store,
     fence: Fence,
-    progress: Progress,
+    committer: Committer,
     changes: Arc<Changes>,
     jobs: mpsc::Receiver<Job>,
     /// A job that has left the queue, but could not join the previous group.
@@ -280,12 +275,7 @@ pub struct WriterService {
     heartbeats: watch::Sender<Option<Instant>>,
     health: WriteHealth,
     fenced: Arc<OnceLock<Arc<Error>>>,
-    session: Option<Session>,
-    /// The writer's previous PostgreSQL session, which may still hold the write turn.
-    abandoned_backend: Option<Backend>,
     batch_sizer: BatchSizer,
-    /// Whether the next attempt may add queued jobs to its group once it has the turn.
-    accepts_late_jobs: bool,
     metrics: Option<WriterMetrics>,
 }
 
@@ -299,23 +289,7 @@ struct WriterMetrics {
     units: Histogram,
     seconds: Histogram,
     retries: IntCounter,
-    turn: TurnMetrics,
-}
-
-/// Identifies a PostgreSQL session, and distinguishes it from a later session with the same PID.
-#[derive(Clone)]
-struct Backend {
-    pid: i64,
-    started: String,
-}
-
-struct Session {
-    connection: Connection,
-    combiner: Combiner,
-    backend: Option<Backend>,
-    /// Whether the next database transaction has already been started, by `COMMIT AND CHAIN`, and
-    /// is still empty.
-    in_transaction: bool,
+    conflicts: IntCounter,
 }
 
 /// Adapts the maximum number of units per database transaction to the database's write speed.
@@ -330,8 +304,7 @@ impl BatchSizer {
         Self { units, max_units }
     }
 
-    /// Adjusts the batch size limit, given that `units` units of work took `elapsed` to write. That
-    /// time excludes the final disk sync, which does not depend on the batch size.
+    /// Adjusts the batch size limit, given that `units` units of work took `elapsed` to commit.
     fn record(&mut self, units: usize, elapsed: Duration) {
         if elapsed > SLOW_WRITE {
             self.units = (units / 2).max(MIN_BATCH_UNITS).min(self.max_units);
@@ -339,24 +312,6 @@ impl BatchSizer {
             self.units = (self.units * 2).min(self.max_units);
         }
     }
-}
-
-/// The reason why an attempt to commit a batch did not succeed.
-enum AttemptError {
-    /// Writing the batch to the database failed, usually because one unit of work is invalid.
-    Rejected(BatchError),
-    /// The database was unavailable, and nothing was written.
-    NotCommitted(Error),
-    /// The database commit returned an error, and it is not known whether it took effect.
-    InDoubt(Box<InDoubtCommit>),
-    /// The fence check failed: the lease is lost, or the database is quarantined or rolled back.
-    Fenced(Error),
-}
-
-struct InDoubtCommit {
-    /// The results of the batch, valid only if its interrupted commit proves to have succeeded.
-    results: BatchResults,
-    error: Error,
 }
 
 impl Store {
@@ -399,18 +354,15 @@ impl Store {
         };
         let service = WriterService {
             store: self.clone(),
+            committer: Committer::new(self, &fence, progress, heartbeats.clone(), health.clone()),
             fence,
-            progress,
             changes,
             jobs,
             postponed: None,
             heartbeats,
             health,
             fenced,
-            session: None,
-            abandoned_backend: None,
             batch_sizer: BatchSizer::new(limits.max_units),
-            accepts_late_jobs: false,
             metrics: None,
         };
         (writer, service)
@@ -418,7 +370,7 @@ impl Store {
 }
 
 impl WriterService {
-    /// Registers metrics for batch size, commit duration, retries and the write turn.
+    /// Registers metrics for batch size, commit duration, retries and conflicts.
     #[must_use]
     pub fn with_metrics(mut self, metrics: &Metrics) -> Self {
         self.metrics = Some(WriterMetrics {
@@ -437,7 +389,10 @@ impl WriterService {
                 "Database transactions that were retried because the database was \
                  unreachable or busy",
             ),
-            turn: TurnMetrics::new(metrics),
+            conflicts: metrics.counter(
+                "quorate_database_commit_conflicts_total",
+                "Database transactions that were planned again because a row was not as expected",
+            ),
         });
         self
     }
@@ -477,13 +432,7 @@ impl WriterService {
                 return self.reject_all(error);
             }
         }
-        if let Some(session) = self.session.take() {
-            let spares = self.store.database().spares();
-            match session.in_transaction {
-                true => session.connection.close().await,
-                false => spares.keep(ConnectionPurpose::Write, session.connection).await,
-            }
-        }
+        self.committer.close().await;
         WriterExit::Closed
     }
 
@@ -503,7 +452,8 @@ impl WriterService {
         let mut size: usize = group.iter().map(Job::size).sum();
         while group.len() < self.batch_sizer.units && size < max_bytes {
             let Ok(job) = self.jobs.try_recv() else { break };
-            if job.runs_alone() {
+            if job.runs_alone() || (job.changes_replica() && group.iter().any(Job::changes_replica))
+            {
                 self.postponed = Some(job);
                 break;
             }
@@ -528,105 +478,131 @@ impl WriterService {
     /// lease is lost, after failing the remaining jobs.
     async fn write(&mut self, jobs: Vec<Job>) -> Result<(), Arc<Error>> {
         let mut groups = vec![jobs];
-        // Only the first attempt takes more jobs, so that bisecting ends and keeps the jobs' order.
-        self.accepts_late_jobs = true;
-        while let Some(mut group) = groups.pop() {
-            if group.is_empty() {
-                continue;
-            }
-            match self.persist(&mut group).await {
-                Ok(results) => match self.progress.finish_commit().await {
+        // A rejection rests on reads that no fence has checked, so it waits for the next commit.
+        let mut rejected: Vec<(Job, RejectionError)> = Vec::new();
+        while !groups.is_empty() || !rejected.is_empty() {
+            let mut group = groups.pop().unwrap_or_default();
+            let failure = match self.persist(&group).await {
+                Ok(results) => match self.committer.finish_commit().await {
                     Ok(()) => {
-                        for job in &group {
-                            if let Job::Unit(unit, _) = job {
-                                self.changes.note_committed(unit);
-                            }
-                        }
-                        send_results(group, results);
+                        self.send_results(group, results);
+                        rejected.drain(..).for_each(|(job, rejection)| reject(job, rejection));
+                        continue;
                     }
                     Err(error) => {
                         // The group is committed, but its results must not leave the process.
                         let error = Arc::new(error);
-                        fail_all(group, &CommitError::Unknown(error.clone()));
-                        fail_all(groups.drain(..).flatten(), &CommitError::Fenced(error.clone()));
-                        return Err(error);
+                        fail_all(group.drain(..), &CommitError::Unknown(error.clone()));
+                        CommitError::Fenced(error)
                     }
                 },
-                Err(AttemptError::Rejected(BatchError::Unit(index, rejection))) => {
+                Err(AttemptError::Batch(BatchError::Unit(index, rejection))) => {
                     let is_unit = |position: &usize| matches!(group[*position], Job::Unit(..));
-                    if let Some(position) = (0..group.len()).filter(is_unit).nth(index) {
-                        debug!("a unit of work was rejected: {rejection}");
-                        let job = group.remove(position);
-                        job.fail(CommitError::Rejected(Arc::new(rejection)));
-                    }
-                    groups.push(group);
+                    let position = (0..group.len()).filter(is_unit).nth(index);
+                    rejected.push((group.remove(position.expect("the unit exists")), rejection));
+                    groups.extend((!group.is_empty()).then_some(group));
+                    continue;
                 }
-                Err(AttemptError::Rejected(BatchError::UnidentifiedUnit(rejection))) => {
-                    if group.len() == 1 {
-                        debug!("a unit of work was rejected: {rejection}");
-                        fail_all(group, &CommitError::Rejected(Arc::new(rejection)));
-                    } else {
-                        let rest = group.split_off(group.len() / 2);
-                        groups.extend([rest, group]);
-                    }
+                Err(AttemptError::Batch(
+                    BatchError::UnidentifiedUnit(_) | BatchError::Conflict,
+                )) if group.len() > 1 => {
+                    let rest = group.split_off(group.len() / 2);
+                    groups.extend([rest, group]);
+                    continue;
                 }
-                Err(
-                    AttemptError::Rejected(BatchError::Database(error))
-                    | AttemptError::NotCommitted(error),
-                ) => {
-                    group.extend(groups.drain(..).flatten());
+                Err(AttemptError::Batch(BatchError::UnidentifiedUnit(rejection))) => {
+                    match group.pop() {
+                        Some(job) => rejected.push((job, rejection)),
+                        // The database rejects even an empty commit.
+                        None => rejected.drain(..).for_each(|(job, own)| reject(job, own)),
+                    }
+                    continue;
+                }
+                Err(AttemptError::Batch(BatchError::Conflict)) => {
+                    let source = DriverError::UnmetCondition.into();
+                    let error = Error::Database { operation: "retrying a commit", source };
                     fail_all(group, &CommitError::Transient(Arc::new(error)));
+                    continue;
                 }
-                Err(AttemptError::InDoubt(commit)) => {
-                    let error = Arc::new(commit.error);
-                    fail_all(group, &CommitError::Unknown(error.clone()));
-                    fail_all(groups.drain(..).flatten(), &CommitError::Transient(error));
+                Err(AttemptError::Batch(BatchError::Database(error))) => {
+                    CommitError::Transient(Arc::new(error))
+                }
+                Err(AttemptError::InDoubt(error)) => {
+                    let error = Arc::new(error);
+                    fail_all(group.drain(..), &CommitError::Unknown(error.clone()));
+                    CommitError::Transient(error)
                 }
                 Err(AttemptError::Fenced(error)) => {
-                    let error = Arc::new(self.progress.diagnose(error).await);
-                    group.extend(groups.drain(..).flatten());
-                    fail_all(group, &CommitError::Fenced(error.clone()));
-                    return Err(error);
+                    CommitError::Fenced(Arc::new(self.committer.diagnose(error).await))
                 }
-            }
+            };
+            group.extend(groups.into_iter().flatten());
+            group.extend(rejected.into_iter().map(|(job, _)| job));
+            fail_all(group, &failure);
+            return match failure {
+                CommitError::Fenced(error) => Err(error),
+                _ => Ok(()),
+            };
         }
         Ok(())
     }
 
-    /// Commits a group of write requests. Retries with backoff while the database is unavailable,
-    /// until the retry timeout expires.
-    async fn persist(&mut self, group: &mut Vec<Job>) -> Result<BatchResults, AttemptError> {
-        let idle_timeout = self.store.database().options().idle_transaction_timeout;
+    /// Commits a group of write requests. Retries with backoff while the database is unavailable, or
+    /// a single job conflicts with other writers, until the retry timeout expires.
+    async fn persist(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
+        let options = self.store.database().options();
+        let idle_timeout = options.idle_transaction_timeout;
+        let limits = options.group_commit.clone();
+        let mut units = Vec::new();
+        let mut locks = Vec::new();
+        for job in group {
+            match job {
+                Job::Unit(unit, _) => units.push(unit.clone()),
+                Job::Lock(lock, _) => locks.push(lock.clone()),
+            }
+        }
         let mut started = Instant::now();
         let mut retries = 0;
+        let mut conflicts = 0;
         loop {
             let attempt_start = Instant::now();
-            let outcome = match self.attempt(group).await {
-                Err(AttemptError::InDoubt(commit)) => self.resolve_in_doubt(commit, started).await,
-                outcome => outcome,
-            };
+            let outcome = self.committer.attempt(&units, &locks, started).await;
+            let elapsed = attempt_start.elapsed();
+            self.changes.note_transaction_time(elapsed);
+            // Smaller batches would not shorten an operation.
+            if !group.iter().any(Job::runs_alone) {
+                self.batch_sizer.record(group.len(), elapsed);
+            }
             match outcome {
-                Err(
-                    AttemptError::NotCommitted(error)
-                    | AttemptError::Rejected(BatchError::Database(error)),
-                ) if self.is_blocked(&error) => {
+                Err(AttemptError::Batch(BatchError::Conflict)) => {
+                    if let Some(metrics) = &self.metrics {
+                        metrics.conflicts.inc();
+                    }
+                    conflicts += 1;
+                    if conflicts >= MAX_CONFLICTS {
+                        if group.len() > 1 || started.elapsed() >= limits.retry_timeout {
+                            return outcome;
+                        }
+                        tokio::time::sleep(CONFLICT_BACKOFF.delay(conflicts - MAX_CONFLICTS)).await;
+                    }
+                }
+                Err(AttemptError::Batch(BatchError::Database(error)))
+                    if self.is_blocked(&error) =>
+                {
                     self.health.record_failure(&error);
                     tokio::time::sleep(BLOCKED_RETRY_DELAY).await;
                     // Failing the callers would only restart services that meet the same lock.
                     started = Instant::now();
                 }
-                Err(
-                    AttemptError::NotCommitted(error)
-                    | AttemptError::Rejected(BatchError::Database(error)),
-                ) => {
-                    self.discard_session().await;
+                Err(AttemptError::Batch(BatchError::Database(error))) => {
+                    self.committer.discard_session().await;
                     self.health.record_failure(&error);
                     if retries == 0 && error.is_disconnected() && started.elapsed() >= idle_timeout
                     {
                         // The server may have ended the session because this process was paused.
                         started = Instant::now();
-                    } else if started.elapsed() >= self.retry_timeout(&error) {
-                        return Err(AttemptError::NotCommitted(error));
+                    } else if started.elapsed() >= self.committer.retry_timeout(&error) {
+                        return Err(AttemptError::Batch(BatchError::Database(error)));
                     }
                     if let Some(metrics) = &self.metrics {
                         metrics.retries.inc();
@@ -634,310 +610,49 @@ impl WriterService {
                     tokio::time::sleep(RECONNECT_BACKOFF.delay(retries)).await;
                     retries += 1;
                 }
-                outcome => {
-                    if matches!(outcome, Ok(_) | Err(AttemptError::Rejected(_))) {
-                        self.health.record_success();
-                    }
-                    if let (Some(metrics), Ok(_)) = (&self.metrics, &outcome) {
+                Ok(results) => {
+                    self.health.record_success();
+                    if let Some(metrics) = &self.metrics {
                         metrics.units.observe(group.len() as f64);
-                        let elapsed = attempt_start.elapsed();
                         metrics.seconds.observe(elapsed.as_secs_f64());
                     }
-                    return outcome;
+                    return Ok(results);
                 }
+                failure => return failure,
             }
         }
     }
 
-    /// Returns whether another session's lock caused `error`. A wait for the turn itself ends with
-    /// the statement timeout.
+    /// Returns whether another session's lock caused `error`. A short statement timeout can end the
+    /// wait first.
     fn is_blocked(&self, error: &Error) -> bool {
         error.is_lock_timeout()
             || (error.class() == ErrorClass::Temporary
                 && self.health.outage().is_some_and(|outage| outage.is_table_locked))
     }
 
-    /// Returns how long to keep retrying after `error`.
-    fn retry_timeout(&self, error: &Error) -> Duration {
-        let limits = &self.store.database().options().group_commit;
-        match error.class() {
-            ErrorClass::Connection => limits.retry_timeout.max(limits.reconnect_timeout),
-            _ => limits.retry_timeout,
-        }
-    }
-
-    /// Writes and commits a group of queued write requests in one database transaction.
-    async fn attempt(&mut self, group: &mut Vec<Job>) -> Result<BatchResults, AttemptError> {
-        let may_grow = std::mem::take(&mut self.accepts_late_jobs);
-        self.connect().await.map_err(AttemptError::NotCommitted)?;
-        let requested = Instant::now();
-        let mut taken = None;
-        let outcome = self.transact(group, may_grow, &mut taken).await;
-        self.changes.note_transaction_time(requested.elapsed());
-        if let Some(metrics) = &self.metrics {
-            metrics.turn.record(requested, taken);
-        }
-        outcome
-    }
-
-    /// Runs the database transaction of [`attempt`](Self::attempt) on the open session. Sets
-    /// `taken` to the time at which it got the write turn. If `may_grow`, the jobs that are queued
-    /// by then are added to `group`.
-    async fn transact(
-        &mut self,
-        group: &mut Vec<Job>,
-        may_grow: bool,
-        taken: &mut Option<Instant>,
-    ) -> Result<BatchResults, AttemptError> {
-        let mut units = Vec::new();
-        let mut locks = Vec::new();
-        let response_timeout = self.store.database().response_timeout();
-        // Move the session into this future, so that dropping the future also drops the connection
-        // and its open transaction.
-        let mut session = self.session.take().expect("the caller opens the session");
-        let started = Instant::now();
-        let in_transaction = std::mem::take(&mut session.in_transaction);
-        let connection = &mut session.connection;
-        let combiner = &mut session.combiner;
-        let work = async {
-            let checked = self.progress.check_fence(connection, in_transaction);
-            let admission = match checked.await.map_err(AttemptError::NotCommitted)? {
-                FenceCheck::Passed(admission) => admission,
-                FenceCheck::Failed(error) => return Err(AttemptError::Fenced(error)),
-            };
-            *taken = Some(Instant::now());
-            if may_grow {
-                self.fill(group);
-            }
-            for job in group.iter() {
-                match job {
-                    Job::Unit(unit, _) => units.push(unit.clone()),
-                    Job::Lock(lock, _) => locks.push(lock.clone()),
+    fn send_results(&self, jobs: Vec<Job>, (committed, locked): BatchResults) {
+        assert_eq!(jobs.len(), committed.len() + locked.len(), "each job must have one result");
+        let mut committed = committed.into_iter();
+        let mut locked = locked.into_iter();
+        for job in jobs {
+            // A send fails only if the caller has stopped waiting.
+            match job {
+                Job::Unit(unit, reply) => {
+                    self.changes.note_committed(&unit);
+                    drop(reply.send(Ok(committed.next().expect("each unit has a result"))));
+                }
+                Job::Lock(_, reply) => {
+                    drop(reply.send(locked.next().expect("each request has a result")));
                 }
             }
-            let schemas = self.store.schemas();
-            let fence = &self.fence;
-            let now = admission.turn.now;
-            let number = admission.turn.number;
-            let owned = admission.partitions();
-            let mut batch = Batch::new(connection, combiner, schemas, fence, now, number, owned);
-            let results = apply::apply(&mut batch, &units, &locks).await;
-            let results = results.map_err(AttemptError::Rejected)?;
-            Ok((admission, partitions_after(owned, &units, &results.0), results))
-        };
-        let written = with_timeout(response_timeout, "writing a batch", work).await;
-        let written = written.map_err(AttemptError::NotCommitted).flatten();
-        // Smaller batches would not shorten the wait for other writers, or an operation.
-        if let Some(taken) = taken.filter(|_| !group.iter().any(Job::runs_alone)) {
-            self.batch_sizer.record(group.len(), taken.elapsed());
-        }
-        let keeps_session = match &written {
-            Err(AttemptError::Rejected(BatchError::Database(error))) => error.is_lock_timeout(),
-            Err(AttemptError::Rejected(_) | AttemptError::Fenced(_)) => true,
-            _ => false,
-        };
-        let (admission, partitions, results) = match written {
-            Ok(written) => written,
-            Err(_)
-                if keeps_session
-                    && matches!(
-                        with_timeout(response_timeout, "rolling back", connection.rollback()).await,
-                        Ok(Ok(()))
-                    ) =>
-            {
-                self.session = Some(session);
-                return written.map(|(.., results)| results);
-            }
-            Err(error) => {
-                self.abandoned_backend = session.backend.clone();
-                session.connection.close().await;
-                return Err(error);
-            }
-        };
-        let has_notary_decisions = units.iter().any(|unit| unit.notary.is_some());
-        self.progress.begin_commit(*admission, partitions, has_notary_decisions);
-        let operation = "committing";
-        // If more jobs are queued, start the next transaction in the same round trip.
-        let has_more_jobs = self.postponed.is_some() || !self.jobs.is_empty();
-        let chained = connection.engine() == Engine::Postgres && has_more_jobs;
-        let commit = async {
-            match chained {
-                true => connection.commit_and_chain().await,
-                false => connection.commit().await,
-            }
-        };
-        failpoints::before_commit(&units, &locks);
-        let commit = with_timeout(response_timeout, operation, commit).await;
-        let error = match commit.and_then(|result| result.context(operation)) {
-            Ok(()) => {
-                failpoints::after_commit(&units, &locks);
-                session.in_transaction = chained;
-                self.session = Some(session);
-                self.heartbeats.send_replace(Some(started));
-                return Ok(results);
-            }
-            Err(error) => error,
-        };
-        // Only an explicit PostgreSQL error proves that the commit failed. With `COMMIT AND CHAIN`,
-        // the error could also come from starting the next transaction.
-        let rejected = connection.engine() == Engine::Postgres
-            && !chained
-            && error.class() != ErrorClass::Connection;
-        self.abandoned_backend = session.backend.clone();
-        session.connection.close().await;
-        if rejected {
-            return Err(AttemptError::Rejected(error.into()));
-        }
-        Err(AttemptError::InDoubt(Box::new(InDoubtCommit { results, error })))
-    }
-
-    /// Determines whether an interrupted commit succeeded, reconnecting until the retry timeout
-    /// expires.
-    async fn resolve_in_doubt(
-        &mut self,
-        commit: Box<InDoubtCommit>,
-        started: Instant,
-    ) -> Result<BatchResults, AttemptError> {
-        let reason = error_chain(&commit.error);
-        warn!("the outcome of a commit is unknown: {reason}");
-        let retry_timeout = self.retry_timeout(&commit.error);
-        let mut retries = 0;
-        loop {
-            let operation = "checking the outcome of an interrupted commit";
-            let response_timeout = self.store.database().response_timeout();
-            let result = with_timeout(response_timeout, operation, self.was_committed()).await;
-            match result.flatten() {
-                Ok(Some(true)) => {
-                    info!("the interrupted commit had succeeded");
-                    return Ok(commit.results);
-                }
-                Ok(Some(false)) if commit.error.class() == ErrorClass::Operation => {
-                    return Err(AttemptError::Rejected(commit.error.into()));
-                }
-                Ok(Some(false)) => return Err(AttemptError::NotCommitted(commit.error)),
-                Ok(None) => return Err(AttemptError::InDoubt(commit)),
-                Err(error) if started.elapsed() < retry_timeout => {
-                    self.health.record_failure(&error)
-                }
-                Err(_) => {
-                    // The current connection may be the one that is unresponsive.
-                    self.discard_session().await;
-                    return Err(AttemptError::InDoubt(commit));
-                }
-            }
-            self.discard_session().await;
-            tokio::time::sleep(RECONNECT_BACKOFF.delay(retries)).await;
-            retries += 1;
-        }
-    }
-
-    /// Returns whether the interrupted commit succeeded, or `None` if the database has no record
-    /// that shows it.
-    async fn was_committed(&mut self) -> Result<Option<bool>, Error> {
-        self.connect().await?;
-        match &mut self.session {
-            Some(Session { connection, .. }) => self.progress.probe(connection).await,
-            None => Ok(None),
-        }
-    }
-
-    /// Opens a database session unless one is already open.
-    async fn connect(&mut self) -> Result<(), Error> {
-        if self.session.is_some() {
-            return Ok(());
-        }
-        let operation = "opening the writer's session";
-        let response_timeout = self.store.database().response_timeout();
-        let opened = with_timeout(response_timeout, operation, self.open_session(operation)).await;
-        opened.flatten()
-    }
-
-    async fn open_session(&mut self, operation: &'static str) -> Result<(), Error> {
-        let database = self.store.database();
-        let mut connection = database.spare_or_connect(ConnectionPurpose::Write).await?;
-        let mut backend = None;
-        if connection.engine() == Engine::Postgres {
-            if let Some(Backend { pid, started }) = &self.abandoned_backend {
-                // The previous session may still be inside its transaction and hold the lock on the
-                // lease row. A pooler may have given its server process to this session instead.
-                let sql = "SELECT CAST(pg_terminate_backend(pid) AS TEXT) FROM pg_stat_activity
-                           WHERE pid = CAST($1 AS INTEGER) AND CAST(backend_start AS TEXT) = $2
-                               AND application_name = $3 AND state <> 'idle'
-                               AND pid <> pg_backend_pid()";
-                let parameters = values![*pid, started.as_str(), APPLICATION_NAME];
-                connection.fetch(operation, sql, parameters).await?;
-            }
-            let sql =
-                "SELECT CAST(pid AS BIGINT), CAST(backend_start AS TEXT) FROM pg_stat_activity
-                       WHERE pid = pg_backend_pid()";
-            if let Some(row) = connection.fetch_one(operation, sql, values![]).await? {
-                let pid = row.int(0)?;
-                let started = row.text(1)?;
-                backend = Some(Backend { pid, started });
-            }
-        }
-        self.progress.check_session(&mut connection).await?;
-        self.abandoned_backend = None;
-        self.session = Some(Session {
-            connection,
-            combiner: Combiner::default(),
-            backend,
-            in_transaction: false,
-        });
-        Ok(())
-    }
-
-    /// Closes the current session and remembers it, so that the next session can terminate it on
-    /// the server.
-    async fn discard_session(&mut self) {
-        if let Some(session) = self.session.take() {
-            self.abandoned_backend = session.backend;
-            session.connection.close().await;
         }
     }
 }
 
-/// Awaits `work` for at most `response_timeout`, even if it needs several round trips. A slower
-/// server is considered unreachable.
-async fn with_timeout<T>(
-    response_timeout: Duration,
-    operation: &'static str,
-    work: impl Future<Output = T>,
-) -> Result<T, Error> {
-    let result = timeout_while_running(response_timeout, work).await;
-    result.ok_or_else(DriverError::response_timeout).context(operation)
-}
-
-/// Returns the partitions that a writer with `owned` has once `units` are committed.
-fn partitions_after(
-    mut owned: PartitionSet,
-    units: &[Arc<PreparedUnit>],
-    committed: &[Committed],
-) -> PartitionSet {
-    for (unit, committed) in units.iter().zip(committed) {
-        if let Some(Operation::ReleasePartitions(released)) = unit.operation {
-            owned = owned.difference(released);
-        }
-        owned = owned.union(committed.claimed);
-    }
-    owned
-}
-
-fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {
-    assert_eq!(jobs.len(), committed.len() + locked.len(), "each job must have one result");
-    let mut committed = committed.into_iter();
-    let mut locked = locked.into_iter();
-    for job in jobs {
-        // A send fails only if the caller has stopped waiting.
-        match job {
-            Job::Unit(_, reply) => {
-                drop(reply.send(Ok(committed.next().expect("each unit has a result"))));
-            }
-            Job::Lock(_, reply) => {
-                drop(reply.send(locked.next().expect("each request has a result")));
-            }
-        }
-    }
+fn reject(job: Job, rejection: RejectionError) {
+    debug!("a unit of work was rejected: {rejection}");
+    job.fail(CommitError::Rejected(Arc::new(rejection)));
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ pub(super) struct MetricsSnapshot(BTreeMap<String, f64>);
 /// transaction, and of how long the transaction takes.
 const COMMIT_UNITS: &str = "quorate_database_commit_units";
 const COMMIT_SECONDS: &str = "quorate_database_commit_seconds";
-/// Name of the counter of the time for which an instance has held the write turn.
-const TURN_SECONDS: &str = "quorate_database_turn_held_seconds_total";
+/// Name of the counter of commits that were repeated because of another writer.
+const CONFLICTS: &str = "quorate_database_commit_conflicts_total";
 
 /// Name of the metric that counts an orderer's WAL fsyncs.
 const WAL_FSYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
@@ -24,8 +24,8 @@ pub(super) struct CommitStats {
     pub(super) units: f64,
     /// Total duration of the database transactions, in seconds.
     pub(super) seconds: f64,
-    /// The part of `seconds` for which the transactions held the write turn.
-    pub(super) turn_seconds: f64,
+    /// The number of attempts that another writer has made fail.
+    pub(super) conflicts: f64,
 }
 
 impl MetricsSnapshot {
@@ -57,7 +57,7 @@ impl MetricsSnapshot {
             count: delta(&format!("{COMMIT_UNITS}_count")),
             units: delta(&format!("{COMMIT_UNITS}_sum")),
             seconds: delta(&format!("{COMMIT_SECONDS}_sum")),
-            turn_seconds: delta(TURN_SECONDS),
+            conflicts: delta(CONFLICTS),
         }
     }
 }

@@ -110,9 +110,8 @@ pub(super) struct NodeCommits {
     /// Mean number of units of work (atomic writes) that share one database transaction.
     mean_units: f64,
     mean_millis: f64,
-    /// The share of the time for which this instance held its node's write turn, from 0 to 1. The
-    /// shares of a node's instances cannot add up to more than 1.
-    turn_share: f64,
+    /// The number of repeated attempts for each commit.
+    mean_conflicts: f64,
 }
 
 impl ScenarioReport {
@@ -148,7 +147,7 @@ impl ScenarioReport {
                         per_second: commits.count / seconds,
                         mean_units: commits.units / commits.count.max(1.0),
                         mean_millis: 1000.0 * commits.seconds / commits.count.max(1.0),
-                        turn_share: commits.turn_seconds / seconds,
+                        mean_conflicts: commits.conflicts / commits.count.max(1.0),
                     }
                 })
                 .collect(),
@@ -183,12 +182,12 @@ impl fmt::Display for ScenarioReport {
             write!(
                 f,
                 "\n  {name:<10}  {:<8} {:>6.1}, {:>5.1} units each, {:>6.2} ms each, \
-                 write turn held {:>3.0} %",
+                 {:>4.2} conflicts each",
                 commits.node,
                 commits.per_second,
                 commits.mean_units,
                 commits.mean_millis,
-                100.0 * commits.turn_share
+                commits.mean_conflicts
             )?;
         }
         Ok(())

@@ -21,8 +21,8 @@ use quorate_ledger::{
     TransactionBuilder, WireTransaction,
 };
 use quorate_messaging::{
-    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, Messaging, Options, OutboundQueue,
-    Outgoing, QueueError, Security,
+    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, MessageId, Messaging, Options,
+    OutboundQueue, Outgoing, PerStream, QueueError, Security, StreamNumber,
 };
 use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Tasks};
@@ -143,8 +143,8 @@ impl Thief {
 /// The thief's messages. There are only a few, so they stay in memory.
 struct Queues {
     epoch: Epoch,
-    /// Every message to each worker. The first has sequence number 1.
-    sent: Mutex<BTreeMap<X500Name, Vec<Outgoing>>>,
+    /// Every message to each worker, and whether the worker has accepted it.
+    sent: Mutex<BTreeMap<X500Name, Vec<(Outgoing, bool)>>>,
     /// The sessions without a response, by the name in the TLS certificate that it must come with.
     awaited: Mutex<BTreeMap<(X500Name, SessionId), oneshot::Sender<SessionMessage>>>,
 }
@@ -153,7 +153,10 @@ impl Queues {
     fn push(&self, peer: &X500Name, envelope: &Envelope) {
         let mut sent = lock(&self.sent);
         let queue = sent.entry(peer.clone()).or_default();
-        queue.push(Outgoing { sequence: queue.len() as u64 + 1, body: envelope.encode().into() });
+        let stream = StreamNumber::new(envelope.partition().index()).unwrap_or_default();
+        let earlier = queue.iter().filter(|(message, _)| message.id.stream == stream).count();
+        let id = MessageId { stream, epoch: self.epoch, sequence: earlier as u64 + 1 };
+        queue.push((Outgoing { id, body: envelope.encode().into() }, false));
     }
 }
 
@@ -161,23 +164,26 @@ impl OutboundQueue for Queues {
     fn fetch(
         &self,
         peer: &X500Name,
-        after: u64,
+        after: PerStream<u64>,
         limit: usize,
-    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
+    ) -> BoxFuture<'_, Result<Vec<Outgoing>, QueueError>> {
         let sent = lock(&self.sent);
         let queue = sent.get(peer).into_iter().flatten();
-        let next = queue.filter(|message| message.sequence > after).take(limit);
-        ready(Ok((self.epoch, next.cloned().collect()))).boxed()
+        let waiting = queue.filter(|(_, is_accepted)| !is_accepted).map(|(message, _)| message);
+        let next = waiting.filter(|message| message.id.sequence > after[message.id.stream]);
+        ready(Ok(next.take(limit).cloned().collect())).boxed()
     }
 
-    fn settled(&self, _: &X500Name, _: u64) -> BoxFuture<'_, Result<(), QueueError>> {
-        ready(Ok(())).boxed()
+    fn settled(&self, peer: &X500Name, id: MessageId) {
+        for (message, is_accepted) in lock(&self.sent).get_mut(peer).into_iter().flatten() {
+            *is_accepted |= message.id == id;
+        }
     }
 
     fn replace_oversized(
         &self,
         _: &X500Name,
-        _: u64,
+        _: MessageId,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
         ready(Err(QueueError::new(reason))).boxed()
@@ -188,7 +194,6 @@ impl Inbound for Queues {
     fn deliver(
         &self,
         from: X500Name,
-        _: Epoch,
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         for envelope in batch.iter().flat_map(|it| Envelope::decode(&it.body)) {

@@ -318,7 +318,7 @@ async fn lose_commits(node: Rc<Node>, end: Instant) {
             continue;
         }
         if node.database.is_server && is_detectable(&node, &snapshot) && random::chance(700) {
-            event!("rollback" => "of {} to turn {}", node.name, snapshot.turn);
+            event!("rollback" => "of {} to commit {}", node.name, snapshot.last_commit);
             node.has_lost_flows.set(true);
             node.database.restore(&snapshot);
             node.database.fail_over(random::millis(0..=2_000));
@@ -343,7 +343,7 @@ fn is_detectable(node: &Node, snapshot: &Snapshot) -> bool {
     let history = node.database.history.read();
     let record = history.node(node.name);
     instances.len() == 1
-        || instances.iter().all(|it| record.marked_turn(&it.mark()) > snapshot.turn)
+        || instances.iter().all(|it| record.marked_commit(&it.mark()) > snapshot.last_commit)
 }
 
 /// Stops the node and restores a backup. The node stays stopped.
@@ -351,7 +351,8 @@ pub(crate) async fn restore(node: &Node, snapshot: &Snapshot, loses_marks: bool)
     node.has_lost_flows.set(true);
     node.is_recovering.set(true);
     node.stop().await;
-    event!("restore" => "of {} to turn {}, without marks: {loses_marks}", node.name, snapshot.turn);
+    let commit = snapshot.last_commit;
+    event!("restore" => "of {} to commit {commit}, without marks: {loses_marks}", node.name);
     node.database.restore(snapshot);
     for instance in node.instances.iter().filter(|_| loses_marks) {
         let _ = std::fs::remove_file(instance.mark());

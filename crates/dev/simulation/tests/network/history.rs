@@ -2,6 +2,9 @@
 //! rule often leaves the ledgers correct, so the final check would find it only in rare runs.
 //!
 //! It also remembers what a rollback erases, for the final check.
+//!
+//! A *commit number* orders the commits of all writers of a database. It is the sum of the counts in
+//! all slots of the commit logs. SQLite never overlaps two transactions, so the order is total.
 
 pub(crate) mod changes;
 
@@ -17,9 +20,13 @@ use quorate_runtime::tasks::lock;
 use quorate_storage::simulation::read_mark;
 use rusqlite::Connection;
 
-use self::changes::{Change, CommitId, FlowRow, MessageId};
+use self::changes::{Change, CommitId, FlowRow, MessageId, StreamEpoch};
 use crate::app::{Ask, answer_in};
 use crate::trace::event;
+
+/// The query for the number of a database's last commit.
+pub(crate) const LAST_COMMIT: &str =
+    "SELECT COALESCE(SUM(commits), 0) FROM commit_logs WHERE is_latest = 1";
 
 /// The process that has committed.
 pub(crate) struct Writer<'a> {
@@ -39,12 +46,12 @@ pub(crate) struct Record {
     /// The transactions that were ever final on any node.
     pub(crate) finalised: BTreeSet<TxId>,
     consumed: BTreeMap<StateRef, TxId>,
-    /// The node and the write turn that queued each message.
+    /// The node and the number of the commit that queued each message.
     queued: BTreeMap<MessageId, (&'static str, u64)>,
     /// The messages that their senders have lost in a rollback.
     lost: BTreeSet<MessageId>,
     /// The last message of each epoch that its recipient has ever committed.
-    received: BTreeMap<[u8; 16], i64>,
+    received: BTreeMap<StreamEpoch, i64>,
 }
 
 #[derive(Default)]
@@ -52,19 +59,19 @@ pub(crate) struct NodeRecord {
     is_hostile: bool,
     /// The high-water mark files of the node's instances.
     marks: Vec<PathBuf>,
-    /// The write turn of each commit. For a lost commit, it is the last turn that was kept.
-    turns: BTreeMap<CommitId, u64>,
-    /// A write turn that one of the marks is known to have covered.
+    /// The number of each commit. For a lost commit, it is that of the last one that was kept.
+    numbers: BTreeMap<CommitId, u64>,
+    /// A commit number that one of the marks is known to have covered.
     covered: u64,
-    /// The last row of each flow, and the write turn that wrote it.
+    /// The last row of each flow, and the number of the commit that wrote it.
     pub(crate) flows: BTreeMap<FlowId, (FlowRow, u64)>,
     /// The transactions that the node has ever signed or accepted.
     pub(crate) agreed: BTreeSet<TxId>,
     /// The transactions that it has ever had with the signatures of all parties.
     pub(crate) fully_signed: BTreeSet<TxId>,
-    /// The write turn in which each partition got its owner.
+    /// The number of the commit in which each partition got its owner.
     granted: BTreeMap<i64, u64>,
-    /// The write turn that put the answer to each [`Ask`] into the inbox.
+    /// The number of the commit that put the answer to each [`Ask`] into the inbox.
     answers: BTreeMap<u64, u64>,
 }
 
@@ -77,22 +84,22 @@ impl History {
         lock(&self.0)
     }
 
-    /// Notes that a node has lost its commits after the write turn `turn`, whose numbers it will
-    /// use again. Call it before the node's marks are deleted.
-    pub(crate) fn roll_back(&self, node: &'static str, turn: u64) {
+    /// Notes that a node has lost its commits after commit `number`, and will use their numbers
+    /// again. Call it before the node's marks are deleted.
+    pub(crate) fn roll_back(&self, node: &'static str, number: u64) {
         let mut record = self.read();
-        let lost = record.queued.extract_if(.., |_, (sender, at)| *sender == node && *at > turn);
+        let lost = record.queued.extract_if(.., |_, (sender, at)| *sender == node && *at > number);
         let lost = Vec::from_iter(lost.map(|(message, _)| message));
         record.lost.extend(lost);
         let node = record.nodes.get_mut(node).unwrap();
-        node.is_covered(turn);
-        node.covered = node.covered.min(turn);
+        node.is_covered(number);
+        node.covered = node.covered.min(number);
         let of_flows = node.flows.values_mut().map(|(_, written)| written);
-        for later in node.turns.values_mut().chain(of_flows) {
-            *later = turn.min(*later);
+        for later in node.numbers.values_mut().chain(of_flows) {
+            *later = number.min(*later);
         }
-        node.answers.retain(|_, stored| *stored <= turn);
-        node.granted.retain(|_, granted| *granted <= turn);
+        node.answers.retain(|_, stored| *stored <= number);
+        node.granted.retain(|_, granted| *granted <= number);
     }
 
     /// Checks a transaction that has just committed on `connection`.
@@ -103,21 +110,28 @@ impl History {
         connection: &Connection,
         changes: Vec<Change>,
     ) {
-        let turn = changes.iter().find_map(|change| match change {
-            Change::Turn(turn) => Some(*turn),
+        // An operation passes the fence last, so the term is not known before all changes are.
+        let term = changes.iter().find_map(|change| match change {
+            Change::Logged { term, .. } => *term,
             _ => None,
         });
+        let number: i64 = {
+            let mut statement = connection.prepare_cached(LAST_COMMIT).unwrap();
+            statement.query_row([], |row| row.get(0)).unwrap()
+        };
+        let number = number as u64;
         if changes.iter().any(Change::is_fenced) {
-            event!(
-                "{} commits turn {} with {} changes",
-                writer.name,
-                turn.unwrap_or(0),
-                changes.len()
-            );
-            let sql = "SELECT 1 FROM leases JOIN write_turn USING (term)
-                       WHERE released = 0 AND process_id = ?";
-            let has_lease = connection.prepare_cached(sql).unwrap().exists([writer.id]).unwrap();
-            assert!(has_lease && turn.is_some(), "{} has written without a lease", writer.name);
+            event!("{} makes commit {number} with {} changes", writer.name, changes.len());
+            let sql = "SELECT 1 FROM leases WHERE term = ? AND released = 0 AND process_id = ?";
+            let mut statement = connection.prepare_cached(sql).unwrap();
+            let has_lease = statement.exists((term, writer.id)).unwrap();
+            assert!(has_lease, "{} has written without a lease", writer.name);
+        }
+        for change in &changes {
+            if let Change::Flow(row) = change {
+                let is_owned = row.owner == term;
+                assert!(is_owned, "{node} has written a flow of another instance: {row:?}");
+            }
         }
         // The hostile application submits transactions that it has kept without their backchains.
         let is_honest = !self.read().node(node).is_hostile;
@@ -126,14 +140,13 @@ impl History {
                 check_dependencies(connection, transaction);
             }
         }
-        let turn = turn.unwrap_or(0);
         let is_reset = writer.is_command || changes.iter().any(|it| matches!(it, Change::Reset));
         // A node's messages to itself are received and settled in one transaction.
         let (settled, others): (Vec<_>, _) =
             changes.into_iter().partition(|change| matches!(change, Change::Settled(_)));
         let mut record = self.read();
         for change in others.into_iter().chain(settled.into_iter().filter(|_| !is_reset)) {
-            record.apply(node, turn, change);
+            record.apply(node, number, change);
         }
     }
 }
@@ -157,15 +170,15 @@ impl Record {
         &self.nodes[node]
     }
 
-    fn apply(&mut self, name: &'static str, turn: u64, change: Change) {
+    fn apply(&mut self, name: &'static str, number: u64, change: Change) {
         let node = self.nodes.get_mut(name).unwrap();
         match change {
-            Change::Turn(_) | Change::Reset | Change::Other => {}
-            Change::Logged(commit) => drop(node.turns.insert(commit, turn)),
-            Change::Granted(partition) => drop(node.granted.insert(partition, turn)),
-            Change::Flow(row) => node.write_flow(name, row, turn),
+            Change::Reset | Change::Other => {}
+            Change::Logged { commit, .. } => drop(node.numbers.insert(commit, number)),
+            Change::Granted(partition) => drop(node.granted.insert(partition, number)),
+            Change::Flow(row) => node.write_flow(name, row, number),
             Change::Stored(envelope) => {
-                node.answers.extend(answer_in(&envelope).map(|it| (it, turn)))
+                node.answers.extend(answer_in(&envelope).map(|it| (it, number)))
             }
             Change::Transaction { transaction, is_final, is_backchain } => {
                 let id = transaction.id();
@@ -179,7 +192,7 @@ impl Record {
                 }
                 self.transactions.entry(id).or_insert(transaction);
             }
-            Change::Queued(message) => drop(self.queued.insert(message, (name, turn))),
+            Change::Queued(message) => drop(self.queued.insert(message, (name, number))),
             Change::Received((epoch, sequence)) => {
                 let last = self.received.entry(epoch).or_default();
                 *last = sequence.max(*last);
@@ -188,11 +201,14 @@ impl Record {
                     queued.is_some() || self.lost.contains(&(epoch, sequence)),
                     "{name} has received message {sequence}, which no sender has committed"
                 );
-                if let Some(&(sender, turn)) = queued
+                if let Some(&(sender, number)) = queued
                     && sender != name
                 {
-                    let is_covered = self.nodes.get_mut(sender).unwrap().is_covered(turn);
-                    assert!(is_covered, "{sender} sent a message of turn {turn} before its mark");
+                    let is_covered = self.nodes.get_mut(sender).unwrap().is_covered(number);
+                    assert!(
+                        is_covered,
+                        "{sender} sent a message of commit {number} before its mark"
+                    );
                 }
             }
             Change::Settled((epoch, sequence)) => assert!(
@@ -213,23 +229,22 @@ impl Record {
 }
 
 impl NodeRecord {
-    /// Returns the last write turn that a high-water mark file covers.
-    pub(crate) fn marked_turn(&self, mark: &Path) -> u64 {
+    /// Returns the number of the last commit that a high-water mark file covers.
+    pub(crate) fn marked_commit(&self, mark: &Path) -> u64 {
         let frontier = read_mark(mark);
-        let turns = frontier.positions().filter_map(|it| self.turns.get(&(it.log, it.commit)));
-        turns.copied().max().unwrap_or(0)
+        let numbers = frontier.positions().filter_map(|it| self.numbers.get(&(it.log, it.commit)));
+        numbers.copied().max().unwrap_or(0)
     }
 
-    fn is_covered(&mut self, turn: u64) -> bool {
-        if self.covered < turn {
-            let marked = self.marks.iter().map(|mark| self.marked_turn(mark));
+    fn is_covered(&mut self, number: u64) -> bool {
+        if self.covered < number {
+            let marked = self.marks.iter().map(|mark| self.marked_commit(mark));
             self.covered = marked.fold(self.covered, u64::max);
         }
-        self.covered >= turn
+        self.covered >= number
     }
 
-    fn write_flow(&mut self, name: &str, row: FlowRow, turn: u64) {
-        assert!(row.is_owned, "{name} has written a flow of another instance: {row:?}");
+    fn write_flow(&mut self, name: &str, row: FlowRow, number: u64) {
         assert_eq!(row.hospital_reason, None, "{name} has hospitalised {row:?}");
         if let Some(token) = row.outcome.as_deref().and_then(Ask::timed_out_token)
             && let Some(stored) = self.answers.get(&token)
@@ -237,6 +252,6 @@ impl NodeRecord {
             let was_adopted_later = self.granted.get(&row.partition) > Some(stored);
             assert!(!was_adopted_later, "{row:?} timed out, but was adopted with its answer");
         }
-        self.flows.insert(row.id, (row, turn));
+        self.flows.insert(row.id, (row, number));
     }
 }

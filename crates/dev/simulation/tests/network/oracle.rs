@@ -152,7 +152,7 @@ fn check_vault(
     let name = node.name;
     let record = history.node(name);
     let stored = stored_transactions(node);
-    let sql = "SELECT tx_id, idx, status FROM vault_states";
+    let sql = "SELECT tx_id, idx, status FROM vault_states WHERE state IS NOT NULL";
     let vault = node.database.query(sql, |row| (state_ref(row), row.get_unwrap::<_, bool>(2)));
     let vault = BTreeMap::from_iter(vault);
     let own_key = identity_key(name).public().clone();

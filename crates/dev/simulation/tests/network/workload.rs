@@ -251,12 +251,12 @@ impl Request {
                 let flow: FlowId = flow.to_string().parse().unwrap();
                 let history = world.history.read();
                 let record = history.node(self.node.name);
-                let (row, turn) = &record.flows[&flow];
+                let (row, commit) = &record.flows[&flow];
                 assert!(row.is_finished, "{} got a result before its commit", self.client_id);
-                let is_covered = record.marked_turn(&instance.mark()) >= *turn;
+                let is_covered = record.marked_commit(&instance.mark()) >= *commit;
                 assert!(
                     is_covered,
-                    "{} returned a result of turn {turn} before its mark",
+                    "{} returned a result of commit {commit} before its mark",
                     instance.name
                 );
                 assert_eq!(row.status, format!("{:?}", status.state).to_uppercase());

@@ -17,8 +17,8 @@ const HISTORY_WEIGHT: u32 = 15;
 
 /// Runs contracts inline while they are fast, and otherwise on blocking threads.
 ///
-/// Slow contracts on the async executor would delay each statement of the writer. It would then
-/// hold the write turn for long, and so stop the node's other instances too.
+/// Slow contracts on the async executor would delay the writer, and with it the commits of
+/// all other flows.
 pub(super) struct ContractRunner {
     /// The exponential moving average of the time that a verification takes.
     average: Mutex<Duration>,

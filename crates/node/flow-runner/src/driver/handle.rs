@@ -62,7 +62,6 @@ pub(super) enum DriverCommand {
     Deliver {
         inbox: InboxId,
         envelope: Envelope,
-        partitions: PartitionSet,
         /// Counts the message against the byte limit of the flow driver's queue until dropped.
         _budget_permit: OwnedSemaphorePermit,
     },
@@ -219,15 +218,9 @@ impl DriverHandle {
     }
 
     /// Passes a received P2P message, which is in the inbox or buffered, to the flow driver.
-    /// A session reset affects only the flows in `partitions`.
-    pub(crate) async fn deliver(
-        &self,
-        inbox: InboxId,
-        envelope: Envelope,
-        partitions: PartitionSet,
-    ) {
+    pub(crate) async fn deliver(&self, inbox: InboxId, envelope: Envelope) {
         match envelope.body {
-            // A reset concerns all flows. The peer's later messages wait behind it.
+            // A reset concerns all flows of its partition. The peer's later messages wait behind it.
             SessionMessage::Reset => self.wait_until_restored().await,
             _ => self.wait_for(|state| state != Restoration::Congested).await,
         }
@@ -237,7 +230,7 @@ impl DriverHandle {
         let Ok(_budget_permit) = byte_budget.await else {
             return;
         };
-        let message = DriverCommand::Deliver { inbox, envelope, partitions, _budget_permit };
+        let message = DriverCommand::Deliver { inbox, envelope, _budget_permit };
         // If the driver has stopped, the message stays in the inbox.
         self.send(message).await;
     }

@@ -672,8 +672,8 @@ async fn already_processed_message_is_harmless() {
     let node = TestNode::new().await;
     // The message belongs to no session, so the driver discards it, but it is not in the inbox.
     let envelope = node.stray_message(7);
-    let inbox = InboxId { peer: node.me.name.clone(), sequence: 9 };
-    node.flows.deliver(inbox, envelope, PartitionSet::ALL).await;
+    let inbox = InboxId { stream: envelope.outbound_stream(), sequence: 9 };
+    node.flows.deliver(inbox, envelope).await;
     // The discard has completed by the time a later commit completes.
     for id in ["order 1", "order 2"] {
         node.record_nothing(id).await;
@@ -685,21 +685,23 @@ async fn already_processed_message_is_harmless() {
 #[tokio::test]
 async fn evicted_message_is_fetched_from_the_buffer() {
     let (node, mut driver) = TestNode::with_idle_driver().await;
-    let peer = node.me.name.clone();
     let envelope = node.stray_message(0);
+    let stream = envelope.outbound_stream();
     let [first, second] = [1, 2].map(|sequence| quorate_storage::Received {
-        peer: peer.clone(),
+        stream: stream.clone(),
         epoch: [1; 16],
         sequence,
         envelope: envelope.encode().into(),
-        partitions: envelope.partitions(),
+        witness: None,
+        is_repeat: false,
     });
     let unit = UnitOfWork::receive(vec![first]);
     node.writer.commit(unit).await.unwrap();
-    node.writer.buffer(&[second], None, 1).unwrap();
+    let mut end = quorate_storage::StreamEnd { number: 1, last: Some((second.epoch, 1)) };
+    node.writer.buffer(&[second], &mut end).unwrap();
     driver.execute(Action::Fetch {
         flow: FlowId::from_bytes([1; 16]),
-        inbox: InboxId { peer, sequence: 2 },
+        inbox: InboxId { stream, sequence: 2 },
     });
     loop {
         if let Some(DriverCommand::Fetched { result, .. }) = driver.channel.commands.recv().await {
@@ -712,6 +714,7 @@ async fn evicted_message_is_fetched_from_the_buffer() {
 async fn loopback_messages_wait_for_router_to_open() {
     let node = TestNode::new().await;
     let envelope = node.stray_message(0);
+    let stream = envelope.outbound_stream();
     let mut unit = UnitOfWork::new();
     unit.outgoing.push(envelope);
     let committed = node.writer.commit(unit).await.unwrap();
@@ -720,8 +723,8 @@ async fn loopback_messages_wait_for_router_to_open() {
     for order in 0..10 {
         node.record_nothing(&order.to_string()).await;
     }
-    let waiting = node.store.outbox(&node.me.name, 0, 10).await.unwrap();
-    assert_eq!(waiting.messages.len(), 1, "the message waits until the inbox is replayed");
+    let waiting = node.store.outbox(&stream, 0, 10).await.unwrap();
+    assert_eq!(waiting.len(), 1, "the message waits until the inbox is replayed");
     assert_eq!(node.router.adopt(PartitionSet::ALL).await.unwrap(), 0);
 }
 

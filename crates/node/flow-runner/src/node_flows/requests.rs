@@ -65,7 +65,6 @@ impl Request {
             Self::Kill(flow) | Self::ForceKill(flow) | Self::Pause(flow) | Self::Retry(flow) => {
                 Partition::of_flow(*flow).into()
             }
-            Self::PeerLinks(peers) => peers.iter().map(Partition::of_peer).collect(),
             _ => PartitionSet::ALL,
         }
     }
@@ -100,7 +99,15 @@ impl Reply {
         self.hospital.extend(other.hospital);
         self.waiting_for.extend(other.waiting_for);
         self.transactions.extend(other.transactions);
-        self.links.extend(other.links);
+        // Each instance has its own connection to a peer. Keep the one that shows a problem.
+        let severity = |link: &PeerLink| (link.last_error.is_some(), link.connected);
+        for link in other.links {
+            match self.links.iter_mut().find(|known| known.peer == link.peer) {
+                Some(known) if severity(known) < severity(&link) => *known = link,
+                Some(_) => {}
+                None => self.links.push(link),
+            }
+        }
     }
 }
 
@@ -318,9 +325,7 @@ impl NodeFlows {
                 return Ok(reply);
             }
             Request::PeerLinks(peers) => {
-                let peers = peers.iter();
-                let peers = peers.filter(|peer| within.contains(Partition::of_peer(peer)));
-                reply.links = peers.filter_map(|peer| self.peer_link(peer)).collect();
+                reply.links = peers.iter().filter_map(|peer| self.peer_link(peer)).collect();
                 return Ok(reply);
             }
             Request::ReloadDraining => {

@@ -65,10 +65,10 @@ impl SharedLog {
             let page = self.store.flow_changes(self.log.latest()).await?;
             target = Some(page.latest.min(target.unwrap_or(u64::MAX)));
             self.log.skip_to(page.after);
-            for change in &page.changes {
-                let (flow, record) = decode_change(change);
-                self.log.push(flow, record);
+            for (number, changes) in page.commits {
+                self.log.push_commit(number, changes.iter().map(|it| decode_change(it)).collect());
             }
+            self.log.complete_to(page.end);
         }
         *completed = number;
         Ok(())

@@ -1,11 +1,12 @@
 //! The fixed partitions into which a node's work is divided, so that its instances can share it.
 //!
-//! A flow and all messages for it belong to one partition. The partition is derived from IDs alone,
-//! so routing a message needs no lookup. The derivations are part of the stored format.
+//! A flow, its messages and its responders on other nodes share a partition number. The partition
+//! is derived from IDs alone, so routing a message needs no lookup. The derivations are part of the
+//! stored format.
 
 use std::fmt;
 
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::X500Name;
 use serde::{Deserialize, Serialize};
 
 use super::{FlowId, SessionId};
@@ -14,12 +15,26 @@ use super::{FlowId, SessionId};
 const INDEX_MASK: u8 = (Partition::COUNT - 1) as u8;
 
 /// One of the fixed shares of a node's work. At most one instance owns it at a time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u8")]
 pub struct Partition(u8);
+
+/// Identifies the messages between this node and one peer, in one direction, that belong to one
+/// partition. A stream keeps the order of its messages. Different streams have no common order.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct StreamId {
+    /// The legal name of the other node, or of the service to which the messages are addressed.
+    pub peer: X500Name,
+    /// The partition of the flows at both ends.
+    pub partition: Partition,
+}
 
 impl Partition {
     /// The number of partitions.
     pub const COUNT: usize = 64;
+
+    /// The partition with the lowest index.
+    pub const FIRST: Self = Self(0);
 
     /// The partition whose owner runs the jobs that must run only once per node.
     pub const SINGLETONS: Self = Self(0);
@@ -42,14 +57,8 @@ impl Partition {
         Self(flow.as_bytes()[0] & INDEX_MASK)
     }
 
-    /// Returns the partition whose owner sends the messages that are queued for `peer`.
-    pub fn of_peer(peer: &X500Name) -> Self {
-        let hash = SecureHash::sha256_parts(&[b"quorate peer", peer.as_str().as_bytes()]);
-        Self(hash.as_bytes()[0] & INDEX_MASK)
-    }
-
-    /// Returns the partition of the local flow that opened `session`.
-    pub(crate) const fn of_initiator(session: SessionId) -> Self {
+    /// Returns the partition of the flows at both ends of `session`.
+    pub(crate) const fn of_session(session: SessionId) -> Self {
         Self(session.as_bytes()[0] & INDEX_MASK)
     }
 
@@ -61,6 +70,14 @@ impl Partition {
 
     const fn bit(self) -> u64 {
         1 << self.0
+    }
+}
+
+impl TryFrom<u8> for Partition {
+    type Error = &'static str;
+
+    fn try_from(index: u8) -> Result<Self, Self::Error> {
+        Self::new(index).ok_or("there are only 64 partitions")
     }
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::error::HostError;
 use crate::header::FlowHeader;
-use crate::ids::{ClientId, FlowId, PartitionSet};
+use crate::ids::{ClientId, FlowId};
 use crate::in_doubt::Commitments;
 use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
@@ -187,14 +187,12 @@ pub enum Event {
         seed: [u8; 32],
     },
     /// Delivers a message that is durably stored in the inbox. Each message must be delivered once
-    /// per adoption of its partition, in the order of its sender's queue.
+    /// per adoption of its partition, in the order of its stream.
     Deliver {
         /// The ID of the message in the inbox.
         inbox: InboxId,
         /// The message to deliver to a flow. Its sender has been authenticated.
         envelope: Box<Envelope>,
-        /// For an [`Envelope::reset`], the partitions whose flows it affects in this delivery.
-        partitions: PartitionSet,
         /// 32 secret random bytes for the random values of the responder flow, if one starts.
         seed: [u8; 32],
     },
@@ -298,13 +296,11 @@ pub enum Action {
         /// The message to send back to the sender, if any.
         reply: Option<Box<Envelope>>,
     },
-    /// Mark a peer's [`Envelope::reset`] as consumed in some partitions and queue the messages that
-    /// end their sessions with that peer, in a single commit.
+    /// Delete a peer's [reset](Envelope::resets) from the inbox and queue the messages that end the
+    /// partition's sessions with that peer, in a single commit.
     EndSessions {
-        /// The ID of the inbox message. It is deleted once all partitions have consumed it.
+        /// The ID of the inbox message.
         inbox: InboxId,
-        /// The partitions that have consumed the message.
-        partitions: PartitionSet,
         /// The messages to queue, some for the peer and some for this node.
         messages: Vec<Envelope>,
     },

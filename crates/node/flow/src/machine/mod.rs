@@ -19,8 +19,8 @@
 //!
 //! # Session reset
 //!
-//! A peer's [`Envelope::reset`](crate::Envelope::reset) is replaced, in one commit, by two messages
-//! for each session with that peer. One fails the local flow and travels through this node's own
+//! A peer's [reset](crate::Envelope::resets) is replaced, in one commit, by two messages for each
+//! session with that peer in its partition. One fails the local flow and travels through this node's own
 //! queue, so it also reaches a flow that is paused or not in memory. The other ends the peer's side,
 //! in case the session's first message is still on its way. In addition, a node replies to a
 //! message for a session that it does not know, so that the sending flow does not wait for ever.
@@ -409,8 +409,8 @@ impl Machine {
             }
             Event::Restore { checkpoint, seed } => self.on_restore(*checkpoint, seed),
             Event::RestoreHeader { stored, seed } => self.on_restore_header(*stored, seed),
-            Event::Deliver { inbox, envelope, partitions, seed } => match envelope.body {
-                SessionMessage::Reset => self.on_reset(inbox, &envelope.sender, partitions),
+            Event::Deliver { inbox, envelope, seed } => match envelope.body {
+                SessionMessage::Reset => self.on_reset(inbox, &envelope),
                 _ => self.on_deliver(inbox, *envelope, seed),
             },
             Event::Fetched { flow, inbox, result } => {

@@ -10,7 +10,7 @@ use super::interface::Action;
 use super::table::Category;
 use crate::commit::{FlowStart, InboxId, Origin};
 use crate::header::{FlowHeader, SessionState};
-use crate::ids::{FlowId, PartitionSet};
+use crate::ids::{FlowId, Partition};
 use crate::mailbox::{EnqueueResult, Mailboxes, PendingMessage, evictable_size};
 use crate::message::{Envelope, SessionMessage};
 use crate::standard;
@@ -18,7 +18,7 @@ use crate::trace::FlowTrace;
 
 impl Machine {
     pub(super) fn on_deliver(&mut self, inbox: InboxId, envelope: Envelope, seed: [u8; 32]) {
-        let partition = envelope.session_partition();
+        let partition = envelope.partition();
         let initiating_flow = match &envelope.body {
             SessionMessage::Initiate { flow, .. }
                 if envelope.from_initiator && envelope.sequence == 0 =>
@@ -89,16 +89,19 @@ impl Machine {
         }
     }
 
-    /// Fails every session with `peer` in `partitions`. A session that still waits for its
+    /// Fails every session that a reset ends. A session that still waits for its
     /// responder fails once it starts, because the peer replies that it does not know it.
-    pub(super) fn on_reset(&mut self, inbox: InboxId, peer: &X500Name, partitions: PartitionSet) {
-        let partitions = partitions.intersection(self.env.owned);
-        if partitions.is_empty() {
+    pub(super) fn on_reset(&mut self, inbox: InboxId, reset: &Envelope) {
+        let peer = &reset.sender;
+        let partition = reset.partition();
+        if !self.env.owned.contains(partition) {
             return;
         }
         let is_remote = self.env.network.local_identity(peer).is_none();
         let affected = self.flows.iter().filter(|instance| {
-            is_remote && partitions.contains_flow(instance.id()) && instance.needs_reset(peer)
+            is_remote
+                && Partition::of_flow(instance.id()) == partition
+                && instance.needs_reset(peer)
         });
         let affected: Vec<FlowId> = affected.map(FlowInstance::id).collect();
         let mut messages = Vec::new();
@@ -106,7 +109,7 @@ impl Machine {
             let ending = self.flows.update(flow, |it| it.reset(peer, &self.env));
             messages.extend(ending.into_iter().flatten());
         }
-        self.env.actions.push(Action::EndSessions { inbox, partitions, messages });
+        self.env.actions.push(Action::EndSessions { inbox, messages });
     }
 
     /// Returns the flow at the receiving end of the message's session, if there is one.

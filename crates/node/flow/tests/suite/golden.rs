@@ -236,7 +236,7 @@ fn envelope_encoding_is_stable() {
 
 #[test]
 fn envelope_of_an_unknown_version_is_refused() {
-    let mut bytes = Envelope::reset(name("Me"), name("You")).encode();
+    let mut bytes = Envelope::resets(&name("Me"), name("You")).next().unwrap().encode();
     for version in [0, 2] {
         bytes[0] = version;
         let error = Envelope::decode(&bytes).unwrap_err().to_string();

@@ -8,8 +8,9 @@ use std::time::Duration;
 use quorate_flow::{
     Action, App, Checkpoint, Context, Envelope, Event, Finality, Flow, FlowError, FlowId,
     FlowOutcome, FlowRegistry, FlowStart, FlowTimeout, FlowView, HostError, HostRequest, InboxId,
-    Limits, LockTarget, Machine, NetworkView, Origin, Owner, Reply, Responder, RetryPolicy,
-    Session, SessionId, SessionMessage, SignaturePolicy, StatesToRecord, StepCommit, standard,
+    Limits, LockTarget, Machine, NetworkView, Origin, Owner, Partition, Reply, Responder,
+    RetryPolicy, Session, SessionId, SessionMessage, SignaturePolicy, StatesToRecord, StepCommit,
+    StreamId, standard,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
@@ -87,6 +88,14 @@ pub(crate) fn owner(instance: &str, generation: u64) -> Owner {
 /// Returns the ID of the first session that `flow` opens.
 pub(crate) fn session(flow: FlowId) -> SessionId {
     SessionId::opened_by(&name("Me"), flow, 0)
+}
+
+/// Returns the reset from `peer` that covers the partition of `flow`.
+pub(crate) fn reset_for(peer: &str, flow: FlowId) -> Envelope {
+    let peer = name(peer);
+    let mut resets = Envelope::resets(&peer, name("Me"));
+    let reset = resets.find(|reset| reset.partition() == Partition::of_flow(flow));
+    reset.expect("a reset for each partition")
 }
 
 /// Returns a fixed transaction that needs no notary signature.
@@ -594,17 +603,14 @@ impl Harness {
         body: SessionMessage,
     ) -> (InboxId, Vec<Action>) {
         self.inbox_sequence += 1;
-        let inbox = InboxId { peer: name(from), sequence: self.inbox_sequence };
         let owner = owner("there", 1);
         let ends = (session, as_initiator);
         let envelope = Envelope::new(name(from), name("Me"), ends, sequence, owner, body);
+        let stream = StreamId { peer: name(from), partition: envelope.partition() };
+        let inbox = InboxId { stream, sequence: self.inbox_sequence };
         self.inbox_messages.insert(inbox.clone(), envelope.clone());
-        let event = Event::Deliver {
-            inbox: inbox.clone(),
-            partitions: envelope.partitions(),
-            envelope: Box::new(envelope),
-            seed: [8; 32],
-        };
+        let envelope = Box::new(envelope);
+        let event = Event::Deliver { inbox: inbox.clone(), envelope, seed: [8; 32] };
         (inbox, self.handle(event))
     }
 
@@ -634,7 +640,7 @@ pub(crate) fn discard(inbox: InboxId) -> Action {
 pub(crate) fn report_lost(inbox: InboxId, session: SessionId, as_initiator: bool) -> Action {
     let ends = (session, !as_initiator);
     let owner = owner("host:/opt/quorate", 4);
-    let peer = inbox.peer.clone();
+    let peer = inbox.stream.peer.clone();
     let body = SessionMessage::Lost;
     let reply = Some(Box::new(Envelope::new(name("Me"), peer, ends, 0, owner, body)));
     Action::Discard { inbox, reply }

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use quorate_flow::{
-    Action, Envelope, Event, FlowId, FlowStatus, InboxId, Partition, PartitionSet, SessionId,
+    Action, Envelope, Event, FlowId, FlowStatus, Partition, PartitionSet, SessionId,
 };
 
-use crate::harness::{Harness, Op, greet_then, initiate, name, only_commit, session, text};
+use crate::harness::{
+    Harness, Op, greet_then, initiate, name, only_commit, reset_for, session, text,
+};
 
 fn partition_of(flow: FlowId) -> PartitionSet {
     Partition::of_flow(flow).into()
@@ -20,11 +22,22 @@ fn sets_are_displayed_as_ranges() {
     assert_eq!(PartitionSet::EMPTY.to_string(), "none");
 }
 
-/// Instances of different releases must agree on the owner of a peer's queue.
+/// Both ends of a session must agree on its stream.
 #[test]
-fn partition_of_peer_is_stable() {
-    let peers = ["Me", "You", "Other"].map(|peer| Partition::of_peer(&name(peer)).index());
-    assert_eq!(peers, [42, 18, 28]);
+fn responder_has_the_partition_of_its_initiator() {
+    for partition in PartitionSet::ALL.iter() {
+        let initiator = FlowId::from_bytes([1; 16]).in_partition(partition);
+        let responder = FlowId::for_responder(&name("Me"), session(initiator));
+        assert_eq!(Partition::of_flow(responder), partition);
+    }
+}
+
+#[test]
+fn each_stream_gets_one_reset() {
+    let sender = name("Me");
+    let resets = Envelope::resets(&sender, name("You"));
+    let partitions = Vec::from_iter(resets.map(|reset| reset.partition()));
+    assert_eq!(partitions, Vec::from_iter(PartitionSet::ALL.iter()));
 }
 
 #[test]
@@ -75,21 +88,21 @@ fn release_commits_an_accepted_kill() {
 }
 
 #[test]
-fn reset_affects_only_delivered_partitions_that_are_owned() {
+fn reset_affects_only_its_partition_and_only_if_that_is_owned() {
     let mut harness = Harness::new();
     let ops = greet_then(&[Op::Receive(0)]);
     let [affected, _, released] = [1, 2, 3].map(|id| harness.run_flow(id, &ops));
     harness.machine.begin_release(partition_of(released));
-    let actions = harness.handle(Event::Deliver {
-        inbox: InboxId { peer: name("You"), sequence: 1 },
-        envelope: Box::new(Envelope::reset(name("You"), name("Me"))),
-        partitions: partition_of(affected).union(partition_of(released)),
-        seed: [0; 32],
-    });
-    let [Action::EndSessions { partitions, messages, .. }] = &actions[..] else {
+    let mut reset = |flow| {
+        let envelope = reset_for("You", flow);
+        harness.deliver("You", envelope.session, true, 0, envelope.body)
+    };
+    assert_eq!(reset(released).1, []);
+    let (delivered, actions) = reset(affected);
+    let [Action::EndSessions { inbox, messages }] = &actions[..] else {
         panic!("{actions:?}");
     };
-    assert_eq!(*partitions, partition_of(affected));
+    assert_eq!(*inbox, delivered);
     let sessions: Vec<SessionId> = messages.iter().map(|message| message.session).collect();
     assert_eq!(sessions, [session(affected); 2]);
 }

@@ -1,13 +1,13 @@
 //! Sessions with a peer that has lost its flows in a database restore.
 
-use quorate_flow::{Action, Envelope, Event, SessionId, SessionMessage};
+use quorate_flow::{Action, Envelope, Event, FlowId, SessionId, SessionMessage};
 use quorate_testkit::assert_contains;
 
-use crate::harness::{Harness, Op, greet_then, name, session, text};
+use crate::harness::{Harness, Op, greet_then, name, reset_for, session, text};
 
-/// Delivers a reset from `peer`, and returns the messages that replace it.
-fn reset(harness: &mut Harness, peer: &str) -> Vec<Envelope> {
-    let reset = Envelope::reset(name(peer), name("Me"));
+/// Delivers the reset from `peer` for the partition of `flow`, and returns the messages that replace it.
+fn reset(harness: &mut Harness, peer: &str, flow: FlowId) -> Vec<Envelope> {
+    let reset = reset_for(peer, flow);
     let actions = harness.run_delivery(peer, reset.session, true, 0, reset.body);
     match actions.as_slice() {
         [Action::EndSessions { messages, .. }] => messages.clone(),
@@ -20,9 +20,9 @@ fn reset_ends_both_sides_of_a_paused_flows_session_once() {
     let mut harness = Harness::new();
     let flow = harness.run_flow(1, &greet_then(&[Op::Receive(0)]));
     harness.run_event(Event::Pause { flow });
-    assert_eq!(reset(&mut harness, "Other"), []);
-    let [local, remote] = reset(&mut harness, "You").try_into().unwrap();
-    assert_eq!(reset(&mut harness, "You"), []);
+    assert_eq!(reset(&mut harness, "Other", flow), []);
+    let [local, remote] = reset(&mut harness, "You", flow).try_into().unwrap();
+    assert_eq!(reset(&mut harness, "You", flow), []);
     assert_eq!((remote.recipient, remote.session), (name("You"), session(flow)));
     assert!(matches!(remote.body, SessionMessage::Error { .. }));
 

@@ -2,10 +2,11 @@
 //!
 //! | section | field | content |
 //! |---|---|---|
-//! | properties | `message-id` | `<epoch>-<sequence>`, by which brokers can deduplicate |
+//! | properties | `message-id` | `<stream>-<epoch>-<sequence>`, by which brokers can deduplicate |
 //! | properties | `to` | the recipient's address, see [`address_of`] |
 //! | application properties | `version` | uint, [`VERSION`] |
 //! | | `sender`, `recipient` | string, legal names |
+//! | | `stream` | ubyte, below 64 |
 //! | | `epoch` | string, 32 lower-case hexadecimal digits |
 //! | | `sequence` | ulong |
 //! | | `witness` | binary, optional: the sender's [witness](crate::OutboundQueue::witness) |
@@ -13,7 +14,8 @@
 //!
 //! Other properties are ignored, so that a broker or a later version can add its own.
 //!
-//! A receiver returns the last witness that it stored in the link property `witness`.
+//! A receiver returns the [witnesses](crate::Stored::witnesses) that it has stored in the link
+//! property `witness`.
 
 use fe2o3_amqp::Sendable;
 use fe2o3_amqp::types::definitions::Fields;
@@ -21,7 +23,9 @@ use fe2o3_amqp::types::messaging::{ApplicationProperties, Data, Header, Message,
 use fe2o3_amqp::types::primitives::{Binary, SimpleValue, Symbol, Value};
 use quorate_identity::X500Name;
 
-use crate::queues::{Epoch, MAX_WITNESS_BYTES, Outgoing};
+use crate::queues::{
+    Epoch, MAX_RETURNED_WITNESS_BYTES, MAX_WITNESS_BYTES, MessageId, Outgoing, StreamNumber,
+};
 
 /// The version of the AMQP message format.
 pub(crate) const VERSION: u32 = 1;
@@ -29,6 +33,7 @@ pub(crate) const VERSION: u32 = 1;
 const PROPERTY_VERSION: &str = "version";
 const PROPERTY_SENDER: &str = "sender";
 const PROPERTY_RECIPIENT: &str = "recipient";
+const PROPERTY_STREAM: &str = "stream";
 const PROPERTY_EPOCH: &str = "epoch";
 const PROPERTY_SEQUENCE: &str = "sequence";
 const PROPERTY_WITNESS: &str = "witness";
@@ -40,23 +45,20 @@ pub(crate) fn address_of(name: &X500Name) -> String {
 }
 
 /// Wraps an encoded node-to-node message (an envelope) in an AMQP message.
-pub(crate) fn pack(
-    sender: &X500Name,
-    recipient: &X500Name,
-    epoch: Epoch,
-    outgoing: &Outgoing,
-) -> Sendable<Data> {
+pub(crate) fn pack(sender: &X500Name, recipient: &X500Name, outgoing: &Outgoing) -> Sendable<Data> {
+    let MessageId { stream, epoch, sequence } = outgoing.id;
     let epoch = hex::encode(epoch);
     let properties = Properties::builder()
-        .message_id(format!("{epoch}-{}", outgoing.sequence))
+        .message_id(format!("{}-{epoch}-{sequence}", stream.get()))
         .to(address_of(recipient))
         .build();
     let application = ApplicationProperties::builder()
         .insert(PROPERTY_VERSION, VERSION)
         .insert(PROPERTY_SENDER, sender.to_string())
         .insert(PROPERTY_RECIPIENT, recipient.to_string())
+        .insert(PROPERTY_STREAM, stream.get())
         .insert(PROPERTY_EPOCH, epoch)
-        .insert(PROPERTY_SEQUENCE, outgoing.sequence)
+        .insert(PROPERTY_SEQUENCE, sequence)
         .build();
     let message = Message::builder()
         .header(Header { durable: true, ..Header::default() })
@@ -74,7 +76,7 @@ pub(crate) fn add_witness(packed: &mut Sendable<Data>, witness: &[u8]) {
     properties.insert(PROPERTY_WITNESS.to_owned(), witness);
 }
 
-/// Returns the link properties with which a receiver returns a sender's witness.
+/// Returns the link properties with which a receiver returns a sender's witnesses.
 pub(crate) fn witness_properties(witness: Vec<u8>) -> Fields {
     let mut properties = Fields::new();
     let witness = Value::Binary(Binary::from(witness));
@@ -82,10 +84,12 @@ pub(crate) fn witness_properties(witness: Vec<u8>) -> Fields {
     properties
 }
 
-/// Returns the witness in a receiver's link properties, unless it is missing or too large.
+/// Returns the witnesses in a receiver's link properties, unless they are missing or too large.
 pub(crate) fn returned_witness(properties: Option<&Fields>) -> Option<Vec<u8>> {
     match properties?.get(&Symbol::from(PROPERTY_WITNESS))? {
-        Value::Binary(witness) if witness.len() <= MAX_WITNESS_BYTES => Some(witness.to_vec()),
+        Value::Binary(witness) if witness.len() <= MAX_RETURNED_WITNESS_BYTES => {
+            Some(witness.to_vec())
+        }
         _ => None,
     }
 }
@@ -95,8 +99,7 @@ pub(crate) fn returned_witness(properties: Option<&Fields>) -> Option<Vec<u8>> {
 pub(crate) struct ReceivedMessage {
     pub(crate) sender: X500Name,
     pub(crate) recipient: X500Name,
-    pub(crate) epoch: Epoch,
-    pub(crate) sequence: u64,
+    pub(crate) id: MessageId,
     pub(crate) body: Vec<u8>,
     pub(crate) witness: Option<Vec<u8>>,
 }
@@ -115,6 +118,8 @@ pub(crate) enum MalformedMessageError {
     Name(&'static str),
     #[error("the message's `epoch` property is not 32 hexadecimal digits")]
     Epoch,
+    #[error("the message's `stream` property is not below 64")]
+    Stream,
 }
 
 /// Extracts the node-to-node message (the envelope) and its metadata from an AMQP message.
@@ -132,6 +137,11 @@ pub(crate) fn unpack(message: Message<Data>) -> Result<ReceivedMessage, Malforme
     let name = |property: &'static str| {
         text(property)?.parse().map_err(|_| MalformedMessageError::Name(property))
     };
+    let stream = match properties.get(PROPERTY_STREAM) {
+        Some(SimpleValue::Ubyte(number)) => StreamNumber::new(*number),
+        _ => return Err(MalformedMessageError::Missing(PROPERTY_STREAM)),
+    };
+    let stream = stream.ok_or(MalformedMessageError::Stream)?;
     let mut epoch = Epoch::default();
     hex::decode_to_slice(text(PROPERTY_EPOCH)?, &mut epoch)
         .map_err(|_| MalformedMessageError::Epoch)?;
@@ -148,8 +158,7 @@ pub(crate) fn unpack(message: Message<Data>) -> Result<ReceivedMessage, Malforme
     Ok(ReceivedMessage {
         sender: name(PROPERTY_SENDER)?,
         recipient: name(PROPERTY_RECIPIENT)?,
-        epoch,
-        sequence,
+        id: MessageId { stream, epoch, sequence },
         body: message.body.0.into_vec(),
         witness,
     })
@@ -166,31 +175,29 @@ mod tests {
     #[test]
     fn pack_and_unpack_round_trip() {
         let (sender, recipient) = names();
-        let outgoing = Outgoing { sequence: u64::MAX, body: vec![1, 2, 3].into() };
-        let sendable = pack(&sender, &recipient, [0xAB; 16], &outgoing);
+        let stream = StreamNumber::new(63).unwrap();
+        let id = MessageId { stream, epoch: [0xAB; 16], sequence: u64::MAX };
+        let sendable = pack(&sender, &recipient, &Outgoing { id, body: vec![1, 2, 3].into() });
         let received = unpack(sendable.message).unwrap();
-        let expected = ReceivedMessage {
-            sender,
-            recipient,
-            epoch: [0xAB; 16],
-            sequence: u64::MAX,
-            body: vec![1, 2, 3],
-            witness: None,
-        };
+        let expected =
+            ReceivedMessage { sender, recipient, id, body: vec![1, 2, 3], witness: None };
         assert_eq!(received, expected);
     }
 
     #[test]
     fn oversized_witness_is_ignored() {
         let (sender, recipient) = names();
-        let outgoing = Outgoing { sequence: 1, body: vec![].into() };
+        let outgoing = Outgoing { id: MessageId::default(), body: vec![].into() };
         for size in [MAX_WITNESS_BYTES, MAX_WITNESS_BYTES + 1] {
             let witness = vec![7; size];
             let expected = (size <= MAX_WITNESS_BYTES).then(|| witness.clone());
-            let mut packed = pack(&sender, &recipient, [0; 16], &outgoing);
+            let mut packed = pack(&sender, &recipient, &outgoing);
             add_witness(&mut packed, &witness);
             assert_eq!(unpack(packed.message).unwrap().witness, expected);
-            let properties = witness_properties(witness);
+        }
+        for size in [MAX_RETURNED_WITNESS_BYTES, MAX_RETURNED_WITNESS_BYTES + 1] {
+            let expected = (size <= MAX_RETURNED_WITNESS_BYTES).then(|| vec![7; size]);
+            let properties = witness_properties(vec![7; size]);
             assert_eq!(returned_witness(Some(&properties)), expected);
         }
     }
@@ -198,18 +205,22 @@ mod tests {
     #[test]
     fn errors_name_the_invalid_property() {
         let (sender, recipient) = names();
-        let outgoing = Outgoing { sequence: 1, body: vec![].into() };
+        let outgoing = Outgoing { id: MessageId::default(), body: vec![].into() };
         for property in [
             PROPERTY_VERSION,
             PROPERTY_SENDER,
             PROPERTY_RECIPIENT,
+            PROPERTY_STREAM,
             PROPERTY_EPOCH,
             PROPERTY_SEQUENCE,
         ] {
-            for value in
-                [None, Some(SimpleValue::Bool(true)), Some(SimpleValue::String("O=x".into()))]
-            {
-                let mut message = pack(&sender, &recipient, [0; 16], &outgoing).message;
+            for value in [
+                None,
+                Some(SimpleValue::Bool(true)),
+                Some(SimpleValue::Ubyte(64)),
+                Some(SimpleValue::String("O=x".into())),
+            ] {
+                let mut message = pack(&sender, &recipient, &outgoing).message;
                 let properties = message.application_properties.as_mut().unwrap();
                 match value {
                     None => drop(properties.swap_remove(property)),
@@ -219,7 +230,7 @@ mod tests {
                 assert!(error.contains(property), "{property}: {error}");
             }
         }
-        let mut message = pack(&sender, &recipient, [0; 16], &outgoing).message;
+        let mut message = pack(&sender, &recipient, &outgoing).message;
         let properties = message.application_properties.as_mut().unwrap();
         properties.insert("version".into(), SimpleValue::Uint(2));
         assert_eq!(unpack(message), Err(MalformedMessageError::Version(2)));

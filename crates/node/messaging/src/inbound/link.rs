@@ -5,14 +5,15 @@
 //! one batch is being delivered, the next accumulates in the link, limited by link credit and by
 //! size. Several delivered batches may be waiting to become durable.
 //!
-//! Only one connection per peer delivers messages at a time. A new connection closes the previous
-//! one and waits for it to finish. After a failover, a peer reconnects while its old connection
-//! still appears open, and message order must not depend on which connection is read first.
+//! A peer has one connection for each instance that sends. After a failover, its old connection may
+//! still deliver the messages that a new one repeats. Their order is kept, because each connection
+//! starts a stream with its first unacknowledged message, and the receiver discards duplicates.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
 use std::future::{pending, ready};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ use crate::amqp::{
 use crate::context::Context;
 use crate::options::MAX_WINDOW;
 use crate::peers::Peer;
-use crate::queues::{DeliveryError, Durable, Epoch, Incoming};
+use crate::queues::{DeliveryError, Durable, Epoch, Incoming, MessageId, PerStream, StreamNumber};
 use crate::status::{Change, Direction};
 use crate::transport::{BoxStream, HostAndPort};
 
@@ -57,8 +58,7 @@ const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Number of accepted messages after which the peer is granted new AMQP link credit.
 const CREDIT_STEP: u32 = 128;
-/// Timeout for closing a superseded connection. Its successor waits for that, and the instance at
-/// the other end may be frozen.
+/// Timeout for closing a superseded connection. The instance at the other end may be frozen.
 const SUPERSEDED_CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 // The peer must have credit for a full window however its messages are batched. The credit has to
@@ -119,10 +119,10 @@ enum InvalidMessage {
     Sender { sender: X500Name, peer: X500Name },
     #[error("the message is for {recipient}, but this node is {own}")]
     Recipient { recipient: X500Name, own: X500Name },
-    #[error("message {sequence} has {size} bytes, and the limit is {limit}")]
-    Size { sequence: u64, size: usize, limit: usize },
-    #[error("message {sequence} is out of sequence after message {previous}")]
-    Sequence { sequence: u64, previous: u64 },
+    #[error("message {id} has {size} bytes, and the limit is {limit}")]
+    Size { id: MessageId, size: usize, limit: usize },
+    #[error("message {id} is out of sequence after message {previous}")]
+    Sequence { id: MessageId, previous: u64 },
 }
 
 /// Receives messages on an authenticated peer connection until it closes. `header` has already been
@@ -155,7 +155,7 @@ pub(super) async fn serve(
             return;
         }
     };
-    // Supersede the previous connection only after the link is open. A peer that dials several
+    // The connection counts against the limit only after its link is open. A peer that dials several
     // addresses of this node drops all connections but the first to succeed.
     let peer = context.peers.get_or_insert(&name);
     // The connection shows that the peer or its standby is running. Senders that cannot reach that
@@ -165,32 +165,25 @@ pub(super) async fn serve(
             other.on_inbound_connection(options.retry_min);
         }
     }
-    let superseded = peer.supersede();
-    let delivery_lock = peer.delivery_lock.clone().lock_owned();
-    let _delivery_guard = tokio::select! {
-        biased;
-        () = shutdown.requested() => return,
-        () = superseded.cancelled() => return,
-        delivery_lock = delivery_lock => delivery_lock,
-    };
-    peer.state().inbound_connected = true;
+    let permit = peer.add_link();
     let publish = |change| context.peers.publish(&name, Direction::Inbound, change);
     publish(Change::Connected(HostAndPort::from(from)));
     let mut session = ReceiverLink {
         context,
         peer: &peer,
+        superseded: &permit.superseded,
         monitor,
         link: opened,
-        epoch: None,
-        sequence: 0,
+        previous: PerStream::default(),
+        witness: None,
         accepted_since_credit: 0,
         unacknowledged: VecDeque::new(),
     };
-    let close_reason = session.receive(shutdown, &superseded).await;
+    let close_reason = session.receive(shutdown).await;
     // After an error, the peer resends the remaining messages.
     let _ = session.acknowledge_all().await;
     let reason = session.close(close_reason).await;
-    peer.state().inbound_connected = false;
+    drop(permit);
     publish(Change::Disconnected(reason));
     context.peers.remove_if_unused(&peer);
 }
@@ -201,6 +194,8 @@ struct InboundLink {
     receiver: Receiver,
     _session: ListenerSessionHandle,
     connection: ListenerConnectionHandle,
+    /// The last sequence number that was stored in each epoch when the link opened.
+    stored: BTreeMap<(StreamNumber, Epoch), u64>,
 }
 
 /// Accepts the AMQP connection, session and link.
@@ -236,16 +231,16 @@ async fn open(
     let is_local_address = std::iter::once(&options.own_name)
         .chain(&options.additional_names)
         .any(|name| address_of(name) == address);
-    let witness = if attach.role != Role::Sender {
+    let stored = if attach.role != Role::Sender {
         Err((AmqpError::NotImplemented, OpenError::NotSender))
     } else if !is_local_address {
         Err((AmqpError::NotFound, OpenError::WrongAddress(address)))
     } else {
-        let stored = context.inbound.stored_witness(peer.clone()).await;
+        let stored = context.inbound.stored(peer.clone()).await;
         stored.map_err(|error| (AmqpError::PreconditionFailed, OpenError::Unavailable(error)))
     };
-    let witness = match witness {
-        Ok(witness) => witness,
+    let stored = match stored {
+        Ok(stored) => stored,
         Err((condition, fault)) => {
             let error = definitions::Error::new(condition, fault.to_string(), None);
             let _ = timeout(CLOSE_TIMEOUT, connection.close_with_error(error)).await;
@@ -253,8 +248,8 @@ async fn open(
         }
     };
     let mut acceptor = LinkAcceptor::builder();
-    if let Some(witness) = witness {
-        acceptor = acceptor.properties(witness_properties(witness));
+    if let Some(witnesses) = stored.witnesses {
+        acceptor = acceptor.properties(witness_properties(witnesses));
     }
     let acceptor = acceptor
         .supported_sender_settle_modes(SupportedSenderSettleModes::UnsettledAndMixed)
@@ -265,7 +260,8 @@ async fn open(
         Ok(LinkEndpoint::Receiver(mut receiver)) => {
             receiver.set_credit_mode(CreditMode::Manual);
             receiver.set_credit(CREDIT).await.map_err(OpenError::amqp)?;
-            Ok(InboundLink { receiver, _session: session, connection })
+            let stored = stored.last.iter().map(|id| ((id.stream, id.epoch), id.sequence));
+            Ok(InboundLink { receiver, _session: session, connection, stored: stored.collect() })
         }
         Ok(LinkEndpoint::Sender(_)) => Err(OpenError::ReceivingLink),
         Err(error) => Err(OpenError::amqp(error)),
@@ -275,7 +271,6 @@ async fn open(
 /// A batch of received messages that is being assembled.
 #[derive(Default)]
 struct Batch {
-    epoch: Epoch,
     messages: Vec<Incoming>,
     deliveries: Vec<DeliveryInfo>,
     bytes: usize,
@@ -284,8 +279,8 @@ struct Batch {
 /// A batch that has been delivered, but not yet acknowledged.
 struct DeliveredBatch<'a> {
     deliveries: Vec<DeliveryInfo>,
-    /// The sequence number of the last message.
-    last: u64,
+    /// The id of the last message.
+    last: MessageId,
     durable: Durable<'a>,
     /// The output of `durable`, once it has resolved.
     outcome: Option<Result<(), DeliveryError>>,
@@ -304,11 +299,13 @@ async fn wait_for_oldest(batches: &mut VecDeque<DeliveredBatch<'_>>) {
 struct ReceiverLink<'a> {
     context: &'a Context,
     peer: &'a Peer,
+    superseded: &'a CancellationToken,
     monitor: StreamMonitor,
     link: InboundLink,
-    /// The epoch (the random id of the sender's queue) of the last received message.
-    epoch: Option<Epoch>,
-    sequence: u64,
+    /// The last message that each stream has had on this connection.
+    previous: PerStream<Option<MessageId>>,
+    /// The last witness on this connection. The sender repeats none.
+    witness: Option<Arc<[u8]>>,
     accepted_since_credit: u32,
     /// The delivered batches that wait for their acknowledgement, oldest first. There are at most
     /// [`MAX_WINDOW`].
@@ -316,17 +313,13 @@ struct ReceiverLink<'a> {
 }
 
 impl ReceiverLink<'_> {
-    async fn receive(
-        &mut self,
-        shutdown: &Shutdown,
-        superseded: &CancellationToken,
-    ) -> CloseReason {
+    async fn receive(&mut self, shutdown: &Shutdown) -> CloseReason {
         let mut idle_check = idle_check(self.context.options.idle_timeout);
         loop {
             let delivery = tokio::select! {
                 biased;
                 () = shutdown.requested() => return CloseReason::Stopping,
-                () = superseded.cancelled() => return CloseReason::Superseded,
+                () = self.superseded.cancelled() => return CloseReason::Superseded,
                 _ = idle_check.tick() => {
                     if self.monitor.idle_time() > self.context.options.idle_timeout {
                         return CloseReason::TimedOut;
@@ -374,17 +367,13 @@ impl ReceiverLink<'_> {
                     return Err(CloseReason::ProtocolViolation(error));
                 }
             };
-            if batch.epoch != received.epoch {
-                self.deliver(&mut batch).await?;
-            }
-            batch.epoch = received.epoch;
-            batch.bytes += received.body.len();
+            let ReceivedMessage { id, body, witness, .. } = received;
+            self.witness = witness.map(Arc::from).or(self.witness.take());
+            let stored = self.link.stored.get(&(id.stream, id.epoch));
+            let is_repeat = stored.is_some_and(|last| id.sequence <= *last);
+            batch.bytes += body.len();
             batch.deliveries.push(info);
-            batch.messages.push(Incoming {
-                sequence: received.sequence,
-                body: received.body,
-                witness: received.witness,
-            });
+            batch.messages.push(Incoming { id, body, witness: self.witness.clone(), is_repeat });
             let batch_limit = match self.peer.unbatched_remaining.load(Ordering::Relaxed) {
                 0 => MAX_BATCH,
                 _ => 1,
@@ -411,31 +400,41 @@ impl ReceiverLink<'_> {
             let own = options.own_name.clone();
             return Err(InvalidMessage::Recipient { recipient, own });
         }
-        let sequence = received.sequence;
-        let previous = self.sequence;
+        let id = received.id;
         let size = received.body.len();
         let limit = options.max_message_bytes;
         if size > limit {
-            return Err(InvalidMessage::Size { sequence, size, limit });
+            return Err(InvalidMessage::Size { id, size, limit });
         }
-        if self.epoch == Some(received.epoch) && previous.checked_add(1) != Some(sequence) {
-            return Err(InvalidMessage::Sequence { sequence, previous });
+        if let Some(previous) = self.previous[id.stream].replace(id)
+            && previous.epoch == id.epoch
+            && previous.sequence.checked_add(1) != Some(id.sequence)
+        {
+            return Err(InvalidMessage::Sequence { id, previous: previous.sequence });
         }
-        self.epoch = Some(received.epoch);
-        self.sequence = received.sequence;
         Ok(received)
     }
 
     /// Passes a batch to [`Inbound`](crate::Inbound), and queues it for acknowledgement. If the
     /// delivery fails, it acknowledges the earlier batches and then rejects this one.
     async fn deliver(&mut self, batch: &mut Batch) -> Result<(), CloseReason> {
-        let Some(last) = batch.messages.last().map(|message| message.sequence) else {
+        let Some(last) = batch.messages.last().map(|message| message.id) else {
             return Ok(());
         };
         let batch = std::mem::take(batch);
         let context = self.context;
-        let name = self.peer.name.clone();
-        let mut delivering = context.inbound.deliver(name, batch.epoch, batch.messages);
+        let peer = self.peer;
+        let superseded = self.superseded;
+        let messages = batch.messages;
+        let mut delivering = std::pin::pin!(async move {
+            // A superseded link must not keep its batch in memory while other links deliver.
+            let Some(_one_at_a_time) =
+                superseded.run_until_cancelled(peer.delivery_lock.lock()).await
+            else {
+                return Err(DeliveryError::temporary("the sender has opened too many connections"));
+            };
+            context.inbound.deliver(peer.name.clone(), messages).await
+        });
         let delivered = tokio::select! {
             biased;
             delivered = &mut delivering => delivered,
@@ -504,11 +503,11 @@ impl ReceiverLink<'_> {
         Ok(())
     }
 
-    /// Rejects a batch whose last message has the sequence number `last`.
+    /// Rejects a batch whose last message has the id `last`.
     async fn reject(
         &mut self,
         deliveries: Vec<DeliveryInfo>,
-        last: u64,
+        last: MessageId,
         rejection: DeliveryError,
     ) -> CloseReason {
         let peer = self.peer;
@@ -560,7 +559,7 @@ impl ReceiverLink<'_> {
 
     /// Closes the connection and returns a description of the reason.
     async fn close(self, close_reason: CloseReason) -> String {
-        let InboundLink { receiver, _session, mut connection } = self.link;
+        let InboundLink { receiver, _session, mut connection, .. } = self.link;
         let reason = close_reason.to_string();
         let close_timeout = match close_reason {
             CloseReason::Superseded => SUPERSEDED_CLOSE_TIMEOUT,

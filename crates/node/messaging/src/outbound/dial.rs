@@ -115,7 +115,7 @@ async fn open_link(
     match attached {
         Ok(sender) => {
             let witness = sender.properties(|properties| returned_witness(properties.as_ref()));
-            let checked = context.queue.check_witness(peer.clone(), witness).await;
+            let checked = context.queue.check_witnesses(peer.clone(), witness).await;
             checked.map_err(DialError::Witness)?;
             Ok(Link { sender, _session: session, connection, monitor })
         }

@@ -25,7 +25,7 @@ use crate::amqp::message::{add_witness, pack};
 use crate::amqp::{describe_amqp_error, describe_close, idle_check};
 use crate::options::MESSAGE_OVERHEAD_BYTES;
 use crate::peers::Peer;
-use crate::queues::{Epoch, OutboundQueue, Outgoing, QueueError};
+use crate::queues::{MessageId, OutboundQueue, Outgoing, PerStream, QueueError};
 
 /// Maximum number of messages per fetch from a peer's outbound queue.
 const FETCH_LIMIT: usize = 128;
@@ -40,7 +40,7 @@ const CREDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A message up to this size is passed to the AMQP library in a few frames without yielding, so a
 /// timeout while waiting for credit cannot leave it half sent.
 const SMALL_MESSAGE_BYTES: usize = 64 * 1024;
-/// Delay before retrying after a read or update of the outbound queue failed.
+/// Delay before retrying after a read of the outbound queue failed.
 const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of AMQP transfer frames on one connection before it is reopened. This stays far
 /// below the limit of the AMQP library's 32-bit counter, which does not wrap.
@@ -72,13 +72,13 @@ pub(super) enum CloseReason {
     #[error("the peer stopped responding on this connection, and accepted another one")]
     Silent,
     /// The peer rejected a message, or the message exceeds a size limit.
-    #[error("message {} was {}rejected", .0.sequence, if .0.retry { "temporarily " } else { "" })]
+    #[error("message {} was {}rejected", .0.id, if .0.retry { "temporarily " } else { "" })]
     Rejected(RejectedMessage),
 }
 
 #[derive(Debug)]
 pub(super) struct RejectedMessage {
-    pub(super) sequence: u64,
+    pub(super) id: MessageId,
     reason: Option<String>,
     pub(super) retry: bool,
     /// Whether the rejected message is known to exceed the local or the peer's size limit.
@@ -87,7 +87,7 @@ pub(super) struct RejectedMessage {
 
 /// The state machine that sends queued messages over one connection to a peer.
 pub(super) struct SenderLink<'a> {
-    owner: &'a mut PeerSender,
+    owner: &'a PeerSender,
     queue: &'a dyn OutboundQueue,
     link: Link,
     /// Messages that were sent and await the peer's acknowledgement, in order.
@@ -95,12 +95,12 @@ pub(super) struct SenderLink<'a> {
     in_flight_bytes: usize,
     /// Messages that were fetched from the queue but not sent yet.
     unsent: VecDeque<Outgoing>,
-    fetched_up_to: u64,
+    /// The sequence number of each stream's last fetched message, or 0.
+    fetched_up_to: PerStream<u64>,
     /// Whether the peer's outbound queue may hold messages that have not been fetched.
     may_have_more: bool,
     fetch_limit: usize,
     fetching: Option<FetchFuture<'a>>,
-    settling: Option<(u64, BoxFuture<'a, Result<(), QueueError>>)>,
     queue_retry_at: Option<Instant>,
     transfers: u64,
     /// The last witness that was sent on this connection.
@@ -112,19 +112,18 @@ pub(super) struct SenderLink<'a> {
 }
 
 struct InFlight {
-    sequence: u64,
+    id: MessageId,
     bytes: usize,
     disposition: DeliveryFut<Disposition>,
 }
 
 type Disposition = Result<Outcome, SendError>;
-type FetchFuture<'a> = BoxFuture<'a, Result<(Epoch, Vec<Outgoing>), QueueError>>;
+type FetchFuture<'a> = BoxFuture<'a, Result<Vec<Outgoing>, QueueError>>;
 
 /// An event that a [`SenderLink`] handles.
 enum SenderEvent {
     Disposition(Disposition),
-    Fetched(Result<(Epoch, Vec<Outgoing>), QueueError>),
-    Settled(u64, Result<(), QueueError>),
+    Fetched(Result<Vec<Outgoing>, QueueError>),
     /// A new message was added to the peer's outbound queue.
     Woken,
     /// The delay before retrying a failed queue operation, or a send without AMQP credit, elapsed.
@@ -146,10 +145,10 @@ enum TransferResult {
 }
 
 impl<'a> SenderLink<'a> {
-    pub(super) fn new(owner: &'a mut PeerSender, queue: &'a dyn OutboundQueue, link: Link) -> Self {
+    pub(super) fn new(owner: &'a PeerSender, queue: &'a dyn OutboundQueue, link: Link) -> Self {
         let idle_check = idle_check(owner.context.options.idle_timeout);
         Self {
-            fetched_up_to: owner.accepted_up_to,
+            fetched_up_to: PerStream::default(),
             owner,
             queue,
             link,
@@ -159,7 +158,6 @@ impl<'a> SenderLink<'a> {
             may_have_more: true,
             fetch_limit: FIRST_FETCH_LIMIT,
             fetching: None,
-            settling: None,
             queue_retry_at: None,
             transfers: 0,
             sent_witness: None,
@@ -184,8 +182,8 @@ impl<'a> SenderLink<'a> {
         self.close(reason).await
     }
 
-    /// Processes the peer's acknowledgements, starts any due update of or fetch from the outbound
-    /// queue, and sends messages. Returns a reason if the connection must be closed.
+    /// Processes the peer's acknowledgements, starts any due fetch from the outbound queue,
+    /// and sends messages. Returns a reason if the connection must be closed.
     async fn advance(&mut self) -> Option<CloseReason> {
         // Process all available dispositions in one wake-up.
         while let Some(first) = self.in_flight.front_mut()
@@ -197,24 +195,18 @@ impl<'a> SenderLink<'a> {
         }
         self.queue_retry_at.take_if(|until| *until <= Instant::now());
         let peer = &self.owner.peer.name;
-        let accepted = self.owner.accepted_up_to;
-        let reported = self.owner.reported_up_to;
-        if self.settling.is_none() && accepted > reported && self.queue_retry_at.is_none() {
-            self.settling = Some((accepted, self.queue.settled(peer, accepted)));
-        }
         let should_fetch =
             self.may_have_more && self.unsent.len() < self.fetch_limit && !self.stopping;
         if self.fetching.is_none() && should_fetch && self.queue_retry_at.is_none() {
-            self.fetching = Some(self.queue.fetch(peer, self.fetched_up_to, self.fetch_limit));
+            let after = self.fetched_up_to.clone();
+            self.fetching = Some(self.queue.fetch(peer, after, self.fetch_limit));
         }
         let close_reason = self.send().await;
         self.owner.peer.state().unsettled = self.in_flight.len();
         if close_reason.is_some() {
             return close_reason;
         }
-        if self.stopping && self.in_flight.is_empty() && self.settling.is_none() {
-            // A failed final report is not retried, because the retries would only continue until
-            // the shutdown timeout.
+        if self.stopping && self.in_flight.is_empty() {
             return Some(CloseReason::Stopped);
         }
         if self.is_busy() {
@@ -223,15 +215,13 @@ impl<'a> SenderLink<'a> {
         None
     }
 
-    /// Returns whether messages remain to be fetched, sent, acknowledged or marked as delivered in
-    /// the queue. The connection must stay open for such work, because no wake-up would restart it.
+    /// Returns whether messages remain to be fetched, sent or acknowledged. The connection must stay
+    /// open for such work, because no wake-up would restart it.
     fn is_busy(&self) -> bool {
         self.may_have_more
             || self.fetching.is_some()
             || !self.unsent.is_empty()
             || !self.in_flight.is_empty()
-            || self.settling.is_some()
-            || self.owner.accepted_up_to > self.owner.reported_up_to
     }
 
     /// Sends queued messages as far as the unacknowledged-message limit and AMQP link credit allow.
@@ -240,7 +230,7 @@ impl<'a> SenderLink<'a> {
         let window = options.window;
         let window_bytes = options.window_bytes;
         while let Some(outgoing) = self.unsent.front().filter(|_| !self.stopping) {
-            let sequence = outgoing.sequence;
+            let id = outgoing.id;
             let bytes = outgoing.body.len();
             let full =
                 self.in_flight.len() >= window || self.in_flight_bytes + bytes > window_bytes;
@@ -255,7 +245,7 @@ impl<'a> SenderLink<'a> {
             match self.transfer_next().await {
                 TransferResult::Sent(disposition) => {
                     self.unsent.pop_front();
-                    self.in_flight.push_back(InFlight { sequence, bytes, disposition });
+                    self.in_flight.push_back(InFlight { id, bytes, disposition });
                     self.in_flight_bytes += bytes;
                     self.transfers += bytes as u64 / TRANSFER_BYTES + 1;
                     self.no_credit_since = None;
@@ -271,7 +261,7 @@ impl<'a> SenderLink<'a> {
                 TransferResult::TooLarge(_) if !self.in_flight.is_empty() => return None,
                 TransferResult::TooLarge(reason) => {
                     return Some(CloseReason::Rejected(RejectedMessage {
-                        sequence,
+                        id,
                         reason: Some(reason),
                         retry: false,
                         too_large: true,
@@ -298,7 +288,7 @@ impl<'a> SenderLink<'a> {
 
     /// Passes the first unsent message to the AMQP link.
     async fn transfer_next(&mut self) -> TransferResult {
-        let Some((outgoing, epoch)) = self.unsent.front().zip(self.owner.epoch) else {
+        let Some(outgoing) = self.unsent.front() else {
             return TransferResult::NoCredit;
         };
         let options = &self.owner.context.options;
@@ -313,7 +303,7 @@ impl<'a> SenderLink<'a> {
         }
         let credit_timeout =
             if size <= SMALL_MESSAGE_BYTES { CREDIT_POLL_INTERVAL } else { options.idle_timeout };
-        let mut packed = pack(&options.own_name, &self.owner.peer.name, epoch, outgoing);
+        let mut packed = pack(&options.own_name, &self.owner.peer.name, outgoing);
         let witness = self.queue.witness();
         if let Some(witness) = witness.as_ref().filter(|_| witness != self.sent_witness) {
             add_witness(&mut packed, witness);
@@ -337,7 +327,7 @@ impl<'a> SenderLink<'a> {
 
     /// Waits for the next event on the outbound connection. This method is cancellation-safe.
     async fn next_event(&mut self) -> SenderEvent {
-        let Self { owner, link, in_flight, fetching, settling, idle_check, .. } = self;
+        let Self { owner, link, in_flight, fetching, idle_check, .. } = self;
         let needs_credit = self.no_credit_since.is_some();
         let is_fetching = fetching.is_some();
         let stopping = self.stopping;
@@ -348,10 +338,6 @@ impl<'a> SenderLink<'a> {
             biased;
             disposition = await_or_pending(oldest) => SenderEvent::Disposition(disposition),
             fetched = await_or_pending(fetching.as_mut()) => SenderEvent::Fetched(fetched),
-            settled = await_or_pending(settling.as_mut().map(|(_, settling)| settling)) => {
-                let up_to = settling.as_ref().map_or(0, |(up_to, _)| *up_to);
-                SenderEvent::Settled(up_to, settled)
-            }
             () = owner.shutdown.requested(), if !stopping => SenderEvent::StopRequested,
             ended = link.connection.on_close() => SenderEvent::Closed(match ended {
                 Ok(()) => "the peer has closed the connection".to_owned(),
@@ -373,14 +359,7 @@ impl<'a> SenderLink<'a> {
             SenderEvent::Fetched(fetched) => {
                 self.fetching = None;
                 match fetched {
-                    Ok((epoch, messages)) => return self.handle_fetched(epoch, messages),
-                    Err(error) => self.queue_failed(&error),
-                }
-            }
-            SenderEvent::Settled(up_to, settled) => {
-                self.settling = None;
-                match settled {
-                    Ok(()) => self.owner.reported_up_to = up_to,
+                    Ok(messages) => return self.handle_fetched(messages),
                     Err(error) => self.queue_failed(&error),
                 }
             }
@@ -404,37 +383,25 @@ impl<'a> SenderLink<'a> {
         None
     }
 
-    fn handle_fetched(&mut self, epoch: Epoch, messages: Vec<Outgoing>) -> Option<CloseReason> {
-        // A short fetch means that the queue is drained until the next wake-up. A wake-up during
+    fn handle_fetched(&mut self, messages: Vec<Outgoing>) -> Option<CloseReason> {
+        // An empty fetch means that the queue is drained until the next wake-up. A wake-up during
         // the fetch is still pending.
-        self.may_have_more = messages.len() >= self.fetch_limit;
-        let previous = self.owner.epoch.replace(epoch);
-        if previous.is_some_and(|previous| previous != epoch) {
-            // The sequence numbers of the old epoch are meaningless in the new one.
-            self.owner.accepted_up_to = 0;
-            self.owner.reported_up_to = 0;
-            return Some(CloseReason::Lost("the queue has started a new epoch".to_owned()));
-        }
-        let next = messages.first().map_or(0, |first| first.sequence);
-        if self.fetched_up_to != 0 && next > self.fetched_up_to + 1 {
-            // Another instance has delivered the messages in between, so they will never be
-            // fetched. If they were lost instead, the receiver rejects the gap.
-            self.owner.accepted_up_to = 0;
-            self.owner.reported_up_to = 0;
-            let text = format!("the queue continues at message {next}");
-            return Some(CloseReason::Lost(text));
-        }
+        self.may_have_more = !messages.is_empty();
         for outgoing in messages {
-            let sequence = outgoing.sequence;
-            let expected = self.fetched_up_to + 1;
-            // The first message may have any sequence number. After that, a gap would mean a lost
-            // message.
-            if sequence < expected || (self.fetched_up_to != 0 && sequence != expected) {
-                let text = format!("it returned message {sequence} where {expected} was expected");
+            let id = outgoing.id;
+            let previous = self.fetched_up_to[id.stream];
+            if id.sequence <= previous {
+                let text = format!("it returned message {id} after message {previous}");
                 self.queue_failed(&QueueError::new(text));
                 break;
             }
-            self.fetched_up_to = sequence;
+            // A stream's first message on a connection may have any sequence number.
+            if previous != 0 && id.sequence - previous > 1 {
+                // Another instance has delivered the messages in between, so they will never be
+                // fetched. If they were lost instead, the receiver rejects the gap.
+                return Some(CloseReason::Lost(format!("the queue continues at message {id}")));
+            }
+            self.fetched_up_to[id.stream] = id.sequence;
             let fetch_count = FETCH_BYTES / outgoing.body.len().max(1);
             self.fetch_limit = fetch_count.clamp(1, FETCH_LIMIT);
             self.unsent.push_back(outgoing);
@@ -454,7 +421,7 @@ impl<'a> SenderLink<'a> {
         self.in_flight_bytes -= first.bytes;
         let rejection = |reason, retry| {
             Some(CloseReason::Rejected(RejectedMessage {
-                sequence: first.sequence,
+                id: first.id,
                 reason,
                 retry,
                 too_large: false,
@@ -462,7 +429,7 @@ impl<'a> SenderLink<'a> {
         };
         match disposition {
             Ok(Outcome::Accepted(_)) => {
-                self.owner.record_accepted(first.sequence);
+                self.owner.record_accepted(first.id);
                 None
             }
             Ok(Outcome::Rejected(rejected)) => {
@@ -491,15 +458,8 @@ impl<'a> SenderLink<'a> {
     /// Closes the connection and returns the close reason, refined by any error that the peer
     /// reported.
     async fn close(self, close_reason: CloseReason) -> CloseReason {
-        let owner = self.owner;
         let graceful = !matches!(close_reason, CloseReason::TimedOut);
         let peer_reason = self.link.close(graceful).await;
-        if let Some((up_to, settling)) = self.settling {
-            match settling.await {
-                Ok(()) => owner.reported_up_to = owner.reported_up_to.max(up_to),
-                Err(error) => owner.queue_failed(&error),
-            }
-        }
         match close_reason {
             CloseReason::Lost(reason) => CloseReason::Lost(peer_reason.unwrap_or(reason)),
             CloseReason::Rejected(mut rejected) => {
@@ -536,14 +496,14 @@ impl RejectedMessage {
     }
 
     pub(super) fn describe(&self, peer: &Peer) -> String {
-        let sequence = self.sequence;
+        let id = self.id;
         let name = &peer.name;
         let reason = self.reason();
         if self.retry {
-            format!("{name} cannot accept message {sequence} at the moment: {reason}")
+            format!("{name} cannot accept message {id} at the moment: {reason}")
         } else {
             format!(
-                "message {sequence} to {name} was rejected: {reason}. It stays queued and \
+                "message {id} to {name} was rejected: {reason}. It stays queued and \
                  will be retried, and later messages are blocked until the cause is fixed"
             )
         }

@@ -2,14 +2,13 @@
 //!
 //! A sender sleeps until its queue has messages. It then dials the peer's addresses in turn and
 //! sends the queue over the connection ([`SenderLink`]). Any failure closes the connection. The
-//! next connection resumes after the last accepted message, so messages are never lost or
-//! reordered, but some may be sent twice.
+//! next connection resumes each stream after its last accepted message, so messages are never lost
+//! or reordered, but some may be sent twice.
 //!
 //! An unreachable peer is retried indefinitely with exponential backoff, and immediately when that
 //! peer connects to this node. A connection that goes silent is replaced ([`silence`]).
 //!
-//! Only a stop timeout cancels the task. That loses at most the report of the last accepted
-//! messages to the queue.
+//! Only a stop timeout cancels the task. The unacknowledged messages then stay in the queue.
 
 mod backoff;
 pub(crate) mod dial;
@@ -27,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::peers::Peer;
-use crate::queues::{Epoch, QueueError};
+use crate::queues::{MessageId, QueueError};
 use crate::status::{Change, Direction, OutboundState};
 use crate::transport::HostAndPort;
 use backoff::Failure;
@@ -40,19 +39,13 @@ pub(crate) struct PeerSender {
     context: Arc<Context>,
     peer: Arc<Peer>,
     shutdown: Shutdown,
-    /// The epoch (the random id of the outbound queue) of the messages sent so far.
-    epoch: Option<Epoch>,
-    /// The highest message sequence number that the peer has accepted.
-    accepted_up_to: u64,
-    /// The highest sequence number that the outbound queue has recorded as accepted by the peer.
-    reported_up_to: u64,
     dialer: Dialer,
     /// The connection that was opened while the previous one was silent.
     replacement: Option<(Box<Link>, HostAndPort)>,
     /// The number of consecutive connections that were replaced before they delivered anything.
     silent_connections: u32,
-    /// The sequence number of the last rejected message that was logged as an error.
-    logged_rejection: Option<u64>,
+    /// The last rejected message that was logged as an error.
+    logged_rejection: Option<MessageId>,
 }
 
 impl PeerSender {
@@ -62,9 +55,6 @@ impl PeerSender {
             context,
             peer,
             shutdown,
-            epoch: None,
-            accepted_up_to: 0,
-            reported_up_to: 0,
             replacement: None,
             silent_connections: 0,
             logged_rejection: None,
@@ -136,14 +126,14 @@ impl PeerSender {
         self.set_state(OutboundState::Connected(address.clone()));
         self.publish(Change::Connected(address));
         let started = Instant::now();
-        let accepted_before = self.accepted_up_to;
+        let accepted_before = self.peer.accepted.load(Ordering::Relaxed);
         let queue = self.context.queue.clone();
         let peer = self.peer.clone();
         let idle = link.monitor.idle_clock();
         let mut dialer = self.dialer.clone();
         let doublings = self.silent_connections;
         let replacing = silence::find_replacement(&mut dialer, &peer, idle, doublings);
-        // Dropping the link aborts its connection. Unreported acceptances are reported below.
+        // Dropping the link aborts its connection.
         let (reason, replacement) = tokio::select! {
             biased;
             reason = SenderLink::new(self, &*queue, link).run() => (reason, None),
@@ -155,10 +145,9 @@ impl PeerSender {
         }
         self.peer.state().unsettled = 0;
         self.publish(Change::Disconnected(reason.to_string()));
-        self.report_accepted().await;
         // After a healthy connection, the peer's next address is tried immediately. A connection
         // that closes right after opening keeps the backoff, to avoid a tight loop.
-        let made_progress = self.accepted_up_to != accepted_before;
+        let made_progress = self.peer.accepted.load(Ordering::Relaxed) != accepted_before;
         if made_progress {
             self.silent_connections = 0;
         }
@@ -195,8 +184,8 @@ impl PeerSender {
                     self.set_state(OutboundState::Waiting);
                     Failure::TemporaryRejection
                 } else {
-                    let sequence = rejected.sequence;
-                    if self.logged_rejection.replace(sequence) == Some(sequence) {
+                    let sequence = rejected.id.sequence;
+                    if self.logged_rejection.replace(rejected.id) == Some(rejected.id) {
                         tracing::debug!(peer = %self.peer.name, "{text}");
                     } else {
                         tracing::error!(peer = %self.peer.name, sequence, "{text}");
@@ -228,22 +217,9 @@ impl PeerSender {
     async fn replace_oversized(&self, rejected: &RejectedMessage) -> bool {
         let queue = &self.context.queue;
         let peer = &self.peer.name;
-        let replaced = queue.replace_oversized(peer, rejected.sequence, rejected.reason());
+        let replaced = queue.replace_oversized(peer, rejected.id, rejected.reason());
         let replaced = replaced.await.inspect_err(|error| self.queue_failed(error));
         replaced.is_ok()
-    }
-
-    /// Reports to the outbound queue which messages the peer has accepted, so that it can delete
-    /// them. A failed report is retried with the next connection.
-    async fn report_accepted(&mut self) {
-        if self.reported_up_to >= self.accepted_up_to {
-            return;
-        }
-        let queue = &self.context.queue;
-        match queue.settled(&self.peer.name, self.accepted_up_to).await {
-            Ok(()) => self.reported_up_to = self.accepted_up_to,
-            Err(error) => self.queue_failed(&error),
-        }
     }
 
     fn queue_failed(&self, error: &QueueError) {
@@ -254,12 +230,10 @@ impl PeerSender {
         self.set_last_error(text);
     }
 
-    fn record_accepted(&mut self, sequence: u64) {
-        self.accepted_up_to = sequence;
+    fn record_accepted(&self, id: MessageId) {
         self.peer.accepted.fetch_add(1, Ordering::Relaxed);
-        let mut state = self.peer.state();
-        state.accepted_up_to = sequence;
-        state.last_error = None;
+        self.peer.state().last_error = None;
+        self.context.queue.settled(&self.peer.name, id);
     }
 
     fn publish(&self, change: Change) {

@@ -9,7 +9,7 @@ The working directory must contain own.pem, own.key and root.pem. Prints one lin
 """
 import sys
 
-from proton import Message, SSLDomain, symbol, ulong, uint
+from proton import Message, SSLDomain, symbol, ulong, ubyte, uint
 from proton.handlers import MessagingHandler
 from proton.reactor import Container
 
@@ -48,6 +48,7 @@ class Send(MessagingHandler):
             body = b"x" * (3_000_000 if self.sent == self.count else 100)
             event.sender.send(Message(body=body, inferred=True, durable=True, properties={
                 "version": uint(1), "sender": self.sender_name, "recipient": self.recipient,
+                "stream": ubyte(0),
                 "epoch": "00112233445566778899aabbccddeeff", "sequence": ulong(self.sent),
             }))
 

@@ -8,7 +8,7 @@ use crate::support::{
     Party, Relay, TIMEOUT, free_address, localhost, name, no_connect_timeout, retry_rarely,
 };
 use quorate_messaging::{
-    Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction, Options, OutboundState,
+    Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction, Options, OutboundState, StreamNumber,
 };
 use quorate_testkit::paused::pace_clock;
 use quorate_testkit::poll::{until, within};
@@ -37,7 +37,7 @@ async fn messages_arrive_in_order_and_settle_once() {
     for (receiver, sender, letter) in [(&b, &a, 'a'), (&a, &b, 'b')] {
         let seen = receiver.inbox.seen();
         assert_eq!(seen.len(), COUNT);
-        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), 0);
+        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), [false; 0]);
         for (index, message) in seen.iter().enumerate() {
             assert_eq!((&message.from, message.epoch), (&sender.name, [7; 16]));
             assert_eq!(message.body, format!("{letter}{index}").into_bytes());
@@ -45,11 +45,42 @@ async fn messages_arrive_in_order_and_settle_once() {
         let reports = sender.queue.reports(&receiver.name);
         assert!(reports.is_sorted() && reports.last() == Some(&(COUNT as u64)), "{reports:?}");
         let status = sender.handle.peer_status(&receiver.name).unwrap();
-        assert_eq!([status.sent, status.accepted], [COUNT as u64; 2]);
-        assert_eq!([status.accepted_up_to, status.received], [COUNT as u64; 2]);
+        assert_eq!([status.sent, status.accepted, status.received], [COUNT as u64; 3]);
         assert_eq!((status.unsettled, status.last_error), (0, None));
         assert!(status.inbound_connected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn instances_send_their_streams_side_by_side() {
+    let [first, second, b] = ["PartyA", "PartyA", "PartyB"].map(Party::start);
+    let mut events = b.handle.events();
+    for _ in 0..3 {
+        for (instance, streams) in [(&first, 0..32), (&second, 32..64)] {
+            for stream in streams {
+                instance.queue.put_in(&b.name, StreamNumber::new(stream).unwrap(), vec![stream]);
+            }
+            instance.add_peer(&b);
+            instance.handle.notify(&b.name);
+            instance.wait_until_settled(&b.name).await;
+        }
+    }
+    assert_eq!(b.inbox.count(), 3 * 64);
+    let changes = std::iter::from_fn(|| events.try_recv().ok());
+    let is_connect = changes.map(|event| matches!(event.change, Change::Connected(_)));
+    assert_eq!(Vec::from_iter(is_connect), [true, true]);
+}
+
+/// A copy of a node uses the same numbers as the original.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicate_is_a_repeat_only_if_it_was_stored_before_its_connection() {
+    let [original, copy, b] = ["PartyA", "PartyA", "PartyB"].map(Party::start);
+    original.add_peer(&b);
+    copy.add_peer(&b);
+    original.deliver(&b.name, 1).await;
+    copy.deliver(&b.name, 2).await;
+    original.deliver(&b.name, 1).await;
+    assert_eq!(*b.inbox.duplicates.lock().unwrap(), [true, false]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +203,7 @@ async fn permanent_rejection_blocks_the_queue() {
     a.wait_for_state(&b.name, OutboundState::Rejected(1)).await;
     until("the reason is shown", async || {
         let error = a.last_error(&b.name);
-        error.contains("message 1 to") && error.contains("the envelope has version 9")
+        error.contains("message 1 of stream 0 to") && error.contains("the envelope has version 9")
     })
     .await;
     assert_eq!((a.queue.remaining(&b.name), b.inbox.count()), (3, 0));
@@ -316,7 +347,7 @@ async fn hanging_address_does_not_delay_others() {
     a.deliver(&b.name, 10).await;
     a.wait_for_state(&b.name, OutboundState::Connected(b.address.into())).await;
     assert_eq!(b.inbox.count(), 10);
-    assert_eq!(*b.inbox.duplicates.lock().unwrap(), 0);
+    assert_eq!(*b.inbox.duplicates.lock().unwrap(), [false; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_messaging::{Options, OutboundQueue, OutboundState};
+use quorate_messaging::{MessageId, Options, OutboundQueue, OutboundState};
 use quorate_testkit::poll::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -42,7 +42,7 @@ async fn stopped_sender_disconnects_and_resumes_at_first_queued_message() {
     b.inbox.open_gate(true);
     until("the connection is closed", async || b.handle.status().inbound_connections == 0).await;
     // Another instance learns that message 4 has arrived, and then the queue moves back.
-    a.queue.settled(&b.name, 4).await.unwrap();
+    a.queue.settled(&b.name, MessageId { sequence: 4, ..MessageId::default() });
     a.deliver(&b.name, 2).await;
     assert_eq!(b.inbox.sequences(), [1, 2, 3, 4, 5, 6]);
 }
@@ -53,11 +53,10 @@ async fn sender_skips_messages_that_another_instance_has_settled() {
     a.add_peer(&b);
     other.add_peer(&b);
     a.deliver(&b.name, 1).await;
-    // The other instance replaces the connection, and the first one reconnects.
     other.deliver(&b.name, 2).await;
     other.handle.stop_sending(&b.name).await;
     a.queue.put(&b.name, Vec::new());
-    a.queue.settled(&b.name, 2).await.unwrap();
+    a.queue.settled(&b.name, MessageId { sequence: 2, ..MessageId::default() });
     a.deliver(&b.name, 1).await;
     assert_eq!(b.inbox.sequences(), [1, 2, 3]);
 }

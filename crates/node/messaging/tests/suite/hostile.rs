@@ -362,6 +362,7 @@ fn properties(sender: &X500Name, recipient: &X500Name, sequence: u64) -> Propert
         ("version", SimpleValue::Uint(1)),
         ("sender", SimpleValue::String(sender.to_string())),
         ("recipient", SimpleValue::String(recipient.to_string())),
+        ("stream", SimpleValue::Ubyte(0)),
         ("epoch", SimpleValue::String(epoch.into())),
         ("sequence", SimpleValue::Ulong(sequence)),
     ]
@@ -410,6 +411,7 @@ async fn forged_or_malformed_message_closes_connection() {
         (with("recipient", SimpleValue::String(other)), "the message is for"),
         (without("sender"), "`sender`"),
         (without("epoch"), "`epoch`"),
+        (with("stream", SimpleValue::Ubyte(64)), "`stream`"),
         (with("epoch", SimpleValue::String("xyz".into())), "`epoch`"),
         (with("sequence", SimpleValue::String("1".into())), "`sequence`"),
         (with("version", SimpleValue::Uint(2)), "version 2"),
@@ -505,40 +507,24 @@ async fn connection_without_link_does_not_replace_older() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn newer_connection_replaces_older() {
+async fn seventeenth_connection_replaces_the_oldest() {
     let (good, node) = pair().await;
-    let own = name("Twice");
+    let own = name("Many");
     let keys = keys(&own);
-    let mut older = raw_client(&node, &keys).await;
-    let first = older.send(properties(&own, &node.name, 1), b"x").await;
-    assert!(matches!(first, Outcome::Accepted(_)));
-    // The newer connection waits while a message from the older one is being made durable.
-    node.inbox.open_gate(false);
-    let second =
-        older.sender.send_batchable(message(properties(&own, &node.name, 2), b"x")).await.unwrap();
-    until("the message is being delivered", async || node.inbox.waiting() > 0).await;
-    let newer = tokio::spawn({
-        let at = node.address;
-        let name = node.name.clone();
-        let keys = keys.clone();
-        async move { raw_client_at(at, &name, &keys, &inbox_of(&name)).await }
-    });
-    until("the newer connection is open", async || node.handle.status().inbound_connections == 3)
-        .await;
-    node.inbox.open_gate(true);
-    assert!(
-        matches!(second.await.unwrap(), Outcome::Accepted(_)),
-        "the delivered message is accepted"
-    );
-    let mut newer = newer.await.unwrap().unwrap();
-    let closed = timeout(TIMEOUT, older.connection.on_close())
-        .await
-        .expect("the older connection is closed");
+    let mut clients = Vec::new();
+    for sequence in 1..=17 {
+        let mut client = raw_client(&node, &keys).await;
+        let outcome = client.send(properties(&own, &node.name, sequence), b"x").await;
+        assert!(matches!(outcome, Outcome::Accepted(_)));
+        clients.push(client);
+    }
+    let closed = timeout(TIMEOUT, clients[0].connection.on_close()).await;
+    let closed = closed.expect("the oldest connection is closed");
     assert!(closed.is_err_and(|error| error.to_string().contains("newer connection")));
-    let third = newer.send(properties(&own, &node.name, 3), b"x").await;
-    assert!(matches!(third, Outcome::Accepted(_)));
+    let repeated = clients[1].send(properties(&own, &node.name, 3), b"x").await;
+    assert!(matches!(repeated, Outcome::Accepted(_)));
     assert_served(&good, &node).await;
-    assert_eq!(node.inbox.count_from(&own), 3);
+    assert_eq!(node.inbox.count_from(&own), 17);
 }
 
 /// The peer connects repeatedly, but closes every connection that is made to it.

@@ -12,8 +12,9 @@ use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme, TlsParty, UnixTime, X500Name,
 };
 use quorate_messaging::{
-    DeliveryError, Durable, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
-    OutboundQueue, OutboundState, Outgoing, QueryHandler, QueueError, Security,
+    DeliveryError, Durable, Epoch, Handle, HostAndPort, Inbound, Incoming, MessageId, Messaging,
+    Options, OutboundQueue, OutboundState, Outgoing, PerStream, QueryHandler, QueueError, Security,
+    Stored, StreamNumber,
 };
 use quorate_runtime::{Entropy, Tasks};
 use quorate_testkit::poll::until;
@@ -77,8 +78,8 @@ pub(crate) async fn assert_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> V
 /// One peer's queue.
 #[derive(Default)]
 struct Outbox {
-    next: u64,
-    messages: BTreeMap<u64, Arc<[u8]>>,
+    last: PerStream<u64>,
+    messages: BTreeMap<(StreamNumber, u64), Outgoing>,
     reports: Vec<u64>,
 }
 
@@ -112,19 +113,26 @@ impl Default for Queue {
 }
 
 impl Queue {
+    /// Adds a message to stream 0.
     pub(crate) fn put(&self, peer: &X500Name, body: Vec<u8>) -> u64 {
+        self.put_in(peer, StreamNumber::default(), body)
+    }
+
+    pub(crate) fn put_in(&self, peer: &X500Name, stream: StreamNumber, body: Vec<u8>) -> u64 {
         let mut outboxes = self.outboxes.lock().unwrap();
         let outbox = outboxes.entry(peer.clone()).or_default();
-        outbox.next += 1;
-        let sequence = outbox.next;
-        outbox.messages.insert(sequence, body.into());
+        outbox.last[stream] += 1;
+        let sequence = outbox.last[stream];
+        let id = MessageId { stream, epoch: *self.epoch.lock().unwrap(), sequence };
+        outbox.messages.insert((stream, sequence), Outgoing { id, body: body.into() });
         sequence
     }
 
+    /// Replaces a message of stream 0.
     pub(crate) fn replace(&self, peer: &X500Name, sequence: u64, body: Vec<u8>) {
         let mut outboxes = self.outboxes.lock().unwrap();
-        let outbox = outboxes.get_mut(peer).unwrap();
-        outbox.messages.insert(sequence, body.into());
+        let messages = &mut outboxes.get_mut(peer).unwrap().messages;
+        messages.get_mut(&(StreamNumber::default(), sequence)).unwrap().body = body.into();
     }
 
     pub(crate) fn remaining(&self, peer: &X500Name) -> usize {
@@ -143,49 +151,41 @@ impl OutboundQueue for Queue {
     fn fetch(
         &self,
         peer: &X500Name,
-        after: u64,
+        after: PerStream<u64>,
         limit: usize,
-    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
+    ) -> BoxFuture<'_, Result<Vec<Outgoing>, QueueError>> {
         let peer = peer.clone();
         async move {
             if *self.failing.lock().unwrap() {
                 return Err(QueueError::new("the database is unavailable"));
             }
-            let epoch = *self.epoch.lock().unwrap();
             let messages = self.outboxes.lock().unwrap().get(&peer).map(|outbox| {
-                let next = outbox.messages.range(after + 1..).take(limit);
-                next.map(|(sequence, body)| Outgoing { sequence: *sequence, body: body.clone() })
-                    .collect()
+                let next =
+                    outbox.messages.values().filter(|it| it.id.sequence > after[it.id.stream]);
+                next.take(limit).cloned().collect()
             });
             let delay = self.rng.jitter(*self.delay.lock().unwrap());
             if !delay.is_zero() {
                 self.delayed.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(delay).await;
             }
-            Ok((epoch, messages.unwrap_or_default()))
+            Ok(messages.unwrap_or_default())
         }
         .boxed()
     }
 
-    fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>> {
-        let peer = peer.clone();
-        async move {
-            if *self.failing.lock().unwrap() {
-                return Err(QueueError::new("the database is unavailable"));
-            }
-            let mut outboxes = self.outboxes.lock().unwrap();
-            let outbox = outboxes.get_mut(&peer).expect("only fetched messages are settled");
-            outbox.reports.push(up_to);
-            outbox.messages = outbox.messages.split_off(&(up_to + 1));
-            Ok(())
-        }
-        .boxed()
+    fn settled(&self, peer: &X500Name, id: MessageId) {
+        let mut outboxes = self.outboxes.lock().unwrap();
+        let outbox = outboxes.get_mut(peer).expect("only fetched messages are settled");
+        outbox.reports.push(id.sequence);
+        let settled = (id.stream, 0)..=(id.stream, id.sequence);
+        outbox.messages.extract_if(settled, |_, _| true).for_each(drop);
     }
 
     fn replace_oversized(
         &self,
         peer: &X500Name,
-        sequence: u64,
+        MessageId { sequence, .. }: MessageId,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
         let replacement = self.replacement.lock().unwrap().clone();
@@ -217,8 +217,9 @@ pub(crate) struct ReceivedMessage {
 pub(crate) struct Inbox {
     /// The accepted messages, without duplicates.
     seen: Mutex<Vec<ReceivedMessage>>,
-    last_sequences: Mutex<BTreeMap<(X500Name, Epoch), u64>>,
-    pub(crate) duplicates: Mutex<u64>,
+    last_sequences: Mutex<BTreeMap<(X500Name, StreamNumber, Epoch), u64>>,
+    /// For each duplicate, whether it was marked as a repeat.
+    pub(crate) duplicates: Mutex<Vec<bool>>,
     rejection: Mutex<Option<DeliveryError>>,
     /// The inbox rejects every batch that contains this sequence number.
     bad_sequence: Mutex<Option<u64>>,
@@ -270,7 +271,6 @@ impl Inbound for Inbox {
     fn deliver(
         &self,
         from: X500Name,
-        epoch: Epoch,
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         async move {
@@ -282,14 +282,17 @@ impl Inbound for Inbox {
                 return Err(rejection);
             }
             let bad_sequence = *self.bad_sequence.lock().unwrap();
-            if batch.iter().any(|message| Some(message.sequence) == bad_sequence) {
+            if batch.iter().any(|message| Some(message.id.sequence) == bad_sequence) {
                 return Err(DeliveryError::permanent("the message is invalid"));
             }
             let mut last_sequences = self.last_sequences.lock().unwrap();
-            let last_sequence = last_sequences.entry((from.clone(), epoch)).or_default();
-            for Incoming { sequence, body, .. } in batch {
+            let last = batch.last().unwrap().id.sequence;
+            for Incoming { id, body, is_repeat, .. } in batch {
+                let MessageId { stream, epoch, sequence } = id;
+                let last_sequence =
+                    last_sequences.entry((from.clone(), stream, epoch)).or_default();
                 if sequence <= *last_sequence {
-                    *self.duplicates.lock().unwrap() += 1;
+                    self.duplicates.lock().unwrap().push(is_repeat);
                     continue;
                 }
                 assert_eq!(
@@ -305,7 +308,6 @@ impl Inbound for Inbox {
                     body,
                 });
             }
-            let last = *last_sequence;
             let durable = async move {
                 let mut limit = self.durable_limit.subscribe();
                 let is_durable = |limit: &Option<u64>| limit.is_none_or(|limit| last <= limit);
@@ -315,6 +317,14 @@ impl Inbound for Inbox {
             Ok(durable.boxed())
         }
         .boxed()
+    }
+
+    fn stored(&self, peer: X500Name) -> BoxFuture<'_, Result<Stored, DeliveryError>> {
+        let mut stored = Stored::default();
+        for (&(ref from, stream, epoch), &sequence) in &*self.last_sequences.lock().unwrap() {
+            stored.last.extend((*from == peer).then_some(MessageId { stream, epoch, sequence }));
+        }
+        async move { Ok(stored) }.boxed()
     }
 }
 

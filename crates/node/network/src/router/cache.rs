@@ -1,17 +1,18 @@
-//! Caches the newest messages of each outbound queue, and tracks the queue's length and age.
+//! Caches the newest messages of each outbound stream, and tracks which of them are waiting.
 //!
-//! The database holds every message, so the cache may drop any of them.
+//! The database holds every message, so the cache may drop any of them. It never forgets where a
+//! stream ends, so a sender finds out without a query that nothing is left to send.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use quorate_flow::{Partition, PartitionSet, StreamId};
 use quorate_identity::X500Name;
-use quorate_messaging::{Epoch, Outgoing};
-use quorate_storage::{OutboxHead, OutboxPeer, Queued};
+use quorate_storage::{OutboxHead, Queued};
 use tokio::time::Instant;
 
-/// The maximum number of outgoing messages cached per peer. Older ones are read from the database.
+/// The maximum number of outgoing messages cached per peer. Others are read from the database.
 const MAX_TAIL_MESSAGES: usize = 2_048;
 
 /// The maximum size, in bytes, of the outgoing messages cached per peer.
@@ -20,123 +21,110 @@ const MAX_TAIL_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum size, in bytes, of the outgoing messages cached for all peers together.
 const MAX_TOTAL_TAIL_BYTES: usize = 4 * MAX_TAIL_BYTES;
 
-/// The cached newest messages of every peer's outbound queue.
+/// The cached newest messages of every outbound stream.
 #[derive(Default)]
 pub(super) struct TailCache {
-    by_peer: BTreeMap<X500Name, QueueTail>,
+    by_peer: BTreeMap<X500Name, PeerTails>,
     bytes: usize,
 }
 
-/// An in-memory cache of the newest messages in one peer's outbound queue.
+/// The streams to one peer.
 #[derive(Default)]
-struct QueueTail {
-    epoch: Epoch,
-    messages: BTreeMap<u64, CachedMessage>,
+struct PeerTails {
+    streams: BTreeMap<Partition, Progress>,
+    messages: BTreeMap<(Partition, u64), CachedMessage>,
     bytes: usize,
-    /// The sequence number of the newest queued message, even if it is no longer cached. A reader
-    /// that has reached it has read the whole queue. `None` if the database may hold newer messages
-    /// that this cache has not seen. The messages of other instances raise it a little late.
-    newest: Option<u64>,
-    depth: QueueDepth,
-}
-
-pub(super) struct CachedMessage {
-    body: Arc<[u8]>,
-    pub(super) queued_at: Instant,
-}
-
-/// The length and age of a peer's outbound queue, for metrics.
-#[derive(Default)]
-struct QueueDepth {
-    /// The sequence number of the last message queued for the peer. `settled` is that of the last
-    /// acknowledged message.
-    queued: u64,
-    settled: u64,
-    /// Since when the peer's outbound queue has been non-empty without any acknowledgement.
+    /// The stream that was read last. The next read starts after it, so that none starves.
+    last_read: Option<Partition>,
+    /// Since when messages have been waiting without any acknowledgement.
     since: Option<Instant>,
 }
 
-impl QueueDepth {
-    fn length(&self) -> u64 {
-        self.queued.saturating_sub(self.settled)
-    }
+/// The sequence numbers of a stream's last queued and last accepted messages. Those of other
+/// instances raise `newest` a little late.
+#[derive(Default)]
+struct Progress {
+    newest: u64,
+    settled: u64,
+}
 
-    fn queued(&mut self, sequence: u64) {
-        self.queued = self.queued.max(sequence);
-        // The router may learn of a message only after the peer has acknowledged it.
-        if self.length() > 0 {
-            self.since.get_or_insert_with(Instant::now);
-        }
-    }
-
-    fn settled(&mut self, up_to: u64) {
-        self.settled = self.settled.max(up_to);
-        // Restart the age at each acknowledgement, because the time of each message is not tracked.
-        self.since = (self.length() > 0).then(Instant::now);
-    }
+struct CachedMessage {
+    message: Queued,
+    queued_at: Instant,
 }
 
 impl TailCache {
-    /// Accounts for the messages that were queued before this instance adopted the queue.
-    pub(super) fn count_stored(&mut self, queue: &OutboxPeer) {
-        self.update(queue.peer.clone(), |tail| {
-            let settled = queue.last_sequence.saturating_sub(queue.waiting);
-            tail.depth.settled = tail.depth.settled.max(settled);
-            tail.extend_to(queue.epoch, queue.last_sequence);
-        });
-    }
-
-    /// Records the end of a queue to which other instances also add messages. Returns whether it
-    /// has messages that the cache did not know of.
-    pub(super) fn extend_to(&mut self, head: &OutboxHead) -> bool {
-        self.update(head.peer.clone(), |tail| tail.extend_to(head.epoch, head.last_sequence))
-    }
-
-    fn update<T>(&mut self, peer: X500Name, change: impl FnOnce(&mut QueueTail) -> T) -> T {
-        let tail = self.by_peer.entry(peer).or_default();
-        let before = tail.bytes;
-        let result = change(tail);
-        self.bytes = self.bytes - before + tail.bytes;
+    fn update<T>(&mut self, peer: &X500Name, change: impl FnOnce(&mut PeerTails) -> T) -> T {
+        let tails = self.by_peer.entry(peer.clone()).or_default();
+        let before = tails.bytes;
+        let result = change(tails);
+        self.bytes = self.bytes - before + tails.bytes;
         result
     }
 
-    /// Forgets the queues of the peers that match, and returns those peers.
-    pub(super) fn remove(&mut self, matches: impl Fn(&X500Name) -> bool) -> Vec<X500Name> {
-        let mut peers = Vec::new();
-        for (peer, tail) in self.by_peer.extract_if(.., |peer, _| matches(peer)) {
-            self.bytes -= tail.bytes;
-            peers.push(peer);
-        }
-        peers
-    }
-
-    /// Returns, for each outbound queue, its peer, its length and the time without an
-    /// acknowledgement.
-    pub(super) fn depths(&self) -> impl Iterator<Item = (&X500Name, u64, Option<Duration>)> {
-        self.by_peer.iter().map(|(peer, QueueTail { depth, .. })| {
-            (peer, depth.length(), depth.since.map(|at| at.elapsed()))
+    /// Records what the database holds of a stream. Returns whether it has waiting messages that the
+    /// cache did not know of.
+    pub(super) fn extend_to(&mut self, head: &OutboxHead) -> bool {
+        let partition = head.stream.partition;
+        self.update(&head.stream.peer, |tails| {
+            tails.settle(partition, head.settled);
+            tails.extend_to(partition, head.last_sequence)
         })
     }
 
-    /// Returns the messages for `peer` after sequence number `after`, or `None` if the database
-    /// must be queried.
-    pub(super) fn after(
+    /// Forgets the streams of `partitions`, and returns their peers.
+    pub(super) fn remove(&mut self, partitions: PartitionSet) -> Vec<X500Name> {
+        let mut peers = Vec::new();
+        for (peer, tails) in &mut self.by_peer {
+            if tails.streams.keys().any(|partition| partitions.contains(*partition)) {
+                self.bytes -= tails.clear();
+                tails.streams.retain(|partition, _| !partitions.contains(*partition));
+                tails.since = tails.since.filter(|_| tails.length() > 0);
+                peers.push(peer.clone());
+            }
+        }
+        self.by_peer.retain(|_, tails| !tails.streams.is_empty());
+        peers
+    }
+
+    /// Returns each peer, the number of its waiting messages, and the time without an acknowledgement.
+    pub(super) fn depths(&self) -> impl Iterator<Item = (&X500Name, u64, Option<Duration>)> {
+        let peers = self.by_peer.iter();
+        peers.map(|(peer, tails)| (peer, tails.length(), tails.since.map(|at| at.elapsed())))
+    }
+
+    /// Returns the sequence numbers of the waiting messages for `peer` that exceed their stream's
+    /// number in `after`. The stream that was read last comes last.
+    pub(super) fn waiting(
         &self,
         peer: &X500Name,
-        after: u64,
-        limit: usize,
-    ) -> Option<(Epoch, Vec<Outgoing>)> {
-        self.by_peer.get(peer)?.after(after, limit)
+        after: impl Fn(Partition) -> u64,
+    ) -> Vec<(Partition, RangeInclusive<u64>)> {
+        let Some(tails) = self.by_peer.get(peer) else { return Vec::new() };
+        let ranges = tails.streams.iter().map(|(partition, progress)| {
+            (*partition, after(*partition).max(progress.settled) + 1..=progress.newest)
+        });
+        let mut ranges = Vec::from_iter(ranges.filter(|(_, range)| !range.is_empty()));
+        let served = ranges.partition_point(|(partition, _)| Some(*partition) <= tails.last_read);
+        ranges.rotate_left(served);
+        ranges
+    }
+
+    /// Returns up to `limit` consecutive messages of `stream`, starting at `first`. The result is
+    /// empty if that message is not cached.
+    pub(super) fn read(&mut self, stream: &StreamId, first: u64, limit: usize) -> Vec<Queued> {
+        let Some(tails) = self.by_peer.get_mut(&stream.peer) else { return Vec::new() };
+        tails.last_read = Some(stream.partition);
+        let cached =
+            (first..).map_while(|sequence| tails.messages.get(&(stream.partition, sequence)));
+        cached.take(limit).map(|cached| cached.message.clone()).collect()
     }
 
     pub(super) fn push(&mut self, message: Queued) {
-        self.update(message.peer, |tail| {
-            tail.push(message.epoch, message.sequence, message.envelope);
-        });
+        self.update(&message.stream.peer.clone(), |tails| tails.push(message));
         while self.bytes > MAX_TOTAL_TAIL_BYTES {
-            // Evict the largest tail. It most likely belongs to a peer that has been unreachable
-            // for a long time.
-            let Some(largest) = self.by_peer.values_mut().max_by_key(|tail| tail.bytes) else {
+            // Evict the peer with the most bytes. It has most likely been unreachable for a long time.
+            let Some(largest) = self.by_peer.values_mut().max_by_key(|tails| tails.bytes) else {
                 return;
             };
             self.bytes -= largest.clear();
@@ -144,47 +132,43 @@ impl TailCache {
     }
 
     pub(super) fn clear(&mut self, peer: &X500Name) {
-        let cleared = self.by_peer.get_mut(peer).map(QueueTail::clear);
+        let cleared = self.by_peer.get_mut(peer).map(PeerTails::clear);
         self.bytes -= cleared.unwrap_or_default();
     }
 
-    pub(super) fn acknowledge(
-        &mut self,
-        peer: &X500Name,
-        up_to: u64,
-    ) -> BTreeMap<u64, CachedMessage> {
-        let Some(tail) = self.by_peer.get_mut(peer) else {
-            return BTreeMap::new();
-        };
-        let before = tail.bytes;
-        let removed = tail.acknowledge(up_to);
-        self.bytes = self.bytes - before + tail.bytes;
-        removed
+    /// Records that the peer has accepted the messages of `stream` up to `up_to`. Returns when the
+    /// cached ones among them were queued.
+    pub(super) fn settle(&mut self, stream: &StreamId, up_to: u64) -> Vec<Instant> {
+        self.update(&stream.peer, |tails| tails.settle(stream.partition, up_to))
     }
 }
 
-impl QueueTail {
-    /// Records that message `sequence` has been queued. Returns whether it is the newest so far.
-    fn extend_to(&mut self, epoch: Epoch, sequence: u64) -> bool {
-        if self.epoch != epoch {
-            *self = Self { epoch, depth: std::mem::take(&mut self.depth), ..Self::default() };
-        }
-        self.depth.queued(sequence);
-        let is_newest = self.newest < Some(sequence);
-        self.newest = self.newest.max(Some(sequence));
-        is_newest
+impl PeerTails {
+    fn length(&self) -> u64 {
+        self.streams.values().map(|it| it.newest.saturating_sub(it.settled)).sum()
     }
 
-    fn push(&mut self, epoch: Epoch, sequence: u64, body: Arc<[u8]>) {
-        self.extend_to(epoch, sequence);
-        self.bytes += body.len();
-        let queued_at = Instant::now();
-        self.messages.insert(sequence, CachedMessage { body, queued_at });
-        while self.messages.len() > MAX_TAIL_MESSAGES || self.bytes > MAX_TAIL_BYTES {
-            match self.messages.pop_first() {
-                Some((_, message)) => self.bytes -= message.body.len(),
-                None => return,
-            }
+    /// Records that message `sequence` has been queued. Returns whether it is the newest so far, and
+    /// is waiting. The router may learn of a message only after the peer has accepted it.
+    fn extend_to(&mut self, partition: Partition, sequence: u64) -> bool {
+        let progress = self.streams.entry(partition).or_default();
+        let is_new = sequence > progress.newest.max(progress.settled);
+        if is_new {
+            progress.newest = sequence;
+            self.since.get_or_insert_with(Instant::now);
+        }
+        is_new
+    }
+
+    fn push(&mut self, message: Queued) {
+        let partition = message.stream.partition;
+        self.extend_to(partition, message.sequence);
+        let bytes = self.bytes + message.envelope.len();
+        let fits = self.messages.len() < MAX_TAIL_MESSAGES && bytes <= MAX_TAIL_BYTES;
+        if fits && message.sequence > self.streams[&partition].settled {
+            self.bytes = bytes;
+            let key = (partition, message.sequence);
+            self.messages.insert(key, CachedMessage { message, queued_at: Instant::now() });
         }
     }
 
@@ -194,132 +178,110 @@ impl QueueTail {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Returns up to `limit` consecutive messages after sequence number `after`. Returns `None` if
-    /// the database must be queried, because the first message is not cached or the cache has a
-    /// gap.
-    fn after(&self, after: u64, limit: usize) -> Option<(Epoch, Vec<Outgoing>)> {
-        if self.newest == Some(after) {
-            return Some((self.epoch, Vec::new()));
+    fn settle(&mut self, partition: Partition, up_to: u64) -> Vec<Instant> {
+        let progress = self.streams.entry(partition).or_default();
+        if up_to <= progress.settled {
+            return Vec::new();
         }
-        // A commit may be reported after the queue's previous owner has sent its messages.
-        if after < self.depth.settled {
-            return None;
+        progress.settled = up_to;
+        // Restart the age at each acknowledgement, because the time of each message is not tracked.
+        self.since = (self.length() > 0).then(Instant::now);
+        let mut queued_at = Vec::new();
+        for (_, cached) in
+            self.messages.extract_if((partition, 0)..=(partition, up_to), |_, _| true)
+        {
+            self.bytes -= cached.message.envelope.len();
+            queued_at.push(cached.queued_at);
         }
-        let mut expected = after + 1;
-        let found: Vec<Outgoing> = self
-            .messages
-            .range(expected..)
-            .take(limit)
-            .take_while(|(sequence, _)| {
-                let consecutive = **sequence == expected;
-                expected += 1;
-                consecutive
-            })
-            .map(|(sequence, message)| Outgoing {
-                sequence: *sequence,
-                body: Arc::clone(&message.body),
-            })
-            .collect();
-        let complete = found.len() == limit || Some(found.last()?.sequence) == self.newest;
-        complete.then_some((self.epoch, found))
-    }
-
-    /// Removes and returns the cached messages up to and including sequence number `up_to`.
-    fn acknowledge(&mut self, up_to: u64) -> BTreeMap<u64, CachedMessage> {
-        self.depth.settled(up_to);
-        let remaining = self.messages.split_off(&(up_to + 1));
-        let removed = std::mem::replace(&mut self.messages, remaining);
-        let sizes = removed.values().map(|message| message.body.len());
-        self.bytes -= sizes.sum::<usize>();
-        removed
+        queued_at
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
-    const EPOCH: Epoch = [7; 16];
+    fn stream(peer: usize, partition: u8) -> StreamId {
+        let peer = X500Name::new(&format!("Party {peer}"), "London", "GB").unwrap();
+        StreamId { peer, partition: Partition::new(partition).unwrap() }
+    }
 
-    fn tail(sequences: &[u64]) -> QueueTail {
-        let mut tail = QueueTail::default();
-        for sequence in sequences {
-            tail.push(EPOCH, *sequence, Arc::from([0; 8].as_slice()));
+    fn push(cache: &mut TailCache, stream: StreamId, sequence: u64, bytes: usize) {
+        cache.push(Queued {
+            stream,
+            sequence,
+            epoch: [7; 16],
+            envelope: Arc::from(vec![0; bytes]),
+        });
+        assert_eq!(cache.bytes, cache.by_peer.values().map(|tails| tails.bytes).sum::<usize>());
+    }
+
+    /// Returns a cache with the messages of one peer, given by partition and sequence number.
+    fn cache(messages: impl IntoIterator<Item = (u8, u64)>) -> TailCache {
+        let mut cache = TailCache::default();
+        for (partition, sequence) in messages {
+            push(&mut cache, stream(0, partition), sequence, 8);
         }
-        tail
+        cache
     }
 
-    fn after(tail: &QueueTail, after: u64, limit: usize) -> Option<Vec<u64>> {
-        let (epoch, messages) = tail.after(after, limit)?;
-        assert_eq!(epoch, EPOCH);
-        Some(messages.iter().map(|message| message.sequence).collect())
+    fn read(cache: &mut TailCache, partition: u8, first: u64, limit: usize) -> Vec<u64> {
+        let messages = cache.read(&stream(0, partition), first, limit);
+        messages.iter().map(|message| message.sequence).collect()
+    }
+
+    fn waiting(cache: &TailCache, after: u64) -> Vec<(u8, RangeInclusive<u64>)> {
+        let waiting = cache.waiting(&stream(0, 0).peer, |_| after).into_iter();
+        waiting.map(|(partition, range)| (partition.index(), range)).collect()
     }
 
     #[test]
-    fn tail_serves_only_contiguous_ranges() {
+    fn cache_serves_only_consecutive_messages_of_one_stream() {
         // Commits may be reported in any order.
-        let contiguous = tail(&[5, 4, 6]);
-        assert_eq!(after(&contiguous, 3, 10), Some(vec![4, 5, 6]));
-        assert_eq!(after(&contiguous, 3, 2), Some(vec![4, 5]));
-        assert_eq!(after(&contiguous, 6, 10), Some(vec![]));
-        // Message 7 has not been reported, and message 3 may be in the database.
-        assert_eq!(after(&contiguous, 7, 10), None);
-        assert_eq!(after(&contiguous, 2, 10), None);
-        // A short batch means that the queue is empty after it, so message 5 would never be
-        // fetched.
-        let gap = tail(&[4, 6]);
-        assert_eq!(after(&gap, 3, 10), None);
-        assert_eq!(after(&gap, 3, 1), Some(vec![4]));
-        assert_eq!(after(&gap, 5, 10), Some(vec![6]));
+        let mut cache = cache([(1, 5), (1, 4), (2, 6), (1, 7)]);
+        assert_eq!(read(&mut cache, 1, 4, 10), [4, 5]);
+        assert_eq!(read(&mut cache, 1, 4, 1), [4]);
+        assert_eq!(read(&mut cache, 1, 7, 10), [7]);
+        for in_database in [3, 6] {
+            assert!(read(&mut cache, 1, in_database, 10).is_empty());
+        }
     }
 
     #[test]
-    fn tail_keeps_newest_and_drops_acknowledged() {
+    fn streams_take_turns_and_omit_accepted_messages() {
+        let mut cache = cache([(1, 4), (2, 6), (3, 2)]);
+        assert_eq!(waiting(&cache, 2), [(1, 3..=4), (2, 3..=6)]);
+        read(&mut cache, 1, 4, 1);
+        assert_eq!(cache.settle(&stream(0, 2), 6).len(), 1);
+        // This commit is reported after its message was accepted.
+        push(&mut cache, stream(0, 2), 5, 8);
+        assert_eq!((waiting(&cache, 0), cache.bytes), (vec![(3, 1..=2), (1, 1..=4)], 16));
+        cache.remove(stream(0, 3).partition.into());
+        assert_eq!(waiting(&cache, 0), [(1, 1..=4)]);
+    }
+
+    #[test]
+    fn message_that_is_not_cached_is_still_waiting() {
         let limit = MAX_TAIL_MESSAGES as u64;
-        let mut full = tail(&(1..=limit + 3).collect::<Vec<_>>());
-        assert_eq!(full.messages.len(), MAX_TAIL_MESSAGES);
-        assert_eq!(after(&full, 0, 10), None, "only in the database");
-        assert_eq!(after(&full, 3, 2), Some(vec![4, 5]));
-        full.acknowledge(limit + 2);
-        assert_eq!(after(&full, limit + 2, 10), Some(vec![limit + 3]));
-        assert_eq!(full.bytes, 8);
-        // Clearing keeps the newest sequence number, even if older messages are reported late.
-        let mut cleared = tail(&[4, 6]);
-        cleared.clear();
-        cleared.push(EPOCH, 5, Arc::from([0; 8].as_slice()));
-        // Message 6 is only in the database.
-        assert_eq!(after(&cleared, 4, 10), None);
-        assert_eq!(after(&cleared, 5, 10), None);
-        // A new epoch discards the messages of the previous one.
-        full.push([8; 16], 1, Arc::from([0; 8].as_slice()));
-        assert_eq!(full.messages.len(), 1);
+        let mut full = cache((1..=limit + 3).map(|sequence| (0, sequence)));
+        assert_eq!(read(&mut full, 0, limit, 10), [limit]);
+        assert_eq!(waiting(&full, limit), [(0, limit + 1..=limit + 3)]);
+        full.clear(&stream(0, 0).peer);
+        assert_eq!((waiting(&full, 0), full.bytes), (vec![(0, 1..=limit + 3)], 0));
     }
 
     #[test]
     fn tail_cache_respects_total_limit() {
-        let mut tails = TailCache::default();
-        let peer =
-            |number: usize| X500Name::new(&format!("Party {number}"), "London", "GB").unwrap();
-        let body: Arc<[u8]> = Arc::from(vec![0; 1024 * 1024]);
-        let megabytes = 2 * MAX_TOTAL_TAIL_BYTES / body.len();
-        for number in 0..megabytes {
+        let mut cache = TailCache::default();
+        let megabyte = 1024 * 1024;
+        for number in 0..4 * MAX_TOTAL_TAIL_BYTES / megabyte {
             // One peer has far more messages than the others.
-            let peer = peer(if number % 4 == 0 { number } else { 1 });
-            tails.push(Queued {
-                peer,
-                sequence: number as u64 + 1,
-                epoch: EPOCH,
-                envelope: Arc::clone(&body),
-            });
-            assert!(tails.bytes <= MAX_TOTAL_TAIL_BYTES);
-            let sum: usize = tails.by_peer.values().map(|tail| tail.bytes).sum();
-            assert_eq!(tails.bytes, sum);
+            let peer = if number % 5 == 0 { number } else { 1 };
+            push(&mut cache, stream(peer, 0), number as u64 + 1, megabyte);
+            assert!(cache.bytes <= MAX_TOTAL_TAIL_BYTES);
         }
-        // The small tails were not evicted.
-        assert_eq!(tails.by_peer[&peer(0)].messages.len(), 1);
-        tails.acknowledge(&peer(0), 1);
-        assert_eq!(tails.by_peer[&peer(0)].messages.len(), 0);
-        let sum: usize = tails.by_peer.values().map(|tail| tail.bytes).sum();
-        assert_eq!(tails.bytes, sum);
+        assert_eq!(read(&mut cache, 0, 1, 10), [1], "a small tail is not evicted");
     }
 }

@@ -1,28 +1,39 @@
-//! Dispatches each inbox message of this instance's partitions once, in each peer's order.
+//! Dispatches each inbox message of this instance's partitions once, in each stream's order.
 //!
-//! Any instance may store a peer's messages, so each instance keeps a cursor per peer. Every
-//! message up to the cursor has been dispatched or belongs to another instance. A batch that
-//! directly follows the cursor is dispatched from memory. All others are read from the database.
+//! Any instance may store a stream's messages, so the owner keeps a cursor per stream. Every message
+//! up to the cursor has been dispatched. Messages that directly follow the cursor are dispatched from
+//! memory. All others are read from the database.
 //!
-//! No method is cancellation-safe, because a partly dispatched batch would be dispatched again.
-//! Cancel one only when the instance stops serving.
+//! No method that dispatches is cancellation-safe, because a partly dispatched batch would be
+//! dispatched again. Cancel one only when the instance stops serving.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use quorate_flow::{Envelope, InboxId, PartitionSet};
-use quorate_identity::X500Name;
+use quorate_flow::{Envelope, InboxId, PartitionSet, StreamId};
 use quorate_runtime::tasks::{error_chain, lock};
-use quorate_storage::{BufferedBatch, Error, InboxHead, Store};
-use tokio::sync::{Mutex as AsyncMutex, RwLock};
+use quorate_storage::{
+    BufferedBatch, Error, InboxHead, ReceiveOutcome, Received, Store, StoredBy, StreamEnd, Writer,
+};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, RwLock, RwLockReadGuard};
+
+/// Maximum number of streams that are read from the database at a time.
+const READ_CONCURRENCY: usize = 4;
 
 /// Processes received P2P messages, which are in the database inbox or buffered by the writer.
 pub trait InboxConsumer: Send + Sync {
-    /// Takes ownership of `messages`, in order, each for the given partitions. Only a reset belongs
-    /// to several partitions, and it may be passed again for others. The future stays pending to
-    /// apply backpressure.
-    fn consume(&self, messages: Vec<(InboxId, Envelope, PartitionSet)>) -> BoxFuture<'_, ()>;
+    /// Takes ownership of `messages`, in order. The future stays pending to apply backpressure.
+    fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()>;
+}
+
+/// The messages of one stream in a batch that has arrived.
+#[derive(Default)]
+pub(super) struct Arrived {
+    pub(super) messages: Vec<Received>,
+    /// The decoded envelope of each message.
+    pub(super) envelopes: Vec<Envelope>,
 }
 
 /// This instance's position in the inbox.
@@ -31,8 +42,16 @@ pub(super) struct InboxCursors {
     consumer: Box<dyn InboxConsumer>,
     /// Read-locked during a dispatch, so that adoption and release happen between dispatches.
     owned: RwLock<PartitionSet>,
-    /// Each peer has its own lock, so that backpressure on one peer does not block the others.
-    cursors: Mutex<BTreeMap<X500Name, Arc<AsyncMutex<u64>>>>,
+    /// Each stream has its own lock, so that backpressure on one peer does not block the others.
+    cursors: Mutex<BTreeMap<StreamId, Arc<AsyncMutex<StreamEnd>>>>,
+}
+
+/// Exclusive access to the cursors of those streams of a batch that this instance owns. It is held
+/// while the batch is stored, so that no other connection buffers the same messages meanwhile.
+pub(super) struct LockedCursors<'a> {
+    inbox: &'a InboxCursors,
+    cursors: BTreeMap<StreamId, OwnedMutexGuard<StreamEnd>>,
+    _owned: RwLockReadGuard<'a, PartitionSet>,
 }
 
 impl InboxCursors {
@@ -42,21 +61,12 @@ impl InboxCursors {
     }
 
     /// Dispatches the stored messages of `partitions`, and returns their number. After an error,
-    /// some may have been dispatched, but the partitions are not adopted.
+    /// some may have been dispatched, and the partitions must be released.
     pub(super) async fn adopt(&self, partitions: PartitionSet) -> Result<usize, Error> {
         let mut owned = self.owned.write().await;
         let adopted = partitions.difference(*owned);
-        let mut count = 0;
-        for head in self.store.inbox_heads(0).await? {
-            // The cursor passes consumed messages too. A batch that still waits in memory may hold
-            // messages that the previous owner has processed.
-            self.advance(&head, *owned).await?;
-            if !head.is_empty {
-                let peer = &head.peer;
-                let mut start = 0;
-                count += self.read(peer, &mut start, head.last_number, adopted).await?;
-            }
-        }
+        let heads = self.store.inbox_heads(adopted, StoredBy::Anyone).await?;
+        let count = read_all(heads, |head| self.advance(head)).await?;
         *owned = owned.union(adopted);
         Ok(count)
     }
@@ -65,114 +75,74 @@ impl InboxCursors {
     pub(super) async fn release(&self, partitions: PartitionSet) {
         let mut owned = self.owned.write().await;
         *owned = owned.difference(partitions);
+        lock(&self.cursors).retain(|stream, _| !partitions.contains(stream.partition));
     }
 
-    /// Dispatches consecutive messages of one peer that this instance has just stored, after any
-    /// earlier ones. After an error, [`InboxCursors::catch_up`] must dispatch them.
-    pub(super) async fn dispatch(
-        &self,
-        mut messages: Vec<(InboxId, Envelope, PartitionSet)>,
-    ) -> Result<(), Error> {
-        let (Some((first, ..)), Some((last, ..))) = (messages.first(), messages.last()) else {
-            return Ok(());
-        };
-        let last = last.sequence;
-        let owned = self.owned.read().await;
-        let mut cursor = self.cursor(&first.peer).lock_owned().await;
-        let previous = first.sequence.saturating_sub(1);
-        self.read(&first.peer, &mut cursor, previous, *owned).await?;
-        messages.retain_mut(|(id, _, partitions)| {
-            *partitions = partitions.intersection(*owned);
-            id.sequence > *cursor && !partitions.is_empty()
-        });
-        self.consumer.consume(messages).await;
-        *cursor = last.max(*cursor);
-        Ok(())
-    }
-
-    /// Dispatches a peer's next messages before they are stored, if `buffer` takes them. `buffer`
-    /// is called with the inbox sequence number of the peer's last dispatched message.
-    ///
-    /// # Errors
-    /// Returns `envelopes` if nothing was dispatched. The caller must then write them to the inbox.
-    pub(super) async fn dispatch_buffered(
-        &self,
-        peer: &X500Name,
-        envelopes: Vec<Envelope>,
-        buffer: impl FnOnce(u64) -> Option<BufferedBatch>,
-    ) -> Result<BufferedBatch, Vec<Envelope>> {
-        let owned = self.owned.read().await;
-        // An adoption reads only the database, so it would miss a buffered message. Buffering
-        // requires an exclusive lease, which adopts all partitions once. Do not buffer before that.
-        if *owned != PartitionSet::ALL {
-            return Err(envelopes);
-        }
-        let mut cursor = self.cursor(peer).lock_owned().await;
-        let Some(buffered) = buffer(*cursor) else {
-            return Err(envelopes);
-        };
-        let mut messages = Vec::with_capacity(envelopes.len());
-        for envelope in envelopes {
-            *cursor += 1;
-            let peer = peer.clone();
-            let sequence = *cursor;
-            let partitions = envelope.partitions();
-            messages.push((InboxId { peer, sequence }, envelope, partitions));
-        }
-        self.consumer.consume(messages).await;
-        Ok(buffered)
-    }
-
-    /// Dispatches the messages that were stored in write turn `from_turn` or later. Returns the
-    /// turn at which the next call continues.
-    pub(super) async fn catch_up(&self, from_turn: u64) -> Result<u64, Error> {
-        let mut next_turn = from_turn;
-        for head in self.store.inbox_heads(from_turn).await? {
+    /// Dispatches the new messages of the streams that `stored_by` selects.
+    pub(super) async fn catch_up(&self, stored_by: StoredBy) -> Result<(), Error> {
+        let owned = *self.owned.read().await;
+        let heads = self.store.inbox_heads(owned, stored_by).await?;
+        // A waiting adoption blocks all dispatches, so it must not wait for every stream.
+        let advance = |head: InboxHead| async move {
             let owned = self.owned.read().await;
-            self.advance(&head, *owned).await?;
-            next_turn = next_turn.max(head.turn + 1);
+            match owned.contains(head.stream.partition) {
+                true => self.advance(head).await,
+                false => Ok(0),
+            }
+        };
+        read_all(heads, advance).await.map(drop)
+    }
+
+    /// Locks the cursors of a batch's streams. Their fixed order rules out a deadlock.
+    pub(super) async fn lock(&self, batch: &BTreeMap<StreamId, Arrived>) -> LockedCursors<'_> {
+        let owned = self.owned.read().await;
+        let mut cursors = BTreeMap::new();
+        for stream in batch.keys() {
+            if owned.contains(stream.partition) {
+                cursors.insert(stream.clone(), self.cursor(stream).lock_owned().await);
+            }
         }
-        Ok(next_turn)
+        LockedCursors { inbox: self, cursors, _owned: owned }
     }
 
-    fn cursor(&self, peer: &X500Name) -> Arc<AsyncMutex<u64>> {
-        Arc::clone(lock(&self.cursors).entry(peer.clone()).or_default())
+    fn cursor(&self, stream: &StreamId) -> Arc<AsyncMutex<StreamEnd>> {
+        Arc::clone(lock(&self.cursors).entry(stream.clone()).or_default())
     }
 
-    /// Moves a peer's cursor to `head`, dispatching the messages of `owned` on the way.
-    async fn advance(&self, head: &InboxHead, owned: PartitionSet) -> Result<(), Error> {
-        let mut cursor = self.cursor(&head.peer).lock_owned().await;
-        if head.is_empty {
-            *cursor = head.last_number.max(*cursor);
+    /// Moves a stream's cursor to `head`. Returns the number of messages dispatched on the way.
+    async fn advance(&self, head: InboxHead) -> Result<usize, Error> {
+        let mut cursor = self.cursor(&head.stream).lock_owned().await;
+        if cursor.number >= head.end.number {
+            return Ok(0);
         }
-        self.read(&head.peer, &mut cursor, head.last_number, owned).await?;
-        Ok(())
+        let count = match head.is_empty {
+            true => 0,
+            false => self.read(&head.stream, &mut cursor, head.end.number).await?,
+        };
+        *cursor = head.end;
+        Ok(count)
     }
 
-    /// Dispatches the stored messages of `partitions` from `cursor` to `up_to`, advancing `cursor`
-    /// after each page. Returns their number.
+    /// Dispatches the stored messages from `cursor` to `up_to`, advancing `cursor` after each page.
+    /// Returns their number.
     async fn read(
         &self,
-        peer: &X500Name,
-        cursor: &mut u64,
+        stream: &StreamId,
+        cursor: &mut StreamEnd,
         up_to: u64,
-        partitions: PartitionSet,
     ) -> Result<usize, Error> {
-        if partitions.is_empty() {
-            *cursor = up_to.max(*cursor);
-        }
         let mut count = 0;
-        while *cursor < up_to {
-            let page = self.store.inbox_page(peer, *cursor, up_to, partitions);
-            let page = page.await?;
+        while cursor.number < up_to {
+            let page = self.store.inbox_page(stream, cursor.number, up_to).await?;
             count += page.messages.len();
             let mut messages = Vec::with_capacity(page.messages.len());
-            for (id, envelope, partitions) in page.messages {
-                match Envelope::decode(&envelope) {
-                    Ok(envelope) => messages.push((id, envelope, partitions)),
+            for message in page.messages {
+                match Envelope::decode(&message.envelope) {
+                    Ok(envelope) => messages.push((message.id, envelope)),
                     Err(error) => tracing::error!(
-                        %peer,
-                        sequence = id.sequence,
+                        peer = %stream.peer,
+                        partition = %stream.partition,
+                        sequence = message.id.sequence,
                         error = %error_chain(&error),
                         "cannot decode a message, so it stays in the inbox; the database may \
                          have been written by a newer version"
@@ -180,9 +150,65 @@ impl InboxCursors {
                 }
             }
             self.consumer.consume(messages).await;
-            *cursor = page.end;
+            *cursor = StreamEnd { number: page.end, last: None };
         }
         Ok(count)
+    }
+}
+
+/// Calls `read` for all `heads`, and returns the sum of the results. An error cancels no other call.
+async fn read_all<F: Future<Output = Result<usize, Error>>>(
+    heads: Vec<InboxHead>,
+    read: impl FnMut(InboxHead) -> F,
+) -> Result<usize, Error> {
+    let reads = futures::stream::iter(heads).map(read).buffer_unordered(READ_CONCURRENCY);
+    reads.collect::<Vec<_>>().await.into_iter().sum()
+}
+
+impl LockedCursors<'_> {
+    /// Dispatches a stream's messages before they are stored, if `writer` can buffer them.
+    ///
+    /// # Errors
+    /// Returns `arrived` if nothing was dispatched. The caller must then write it to the inbox.
+    pub(super) async fn dispatch_buffered(
+        &mut self,
+        writer: &Writer,
+        stream: &StreamId,
+        arrived: Arrived,
+    ) -> Result<BufferedBatch, Arrived> {
+        let Some(cursor) = self.cursors.get_mut(stream) else { return Err(arrived) };
+        let first = cursor.number + 1;
+        let Some(buffered) = writer.buffer(&arrived.messages, cursor) else { return Err(arrived) };
+        let ids = (first..).map(|sequence| InboxId { stream: stream.clone(), sequence });
+        self.inbox.consumer.consume(ids.zip(arrived.envelopes).collect()).await;
+        Ok(buffered)
+    }
+
+    /// Dispatches the new messages among those of one stream that this instance has just stored, after
+    /// any earlier ones. After an error, [`InboxCursors::catch_up`] must dispatch them.
+    pub(super) async fn dispatch_stored(
+        &mut self,
+        arrived: Arrived,
+        outcomes: Vec<ReceiveOutcome>,
+    ) -> Result<(), Error> {
+        let mut messages = Vec::new();
+        let mut end = StreamEnd::default();
+        let arrived = arrived.messages.iter().zip(arrived.envelopes);
+        for ((message, envelope), outcome) in arrived.zip(outcomes) {
+            if let ReceiveOutcome::Accepted(id) = outcome {
+                end = StreamEnd {
+                    number: id.sequence,
+                    last: Some((message.epoch, message.sequence)),
+                };
+                messages.push((id, envelope));
+            }
+        }
+        let Some((first, _)) = messages.first() else { return Ok(()) };
+        let Some(cursor) = self.cursors.get_mut(&first.stream) else { return Ok(()) };
+        self.inbox.read(&first.stream, cursor, first.sequence - 1).await?;
+        self.inbox.consumer.consume(messages).await;
+        **cursor = end;
+        Ok(())
     }
 }
 

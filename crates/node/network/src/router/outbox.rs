@@ -1,33 +1,35 @@
-//! Feeds the outbound queues of this instance's partitions to their senders.
+//! Feeds the outbound streams of this instance's partitions to their senders.
 //!
-//! Any instance may queue a message, but only the owner of the recipient's partition sends it.
-//! Messages that this instance has queued are cached, so that a healthy connection of a single
-//! instance never reads the database. All others are read from the database.
+//! Any instance may queue a message, but only the owner of its partition sends it. That is usually
+//! the same instance. It caches those messages, so that a healthy connection never reads the database.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_flow::{Partition, PartitionSet};
+use quorate_flow::{Partition, PartitionSet, StreamId};
 use quorate_identity::X500Name;
-use quorate_messaging::{Epoch, Handle, OutboundState, Outgoing, PeerStatus};
+use quorate_messaging::{Handle, OutboundState, PeerStatus};
 use quorate_runtime::tasks::lock;
-use quorate_storage::{Error, Queued, Store};
+use quorate_storage::{Error, OutboxHead, Queued, Store, StoredBy};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::cache::TailCache;
 use crate::metrics::RouterMetrics;
 
-/// The poll interval while waiting for a peer to acknowledge the messages that were queued before
-/// the database was restored from a backup.
-const OLD_EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of streams that one fetch reads from the database.
+const MAX_READS_PER_FETCH: usize = 8;
 
-/// The outbound queues from which this instance sends.
+/// The size in bytes at which a fetch stops reading further streams.
+const MAX_FETCH_BYTES: usize = 8 * 1024 * 1024;
+
+/// The outbound streams from which this instance sends.
 pub(super) struct Outboxes {
     store: Store,
     own_names: BTreeSet<X500Name>,
-    /// Senders are woken under this lock, so that none starts after its partition's release.
+    /// Senders are woken under this lock, so that none starts while it is being stopped.
     state: Mutex<State>,
     loopback: Notify,
 }
@@ -35,17 +37,15 @@ pub(super) struct Outboxes {
 #[derive(Default)]
 struct State {
     owned: PartitionSet,
-    /// Holds only peers in the owned partitions.
+    /// Holds only streams of the owned partitions.
     tails: TailCache,
+    /// The peers whose senders are being stopped.
+    stopping: BTreeSet<X500Name>,
+    /// The peers for which there are metrics.
+    reported: BTreeSet<X500Name>,
     /// The handle of the P2P messaging service, present while the router is sending. That service
     /// also references the router, so this must be cleared to break the reference cycle.
     messaging: Option<Handle>,
-}
-
-impl State {
-    fn owns(&self, peer: &X500Name) -> bool {
-        self.owned == PartitionSet::ALL || self.owned.contains(Partition::of_peer(peer))
-    }
 }
 
 impl Outboxes {
@@ -58,9 +58,7 @@ impl Outboxes {
     pub(super) fn open(&self, messaging: Handle) {
         let mut state = lock(&self.state);
         state.messaging = Some(messaging);
-        for (peer, ..) in state.tails.depths().filter(|(_, length, _)| *length > 0) {
-            self.wake(&state, peer);
-        }
+        self.wake_all(&state);
     }
 
     /// Drops the handle of the messaging service.
@@ -68,7 +66,7 @@ impl Outboxes {
         lock(&self.state).messaging = None;
     }
 
-    /// Starts sending to the peers in `partitions`. After an error, they must be released.
+    /// Starts sending the messages of `partitions`. After an error, they must be released.
     pub(super) async fn adopt(&self, partitions: PartitionSet) -> Result<(), Error> {
         // Take ownership first, so that every message is either found by the query below or wakes
         // its sender.
@@ -76,36 +74,45 @@ impl Outboxes {
             let mut state = lock(&self.state);
             state.owned = state.owned.union(partitions);
         }
-        let queues = self.store.outbox_peers().await?;
-        let mut state = lock(&self.state);
-        for queue in queues {
-            if partitions.contains(Partition::of_peer(&queue.peer)) && state.owns(&queue.peer) {
-                state.tails.count_stored(&queue);
-                if queue.waiting > 0 {
-                    self.wake(&state, &queue.peer);
-                }
-            }
-        }
+        let heads = self.store.outbox_heads(partitions, StoredBy::Anyone).await?;
+        // The previous owner may have sent messages and witnesses to any peer. Only a new connection
+        // returns those witnesses, and accepts duplicates of those messages.
+        let peers = lock(&self.state).tails.depths().map(|(peer, ..)| peer.clone()).collect();
+        self.restart_senders(peers, heads).await;
         Ok(())
     }
 
-    /// Closes the connections to the peers in `partitions`, and returns those peers.
-    pub(super) async fn release(&self, partitions: PartitionSet) -> Vec<X500Name> {
-        let (peers, messaging) = {
+    /// Returns when no more messages of `partitions` are sent.
+    pub(super) async fn release(&self, partitions: PartitionSet) {
+        let peers = {
             let mut state = lock(&self.state);
             state.owned = state.owned.difference(partitions);
-            let is_released = |peer: &X500Name| partitions.contains(Partition::of_peer(peer));
-            (state.tails.remove(is_released), state.messaging.clone())
+            state.tails.remove(partitions)
+        };
+        self.restart_senders(peers.into_iter().collect(), Vec::new()).await;
+    }
+
+    /// Closes the connections to `peers`, records `heads`, and sends all waiting messages.
+    async fn restart_senders(&self, peers: BTreeSet<X500Name>, heads: Vec<OutboxHead>) {
+        let messaging = {
+            let mut state = lock(&self.state);
+            state.stopping.extend(peers.iter().cloned());
+            state.messaging.clone()
         };
         if let Some(messaging) = messaging {
             join_all(peers.iter().map(|peer| messaging.stop_sending(peer))).await;
         }
-        peers
+        let mut state = lock(&self.state);
+        state.stopping.retain(|peer| !peers.contains(peer));
+        for head in heads {
+            state.tails.extend_to(&head);
+        }
+        self.wake_all(&state);
     }
 
-    /// Returns whether this instance is responsible for the messages to `peer`.
-    pub(super) fn owns(&self, peer: &X500Name) -> bool {
-        lock(&self.state).owns(peer)
+    /// Returns whether this instance is responsible for the messages of `stream`.
+    pub(super) fn owns(&self, stream: &StreamId) -> bool {
+        lock(&self.state).owned.contains(stream.partition)
     }
 
     /// Caches messages that this instance has just committed, and wakes their senders. The owners
@@ -114,8 +121,8 @@ impl Outboxes {
         let mut peers = BTreeSet::new();
         let mut state = lock(&self.state);
         for message in queued {
-            if state.owns(&message.peer) {
-                peers.insert(message.peer.clone());
+            if state.owned.contains(message.stream.partition) {
+                peers.insert(message.stream.peer.clone());
                 state.tails.push(message);
             }
         }
@@ -124,29 +131,31 @@ impl Outboxes {
         }
     }
 
-    /// Wakes the senders of the messages that were queued in write turn `from_turn` or later.
-    /// Returns the turn at which the next call continues.
-    pub(super) async fn catch_up(&self, from_turn: u64) -> Result<u64, Error> {
-        let heads = self.store.outbox_heads(from_turn).await?;
+    /// Wakes the senders of the messages that other instances have queued.
+    pub(super) async fn catch_up(&self) -> Result<(), Error> {
+        let owned = lock(&self.state).owned;
+        let heads = self.store.outbox_heads(owned, StoredBy::NonOwner).await?;
         let mut state = lock(&self.state);
-        let mut next_turn = from_turn;
         for head in heads {
-            next_turn = next_turn.max(head.turn + 1);
-            if state.owns(&head.peer) && state.tails.extend_to(&head) {
-                self.wake(&state, &head.peer);
+            if state.owned.contains(head.stream.partition) && state.tails.extend_to(&head) {
+                self.wake(&state, &head.stream.peer);
             }
         }
-        Ok(next_turn)
+        Ok(())
+    }
+
+    fn wake_all(&self, state: &State) {
+        for (peer, ..) in state.tails.depths().filter(|(_, length, _)| *length > 0) {
+            self.wake(state, peer);
+        }
     }
 
     fn wake(&self, state: &State, peer: &X500Name) {
         // Without a handle, the message stays in the database until the router is opened.
-        let Some(messaging) = state.messaging.as_ref().filter(|_| state.owns(peer)) else {
-            return;
-        };
+        let Some(messaging) = &state.messaging else { return };
         if self.own_names.contains(peer) {
             self.loopback.notify_one();
-        } else {
+        } else if !state.stopping.contains(peer) {
             messaging.notify(peer);
         }
     }
@@ -157,45 +166,75 @@ impl Outboxes {
         self.loopback.notified().await;
     }
 
-    /// Returns up to `limit` messages for `peer` after sequence number `after`.
+    /// Returns up to `limit` waiting messages for `peer` that exceed their stream's number in `after`.
+    /// The result is empty only if there are none.
     pub(super) async fn next_messages(
         &self,
         peer: &X500Name,
-        after: u64,
+        after: impl Fn(Partition) -> u64,
         limit: usize,
-    ) -> Result<(Epoch, Vec<Outgoing>), Error> {
-        if let Some(found) = lock(&self.state).tails.after(peer, after, limit) {
-            return Ok(found);
-        }
-        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let stored = loop {
-            let stored = self.store.outbox(peer, after, limit).await?;
-            if !(stored.truncated && stored.messages.is_empty()) {
-                break stored;
+    ) -> Result<Vec<Queued>, Error> {
+        let mut batch = Vec::new();
+        loop {
+            let waiting = lock(&self.state).tails.waiting(peer, &after);
+            if waiting.is_empty() {
+                return Ok(batch);
             }
-            tokio::time::sleep(OLD_EPOCH_POLL_INTERVAL).await;
-        };
-        if stored.truncated {
-            // The sender takes a short batch to mean that the queue is empty, so wake it again.
-            self.wake(&lock(&self.state), peer);
+            let share = limit.div_ceil(waiting.len().min(MAX_READS_PER_FETCH));
+            let mut reads = 0;
+            let mut bytes = 0;
+            for (partition, range) in waiting {
+                let stream = StreamId { peer: peer.clone(), partition };
+                let count = share.min(limit - batch.len()).max(1);
+                let mut messages = lock(&self.state).tails.read(&stream, *range.start(), count);
+                if messages.is_empty() {
+                    messages = self.read_stored(&stream, range, count).await?;
+                    reads += 1;
+                }
+                bytes += messages.iter().map(|message| message.envelope.len()).sum::<usize>();
+                batch.extend(messages);
+                if batch.len() >= limit || reads == MAX_READS_PER_FETCH || bytes >= MAX_FETCH_BYTES
+                {
+                    break;
+                }
+            }
+            if !batch.is_empty() {
+                return Ok(batch);
+            }
         }
-        let messages = stored.messages.into_iter();
-        let messages = messages.map(|(sequence, body)| Outgoing { sequence, body });
-        Ok((stored.epoch.unwrap_or_default(), messages.collect()))
+    }
+
+    /// Reads up to `count` messages from the start of `range`, all of which have been queued.
+    pub(super) async fn read_stored(
+        &self,
+        stream: &StreamId,
+        range: RangeInclusive<u64>,
+        count: usize,
+    ) -> Result<Vec<Queued>, Error> {
+        let after = range.start().saturating_sub(1);
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        let messages = self.store.outbox(stream, after, count).await?;
+        // Only accepted messages are deleted, so the previous owner has sent the missing ones.
+        let deleted = messages.first().map_or(*range.end(), |first| first.sequence - 1);
+        if deleted > after {
+            self.settle(stream, deleted);
+        }
+        Ok(messages)
+    }
+
+    /// Records that the peer has accepted the messages of `stream` up to `up_to`. Returns when the
+    /// cached ones among them were queued.
+    pub(super) fn settle(&self, stream: &StreamId, up_to: u64) -> Vec<Instant> {
+        let mut state = lock(&self.state);
+        match state.owned.contains(stream.partition) {
+            true => state.tails.settle(stream, up_to),
+            false => Vec::new(),
+        }
     }
 
     /// Drops the cached messages for `peer`, because one is about to be replaced.
     pub(super) fn invalidate(&self, peer: &X500Name) {
         lock(&self.state).tails.clear(peer);
-    }
-
-    /// Records that `peer` has accepted the messages up to sequence number `up_to`.
-    pub(super) fn acknowledge(&self, peer: &X500Name, up_to: u64, metrics: &RouterMetrics) {
-        let accepted = lock(&self.state).tails.acknowledge(peer, up_to);
-        for message in accepted.values() {
-            let waited = message.queued_at.elapsed();
-            metrics.send.observe(waited.as_secs_f64());
-        }
     }
 
     /// Returns the status of the connection to `peer`.
@@ -205,7 +244,8 @@ impl Outboxes {
 
     /// Updates the metrics of the owned queues and of the firewall bridges.
     pub(super) fn report(&self, metrics: &RouterMetrics) {
-        let state = lock(&self.state);
+        let state = &mut *lock(&self.state);
+        let mut released = std::mem::take(&mut state.reported);
         let messaging = state.messaging.as_ref();
         metrics.bridges(messaging.and_then(Handle::bridges).unwrap_or_default());
         let mut waiting = 0;
@@ -215,6 +255,11 @@ impl Outboxes {
             let connected =
                 status.is_some_and(|status| matches!(status.outbound, OutboundState::Connected(_)));
             metrics.set_peer_queue(peer.as_str(), length, age, connected);
+            released.remove(peer);
+            state.reported.insert(peer.clone());
+        }
+        for peer in released {
+            metrics.remove_peer_queue(peer.as_str());
         }
         metrics.outbound_total(waiting);
     }

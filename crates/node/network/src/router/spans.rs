@@ -8,8 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use quorate_flow::{Envelope, SessionMessage};
-use quorate_identity::X500Name;
+use quorate_flow::{Envelope, PartitionSet, SessionMessage, StreamId};
 use quorate_runtime::tasks::lock;
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Traces};
@@ -22,8 +21,8 @@ const MAX_OPEN_SPANS: usize = 10_000;
 pub struct MessageSpans {
     traces: Traces,
     clock: Clock,
-    /// The open trace spans of unacknowledged messages, by recipient and sequence number.
-    open_spans: Mutex<BTreeMap<(X500Name, u64), Span>>,
+    /// The open trace spans of unacknowledged messages, by stream and sequence number.
+    open_spans: Mutex<BTreeMap<(StreamId, u64), Span>>,
 }
 
 impl MessageSpans {
@@ -46,30 +45,41 @@ impl MessageSpans {
             };
             let mut open_spans = lock(&self.open_spans);
             if open_spans.len() < MAX_OPEN_SPANS {
-                open_spans.insert((message.peer.clone(), message.sequence), span);
+                open_spans.insert((message.stream.clone(), message.sequence), span);
             }
         }
     }
 
-    /// Finishes the trace spans of the messages that `peer` has acknowledged, up to sequence number
-    /// `up_to`.
-    pub(crate) fn finish_send_spans(&self, peer: &X500Name, up_to: u64) {
+    /// Finishes the trace spans of the messages of `stream` up to the sequence number `up_to`.
+    pub(crate) fn finish_send_spans(&self, stream: &StreamId, up_to: u64) {
         if !self.traces.is_enabled() {
             return;
         }
-        let range = (peer.clone(), 0)..=(peer.clone(), up_to);
+        let range = (stream.clone(), 0)..=(stream.clone(), up_to);
         let finished =
             lock(&self.open_spans).extract_if(range, |_, _| true).map(|(_, span)| span).collect();
         self.finish_spans(finished);
     }
 
+    /// Finishes the trace spans of the messages in `partitions`, which another instance now sends.
+    pub(crate) fn finish_released_spans(&self, partitions: PartitionSet) {
+        let finished = lock(&self.open_spans)
+            .extract_if(.., |(stream, _), _| partitions.contains(stream.partition))
+            .map(|(_, span)| span)
+            .collect();
+        self.finish_spans(finished);
+    }
+
     /// Starts and returns the trace spans of messages that have just arrived.
-    pub(crate) fn start_receive_spans(&self, envelopes: &[Envelope]) -> Vec<Span> {
+    pub(crate) fn start_receive_spans<'a>(
+        &self,
+        envelopes: impl Iterator<Item = &'a Envelope>,
+    ) -> Vec<Span> {
         if !self.traces.is_enabled() {
             return Vec::new();
         }
         let span = |envelope| self.span(envelope, SpanKind::Consumer);
-        envelopes.iter().filter_map(span).collect()
+        envelopes.filter_map(span).collect()
     }
 
     /// Finishes the trace spans at the current time and exports them.

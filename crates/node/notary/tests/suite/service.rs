@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage};
+use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage, StreamId};
 use quorate_identity::{RemoteError, RemoteSigner, SigningKey, X500Name};
 use quorate_ledger::{NotarisationResponse, NotaryError, SignedTransaction, WireTransaction};
 use quorate_notary::{
@@ -197,8 +197,9 @@ async fn declined_requests_share_commits_and_are_not_measured_as_batches() {
     let session = (SessionId::from_bytes([0; 16]), true);
     let body = SessionMessage::Data { payload: Vec::new(), last: true };
     let envelope = Envelope::new(peer.clone(), notary().name, session, 0, owner(), body);
+    let stream = StreamId { peer, partition: envelope.partition() };
     for sequence in 0..=1_001 {
-        service.handle.submit(InboxId { peer: peer.clone(), sequence }, envelope.clone()).await;
+        service.handle.submit(InboxId { stream: stream.clone(), sequence }, envelope.clone()).await;
         if sequence == 0 {
             // The other requests arrive during the commit of this one.
             sleep(COMMIT_TIME / 2).await;

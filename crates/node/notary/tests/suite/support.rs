@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage};
+use quorate_flow::{Envelope, InboxId, Owner, PartitionSet, SessionId, SessionMessage, StreamId};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, SigningKey, X500Name};
 use quorate_ledger::{
     Command, ContractRef, HashedTxId, NotarisationMessage, NotarisationPayload,
@@ -21,7 +21,7 @@ use quorate_runtime::{Clock, ManualClock, Metrics, Shutdown, Tasks};
 use quorate_storage::lease::{Candidate, Holder, Policy};
 use quorate_storage::{
     CommitError, DatabaseUrl, Engine, Error, Fence, NotaryResult, Queued, ReceiveOutcome, Received,
-    RejectionError, Relevance, Store, UnitOfWork, Writer, migrate,
+    RejectionError, Relevance, Store, StoredBy, UnitOfWork, Writer, migrate,
 };
 use quorate_testkit::postgres::Postgres;
 use tokio::sync::{Semaphore, watch};
@@ -322,11 +322,8 @@ impl TestNotary {
         );
         let tasks = Tasks::with_shutdown("notary", Shutdown::new());
         let session = |envelope: &[u8]| Envelope::decode(envelope).unwrap().session;
-        let mut responded = BTreeSet::new();
-        for queue in store.outbox_peers().await.unwrap() {
-            let page = store.outbox(&queue.peer, 0, 100_000).await.unwrap();
-            responded.extend(page.messages.iter().map(|(_, bytes)| session(bytes)));
-        }
+        let queued = outbox(&store).await;
+        let responded = BTreeSet::from_iter(queued.iter().map(|queued| session(&queued.envelope)));
         let sent = watch::Sender::new(responded);
         let sink = {
             let sent = sent.clone();
@@ -369,6 +366,7 @@ impl TestNotary {
             *last += 1;
             *last
         };
+        // The first byte depends only on the peer, so all its requests are in one stream.
         let mut session = [0; 16];
         session[..8].copy_from_slice(&SecureHash::sha256(from.as_str().as_bytes()).as_bytes()[..8]);
         session[8..].copy_from_slice(&sequence.to_be_bytes());
@@ -382,11 +380,12 @@ impl TestNotary {
         let to = notary().name;
         let envelope = Envelope::new(from.clone(), to, (session, true), 0, owner, body);
         let unit = UnitOfWork::receive(vec![Received {
-            peer: from.clone(),
+            stream: StreamId { peer: from.clone(), partition: envelope.partition() },
             epoch: [1; 16],
             sequence,
             envelope: envelope.encode().into(),
-            partitions: envelope.partitions(),
+            witness: None,
+            is_repeat: false,
         }]);
         let committed = self.writer.commit(unit).await.unwrap();
         let ReceiveOutcome::Accepted(inbox) = committed.received[0].clone() else {
@@ -427,10 +426,10 @@ impl TestNotary {
         &self,
         to: &X500Name,
     ) -> BTreeMap<SessionId, NotarisationResponse> {
-        let page = self.store.outbox(to, 0, 100_000).await.unwrap();
+        let queued = outbox(&self.store).await;
         let mut responses = BTreeMap::new();
-        for (_, bytes) in page.messages {
-            let envelope = Envelope::decode(&bytes).unwrap();
+        for message in queued.iter().filter(|message| message.stream.peer == *to) {
+            let envelope = Envelope::decode(&message.envelope).unwrap();
             assert_eq!(envelope.sender, notary().name);
             assert_eq!((envelope.from_initiator, envelope.sequence), (false, 0));
             let SessionMessage::Data { payload, last: true } = envelope.body else {
@@ -499,6 +498,15 @@ impl TestNotary {
         let line = line.unwrap_or_else(|| panic!("no metric {name} in {text}"));
         line.split(' ').nth(1).unwrap().parse().unwrap()
     }
+}
+
+/// Returns the queued messages of all streams.
+async fn outbox(store: &Store) -> Vec<Queued> {
+    let mut queued = Vec::new();
+    for head in store.outbox_heads(PartitionSet::ALL, StoredBy::Anyone).await.unwrap() {
+        queued.extend(store.outbox(&head.stream, 0, 100_000).await.unwrap());
+    }
+    queued
 }
 
 /// A message in the inbox.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use quorate_flow::InboxId;
+use quorate_flow::{InboxId, Partition, StreamId};
 use quorate_identity::{SecureHash, SigningError};
 use quorate_ledger::{StateRef, TxId};
 use quorate_notary::{Batch, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessProvider};
@@ -199,7 +199,8 @@ async fn signing_failure_is_transient_and_unknown_request_is_rejected() {
         let error = provider.commit(unsigned).await.unwrap_err();
         assert!(error.transient && !error.is_rejection(), "{error:?}");
 
-        let consumed = vec![InboxId { peer: party("PartyA").name, sequence: 1 }];
+        let stream = StreamId { peer: party("PartyA").name, partition: Partition::FIRST };
+        let consumed = vec![InboxId { stream, sequence: 1 }];
         let error = provider.commit(Batch { consumed, ..valid() }).await.unwrap_err();
         assert!(!error.transient && error.is_rejection(), "{error:?}");
     }

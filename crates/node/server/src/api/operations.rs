@@ -538,7 +538,7 @@ impl Operations<Caller> for ActiveOperations {
         let deadline = Instant::now() + wait.duration();
         let after = self.queries.cursor_or_latest(cursor).await?;
         self.queries.check_issued(after).await?;
-        let mut live_updates = self.host.updates();
+        let mut own_updates = self.writer.own_vault_changes();
         let mut foreign_updates = self.writer.changes(Topic::Vault);
         loop {
             if let Some(updates) = self.queries.vault_updates_since(after, limit).await? {
@@ -546,9 +546,10 @@ impl Operations<Caller> for ActiveOperations {
             }
             let updated = async {
                 tokio::select! {
-                    // A lag error also means that there are new updates to read.
-                    _ = live_updates.recv() => {}
+                    Ok(()) = own_updates.changed() => {}
                     Ok(()) = foreign_updates.changed() => {}
+                    // The writer has stopped, so the instance is stopping too.
+                    else => std::future::pending().await,
                 }
             };
             if Instant::now() >= deadline || timeout_at(deadline, updated).await.is_err() {

@@ -188,7 +188,7 @@ impl Queries {
     /// Rejects a cursor that is ahead of the vault, because its client would miss updates. Not for
     /// a read-only node, whose replica may lag behind the node that issued the cursor.
     pub(crate) async fn check_issued(&self, cursor: api::VaultCursor) -> RpcResult<()> {
-        let latest = self.store.vault_cursor().await.map_err(store_error)?;
+        let latest = self.store.vault_cursor_limit().await.map_err(store_error)?;
         if cursor.position <= latest.0 {
             return Ok(());
         }

@@ -63,7 +63,7 @@ async fn ledger(world: &TestNetwork) -> Vec<BTreeSet<String>> {
     let mut tables = Vec::new();
     for sql in [
         "SELECT tx_id, bytes, status, visibility, recorded_at FROM transactions",
-        "SELECT * FROM vault_states",
+        "SELECT * FROM vault_states WHERE state IS NOT NULL",
         "SELECT * FROM cash_states",
         "SELECT * FROM attachments",
         "SELECT * FROM archived_transactions",

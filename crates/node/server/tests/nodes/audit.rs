@@ -134,15 +134,14 @@ async fn maintenance_windows_remove_expired_rows() {
     until("two windows", async || metric_value("windows_total").await >= before + 2).await;
     assert_eq!(audit(&store, &all).await.len(), 5);
 
-    // Make three records 101 days old, and add two long-superseded queue epochs of a peer.
+    // Make three records 101 days old, and add two long-superseded epochs of a peer's stream.
     let day: i64 = 86_400_000_000;
     let age_rows = format!(
         "UPDATE rpc_audit SET recorded_at = recorded_at - 101 * {day} WHERE invocation_id IN
              (SELECT invocation_id FROM rpc_audit ORDER BY recorded_at LIMIT 3);
-         INSERT INTO inbound_epochs (peer, epoch, sequence, base, begun_at) VALUES
-             ('O=X, L=Osaka, C=JP', decode(repeat('0a', 16), 'hex'), 3, 0, 1),
-             ('O=X, L=Osaka, C=JP', decode(repeat('0b', 16), 'hex'), 4, 3, 2),
-             ('O=X, L=Osaka, C=JP', decode(repeat('0c', 16), 'hex'), 4, 7, 3)"
+         INSERT INTO former_epochs (peer, partition_id, epoch, sequence, resumes, ended_at) VALUES
+             ('O=X, L=Osaka, C=JP', 5, decode(repeat('0a', 16), 'hex'), 3, 0, 2),
+             ('O=X, L=Osaka, C=JP', 5, decode(repeat('0b', 16), 'hex'), 4, 0, 3)"
     );
     world.sql("Cleaning", &age_rows).await;
     // Each counter is updated after its commit, and the two tasks may remove their rows in

@@ -136,7 +136,8 @@ async fn rows(world: &TestNetwork, organisation: &str, table: &str) -> u64 {
 
 /// Returns the number of messages that PartyA has ever queued for PartyB.
 async fn messages(world: &TestNetwork) -> u64 {
-    let sql = "SELECT last_sequence FROM outbox_peers WHERE peer LIKE '%PartyB%'";
+    let sql = "SELECT CAST(SUM(last_sequence) AS BIGINT) AS n FROM outbound_streams
+               WHERE peer LIKE '%PartyB%'";
     number(world, "PartyA", sql).await
 }
 

@@ -390,7 +390,7 @@ async fn issuance_and_acceptance_wait_for_the_notary() {
     let issuing = start_flow(&payer, "cash.Issue", five_pounds()).await;
     wait_until_deposit_fails(&payer).await;
     wait_until_deposit_fails(&payee).await;
-    assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.len(), 1);
+    assert_eq!(rows(&world, "PartyA", VAULT_STATES).await.len(), 1);
     assert!(rows(&world, "PartyB", "SELECT 1 FROM transactions").await.is_empty());
     let requests = "SELECT 1 FROM outbox WHERE peer LIKE '%Notary%'";
     assert!(rows(&world, "PartyA", requests).await.is_empty());
@@ -455,7 +455,7 @@ async fn fetch_leaves_an_issuance_to_its_flow() {
     let notary = world.start("Notary").await;
     let fetch_only = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
     assert_eq!(recover(&world, "PartyA", fetch_only).await.notaries.in_flight, 1);
-    assert!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.is_empty());
+    assert!(rows(&world, "PartyA", VAULT_STATES).await.is_empty());
 
     let a = world.start("PartyA").await;
     let client = a.client().await;
@@ -533,7 +533,7 @@ async fn lost_parcels_are_repaired() {
     delete_database(&world, "PartyA");
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.is_complete(), "{report:?}");
-    assert_eq!(rows(&world, "PartyA", "SELECT 1 FROM vault_states").await.len(), 1);
+    assert_eq!(rows(&world, "PartyA", VAULT_STATES).await.len(), 1);
     assert_not_repeated(&world, tx).await;
     notary.stop().await;
 }
@@ -579,7 +579,7 @@ async fn later_recoveries_get_client_tags_and_distribution_records() {
     delete_database(&world, "PartyB");
     lose_deposits(&world, "PartyB").await;
     recover(&world, "PartyB", RecoveryOptions::default()).await;
-    assert_eq!(rows(&world, "PartyB", "SELECT 1 FROM vault_states").await.len(), 1);
+    assert_eq!(rows(&world, "PartyB", VAULT_STATES).await.len(), 1);
     stop_all([a, notary]).await;
 }
 

@@ -273,7 +273,7 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
         rows(&world, "PartyA", &sql).await.len()
     };
     assert_eq!(count("transactions").await, 2);
-    assert_eq!(count("vault_states").await, 1);
+    assert_eq!(count("vault_states WHERE state IS NOT NULL").await, 1);
     assert_eq!(count("distributions").await, 1);
     assert_eq!(count("distributions WHERE sent = 1").await, 0);
 
@@ -284,7 +284,7 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
         ..RecoveryOptions::default()
     };
     recover(&world, "PartyA", options).await;
-    assert_eq!(count("vault_states").await, 2);
+    assert_eq!(count("vault_states WHERE state IS NOT NULL").await, 2);
     hostile.close().await;
     notary.stop().await;
 }
@@ -348,7 +348,7 @@ async fn member_cannot_plant_states_without_consent(#[values(false, true)] is_or
     // Observing a member is no consent to states of one's own.
     let options = RecoveryOptions { observed: vec![name("PartyB")], ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", options.clone()).await;
-    assert_eq!(count("vault_states").await, 0);
+    assert_eq!(count("vault_states WHERE state IS NOT NULL").await, 0);
     assert_eq!(count("transactions WHERE status = 0").await, 0);
     assert_eq!(count("distributions WHERE sent = 1").await, 0);
     assert!(!report.is_complete() && !report.can_fetch_more(), "{report:?}");
@@ -359,12 +359,12 @@ async fn member_cannot_plant_states_without_consent(#[values(false, true)] is_or
 
     command(&world, "PartyA", acknowledge::recovery).await.unwrap();
     assert!(recover(&world, "PartyA", options.clone()).await.is_complete());
-    assert_eq!(count("vault_states").await, 0);
+    assert_eq!(count("vault_states WHERE state IS NOT NULL").await, 0);
 
     // The operator can still accept one transaction, even without the member.
     hostile.close().await;
     recover(&world, "PartyA", RecoveryOptions { accepted: [ids[1]].into(), ..options }).await;
-    assert_eq!(count("vault_states").await, 1);
+    assert_eq!(count("vault_states WHERE state IS NOT NULL").await, 1);
     notary.stop().await;
 }
 
@@ -384,7 +384,7 @@ async fn recovery_holds_states_under_an_unlisted_notary() {
         node.configuration.app_settings.insert("quorate".to_owned(), settings);
         let report = recover_node(node, &RecoveryOptions::default(), &|_, _, _| {}).await.unwrap();
         assert_eq!(report.held.len(), held, "{report:?}");
-        assert_eq!(rows(&world, "PartyB", "SELECT 1 FROM vault_states").await.len(), states);
+        assert_eq!(rows(&world, "PartyB", VAULT_STATES).await.len(), states);
     }
     stop_all([a, notary]).await;
 }

@@ -41,8 +41,8 @@ async fn killed_payment_is_resolved_when_the_notary_returns() {
     stand_in.stop().await;
 
     let store = connect_store(&world.directory("PartyA")).await;
-    let queued = store.outbox(&name("Notary"), 0, 10).await.unwrap().messages;
-    let request = Envelope::decode(&queued[0].1).unwrap();
+    let queued = queued_for(&store, "Notary").await;
+    let request = Envelope::decode(&queued[0].envelope).unwrap();
     assert_eq!(request.owner.instance, "", "host and directory are private");
     store.close().await;
 

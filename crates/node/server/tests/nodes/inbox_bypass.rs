@@ -1,8 +1,10 @@
 //! Tests which messages get an inbox row, and measures what the queues cost.
 
 use futures::StreamExt;
+use quorate_node_config::Mode;
 use quorate_rpc::Client;
 use quorate_testkit::poll::until;
+use rstest::rstest;
 use serde_json::json;
 
 use crate::world::*;
@@ -12,6 +14,7 @@ const COUNT_INBOX_ROWS: &str = "CREATE TABLE inbox_rows AS SELECT 0 AS total;
         AS 'BEGIN UPDATE inbox_rows SET total = total + 1; RETURN NULL; END';
     CREATE TRIGGER count_row AFTER INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION count_row()";
 const INBOX_ROWS: &str = "SELECT total FROM inbox_rows";
+const COMMITS: &str = "SELECT SUM(commits) FROM commit_logs WHERE is_latest = 1";
 
 async fn number(world: &TestNetwork, organisation: &str, sql: &str) -> u32 {
     let output = world.spawn_sql(organisation, sql).await.unwrap().unwrap();
@@ -26,16 +29,18 @@ async fn wait_until_outboxes_are_empty(client: &Client) {
     .await;
 }
 
+#[rstest]
+#[case::exclusive(node_spec("PartyB"))]
+#[case::hot_hot(node_spec("PartyB").in_mode(Mode::HotHot))]
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_message_that_has_to_wait_gets_an_inbox_row() {
-    let world =
-        TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB").on_postgres()]).await;
+async fn only_a_message_that_has_to_wait_gets_an_inbox_row(#[case] receiver: NodeSpec) {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), receiver.on_postgres()]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client_a = a.client().await;
     let client_b = b.client().await;
     world.sql("PartyB", COUNT_INBOX_ROWS).await;
     let request = |peer| json!({ "peer": name(peer), "millis": 0 });
-    // A peer's first message uses the inbox, and so may any other on a loaded machine.
+    // On a loaded machine, any message may use the inbox.
     until("a response bypasses the inbox", async || {
         let before = number(&world, "PartyB", INBOX_ROWS).await;
         run_ok(&client_b, "test.Ask", request("PartyA")).await;
@@ -77,7 +82,7 @@ async fn measure_commits_and_inbox_rows_per_payment() {
     }
     let counts = async || {
         let mut counts = Vec::new();
-        for sql in ["SELECT number FROM write_turn", INBOX_ROWS] {
+        for sql in [COMMITS, INBOX_ROWS] {
             for node in NODES {
                 counts.push(f64::from(number(&world, node, sql).await));
             }

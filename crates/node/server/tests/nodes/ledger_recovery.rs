@@ -477,7 +477,7 @@ async fn observer_recovers_other_states_only_from_a_named_member() {
         let report = recover(&world, "PartyB", options).await;
         let report = except_lost_deposits(report);
         assert_eq!(report.is_complete(), states == 1, "{report:?}");
-        let vault = rows(&world, "PartyB", "SELECT idx FROM vault_states").await;
+        let vault = rows(&world, "PartyB", VAULT_STATES).await;
         assert_eq!(vault.len(), states);
     }
     stop_all([a, notary]).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_flow::{Envelope, Owner, SessionId, SessionMessage};
+use quorate_flow::{Envelope, Owner, SessionId, SessionMessage, StreamId};
 use quorate_node_network::map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowKey, NetworkMapChange};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
@@ -200,11 +200,12 @@ async fn receive_request(store: &Store) {
     let ends = (session, true);
     let envelope = Envelope::new(peer.clone(), name("PartyB"), ends, 0, owner, request);
     let unit = UnitOfWork::receive(vec![Received {
-        peer,
+        stream: StreamId { peer, partition: envelope.partition() },
         epoch: [9; 16],
         sequence: 1,
         envelope: envelope.encode().into(),
-        partitions: envelope.partitions(),
+        witness: None,
+        is_repeat: false,
     }]);
     let holder = Holder::this_process("test", "/");
     let mut candidate = Candidate::new(store, "node", holder, Policy::Always);

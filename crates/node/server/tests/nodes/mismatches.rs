@@ -134,12 +134,13 @@ async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
         .await;
     };
 
-    // Both instances pass their first check, and then wait for the write turn.
-    let hold_turn = "BEGIN; UPDATE write_turn SET number = number; SELECT pg_sleep(60)";
-    let holder = world.spawn_sql("PartyA", hold_turn);
+    // Both instances pass their first check, and then wait for the control row.
+    let lock =
+        "BEGIN; UPDATE row_locks SET name = name WHERE name = 'control'; SELECT pg_sleep(60)";
+    let holder = world.spawn_sql("PartyA", lock);
     let is_holder = "wait_event = 'PgSleep'";
     wait_for_sessions(1, is_holder).await;
-    let free_turn = async {
+    let unlock = async {
         let is_waiting = "wait_event_type = 'Lock' AND application_name LIKE 'candidate%'";
         wait_for_sessions(2, is_waiting).await;
         let sql = format!("SELECT pg_terminate_backend(pid) {sessions} AND {is_holder}");
@@ -147,7 +148,7 @@ async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
         holder.await.unwrap().unwrap_err();
     };
     let (one, two, ()) =
-        tokio::join!(start(&world, 0, &apps, "1.2.3"), start(&world, 1, &apps, "2.0.0"), free_turn);
+        tokio::join!(start(&world, 0, &apps, "1.2.3"), start(&world, 1, &apps, "2.0.0"), unlock);
     let (active, refused) = match (one, two) {
         (Ok(active), Err(refused)) | (Err(refused), Ok(active)) => (active, refused),
         (one, two) => panic!("the errors are {:?} and {:?}", one.err(), two.err()),

@@ -204,7 +204,7 @@ async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
     stop_all(workers.into_iter().chain([a])).await;
 
     // The cluster starts again from the snapshot, and PartyA has no witness of its workers.
-    let forget = "UPDATE inbound_peers SET witness = NULL;
+    let forget = "UPDATE inbound_streams SET witness = NULL;
         DELETE FROM settings WHERE name LIKE 'statusWitness%'";
     crate::ledger_recovery::edit_database(&world, "PartyA", forget).await;
     let a = world.start("PartyA").await;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::{Envelope, SessionMessage};
+use quorate_flow::{Envelope, SessionMessage, StreamId};
 use quorate_identity::{KeyPair, Party, SecureHash};
 use quorate_ledger::{
     ComponentGroup, FilteredTransaction, HashedTxId, NotarisationResponse, NotaryError,
@@ -171,7 +171,7 @@ async fn backup_made_during_a_recovery_does_not_skip_members() {
 /// Queues a notary's signature for PartyC in the database of a stopped worker.
 async fn queue_signature(store: &Store, tx: TxId) {
     let signature = sign_transaction(&KeyPair::ed25519_from_seed(&[1; 32]), &tx);
-    let mut envelope = Envelope::reset(name("Service"), name("PartyC"));
+    let mut envelope = Envelope::resets(&name("Service"), name("PartyC")).next().unwrap();
     envelope.from_initiator = false;
     envelope.body = SessionMessage::Data {
         payload: NotarisationResponse::Signed(vec![signature]).encode(),
@@ -222,8 +222,9 @@ async fn workers_recover_their_shared_database() {
     let first = first.wait_until_active().await.unwrap();
     let second = second.wait_until_active().await.unwrap();
     // The other worker has replaced its unsent signature with a request to retry.
-    let queued = queues.outbox(&name("PartyC"), 0, 1).await.unwrap().messages;
-    let SessionMessage::Data { payload, .. } = Envelope::decode(&queued[0].1).unwrap().body else {
+    let queued = queued_for(&queues, "PartyC").await;
+    let envelope = Envelope::decode(&queued[0].envelope).unwrap();
+    let SessionMessage::Data { payload, .. } = envelope.body else {
         panic!("the queued message is not a response");
     };
     let response = NotarisationResponse::decode(&payload).unwrap();
@@ -450,16 +451,17 @@ async fn resume_asks_the_members_again() {
 async fn signature_that_is_not_final_is_not_missed() {
     let lost = LostPayment::new().await;
     lost.serve_honestly();
-    let mut envelope = Envelope::reset(name("Notary"), name("PartyB"));
+    let mut envelope = Envelope::resets(&name("Notary"), name("PartyB")).next().unwrap();
     envelope.from_initiator = false;
     let payload = NotarisationResponse::Signed(vec![lost.proof().1]).encode();
     envelope.body = SessionMessage::Data { payload, last: true };
     let received = Received {
-        peer: name("Notary"),
+        stream: StreamId { peer: name("Notary"), partition: envelope.partition() },
         epoch: Default::default(),
         sequence: 1,
         envelope: envelope.encode().into(),
-        partitions: envelope.partitions(),
+        witness: None,
+        is_repeat: false,
     };
     let store = connect_store(&lost.world.directory("PartyB")).await;
     commit(&store, UnitOfWork::receive(vec![received])).await;
@@ -538,9 +540,8 @@ async fn payee_returns_a_signature_that_its_flow_has_not_read(#[case] case: Forw
 /// Replaces the signature in PartyA's last message for PartyB with one that only names the notary.
 async fn forge_queued_signature(world: &TestNetwork, signed: TxId) {
     let store = connect_store(&world.directory("PartyA")).await;
-    let queued = store.outbox(&name("PartyB"), 0, 10).await.unwrap().messages;
-    let (sequence, bytes) = queued.last().unwrap();
-    let mut envelope = Envelope::decode(bytes).unwrap();
+    let last = queued_for(&store, "PartyB").await.pop().unwrap();
+    let mut envelope = Envelope::decode(&last.envelope).unwrap();
     let SessionMessage::Data { payload, .. } = &mut envelope.body else {
         panic!("the last message has no payload");
     };
@@ -548,7 +549,8 @@ async fn forge_queued_signature(world: &TestNetwork, signed: TxId) {
     let mut forged = sign_transaction(&KeyPair::ed25519_from_seed(&[1; 32]), &signed);
     forged.by = genuine[0].by.clone();
     *payload = borsh::to_vec(&vec![forged]).unwrap();
-    commit(&store, UnitOfWork { replaced: vec![(*sequence, envelope)], ..UnitOfWork::new() }).await;
+    let replaced = vec![(last.sequence, envelope)];
+    commit(&store, UnitOfWork { replaced, ..UnitOfWork::new() }).await;
     store.close().await;
 }
 

@@ -77,7 +77,8 @@ async fn cursor_from_before_a_restore_is_rejected() {
         let (status, body) = poll(first).await;
         assert_eq!(status, 200, "{body}");
         assert_contains(&body, &unseen.to_string());
-        for position in [first.position + 100, u64::MAX] {
+        // Positions have gaps, and each commit reserves millions of them.
+        for position in [first.position + (1 << 40), u64::MAX] {
             let (status, body) = poll(VaultCursor::new(first.incarnation, position)).await;
             assert_eq!(status, 410, "{body}");
             assert_contains(&body, "after this node's latest vault update");

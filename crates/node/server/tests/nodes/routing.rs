@@ -11,7 +11,7 @@ use crate::world::*;
 /// The number of concurrent payments. Each falls into a random partition.
 const PAYMENTS: usize = 3;
 
-/// Every outbound queue, including the loopback queue, moves to the other instance and back.
+/// Every outbound stream, including the loopback streams, moves to the other instance and back.
 async fn pay_while_queues_move(payer: NodeSpec) {
     let payer = payer.in_mode(Mode::HotHot);
     let notary = node_spec("Notary").notary();

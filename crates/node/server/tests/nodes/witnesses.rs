@@ -9,8 +9,20 @@ use quorate_testkit::poll::{until, within};
 use quorate_testkit::{assert_contains, directory};
 use serde_json::{Value, json};
 
-use crate::ledger_recovery::{pause_accepted_payment, recover, rows, wait_until_idle};
+use crate::ledger_recovery::{
+    edit_database, pause_accepted_payment, recover, rows, wait_until_idle,
+};
 use crate::world::*;
+
+/// These copy a node's only stream of one direction to all partitions. A flow's partition is random,
+/// and only a stream that the receiver knows can have a gap.
+const SPREAD_OUTBOUND: &str = "INSERT INTO outbound_streams
+    SELECT s.peer, p.id, s.epoch, s.last_sequence, s.by_non_owner
+    FROM outbound_streams s, partitions p WHERE p.id <> s.partition_id";
+const SPREAD_INBOUND: &str = "INSERT INTO inbound_streams
+    SELECT s.peer, p.id, s.last_number, s.epoch, s.sequence, s.resumes, s.witness, s.by_non_owner,
+        s.stored_at
+    FROM inbound_streams s, partitions p WHERE p.id <> s.partition_id";
 
 /// Copies the base directory of a stopped node, including its database.
 fn back_up(world: &TestNetwork, organisation: &str) -> tempfile::TempDir {
@@ -137,13 +149,10 @@ async fn deposit_reveals_a_lost_issuance_before_it_is_repeated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sequence_gap_reveals_rollback() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
-    let b = world.start("PartyB").await;
-    let client = b.client().await;
     let request = || json!({ "peer": name("PartyA"), "millis": 1 });
-    let mut backups = Vec::new();
-    for _ in 0..2 {
-        let a = world.start("PartyA").await;
-        run_ok(&client, "test.Ask", request()).await;
+    let exchange_messages = async || {
+        let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+        run_ok(&b.client().await, "test.Ask", request()).await;
         for node in [&a, &b] {
             let client = node.client().await;
             until("all messages are acknowledged", async || {
@@ -152,12 +161,19 @@ async fn sequence_gap_reveals_rollback() {
             })
             .await;
         }
-        a.stop().await;
-        backups.push(back_up(&world, "PartyA"));
-    }
-    restore(&world, "PartyA", backups[0].path());
-    // PartyA would otherwise get the witness when it starts.
-    b.stop().await;
+        stop_all([a, b]).await;
+    };
+    exchange_messages().await;
+    edit_database(&world, "PartyA", SPREAD_INBOUND).await;
+    edit_database(&world, "PartyB", SPREAD_OUTBOUND).await;
+    let backup = back_up(&world, "PartyA");
+    exchange_messages().await;
+    // The next flow may use any stream, so each advances as far as the one that was used.
+    let advance = "UPDATE outbound_streams
+        SET last_sequence = (SELECT MAX(last_sequence) FROM outbound_streams)";
+    edit_database(&world, "PartyB", advance).await;
+    restore(&world, "PartyA", backup.path());
+    // PartyB starts later, because PartyA would otherwise get the witness when it starts.
     let a = world.start("PartyA").await;
     let b = world.start("PartyB").await;
     start_flow(&b.client().await, "test.Ask", request()).await;
@@ -177,7 +193,9 @@ async fn invented_sequence_gap_is_only_counted() {
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     ask_b(&a.client().await).await;
     stop_all([a, b]).await;
-    let skip = "DELETE FROM outbox; UPDATE outbox_peers SET last_sequence = last_sequence + 10";
+    world.sql("PartyA", SPREAD_OUTBOUND).await;
+    edit_database(&world, "PartyB", SPREAD_INBOUND).await;
+    let skip = "DELETE FROM outbox; UPDATE outbound_streams SET last_sequence = last_sequence + 10";
     world.sql("PartyA", skip).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     start_flow(&a.client().await, "test.Ask", request_to_b()).await;
@@ -231,8 +249,8 @@ async fn forged_and_foreign_witnesses_are_ignored() {
     ask_b(&a.client().await).await;
     let store_a = connect_store(&world.directory("PartyA")).await;
     let store_b = connect_store(&world.directory("PartyB")).await;
-    let foreign = store_a.witness(&name("PartyB")).await.unwrap().unwrap();
-    let mut forged = store_b.witness(&name("PartyA")).await.unwrap().unwrap();
+    let foreign = store_a.received_from(&name("PartyB")).await.unwrap().witnesses.remove(0);
+    let mut forged = store_b.received_from(&name("PartyA")).await.unwrap().witnesses.remove(0);
     // Raise the batch number, which precedes an empty position, the number of pages and a
     // signature of 64 bytes.
     let index = forged.len() - 75;
@@ -240,7 +258,7 @@ async fn forged_and_foreign_witnesses_are_ignored() {
     for witness in [forged, foreign, vec![0xff; 5_000]] {
         a.stop().await;
         let witness = hex::encode(witness);
-        let sql = format!("UPDATE inbound_peers SET witness = decode('{witness}', 'hex')");
+        let sql = format!("UPDATE inbound_streams SET witness = decode('{witness}', 'hex')");
         world.sql("PartyB", &sql).await;
         // As a notary, PartyA receives the witness both in its survey and when it connects.
         a = world.start("PartyA").await;
@@ -271,7 +289,7 @@ async fn lose_commits_of_the_shared_database(member_is_late: bool) {
     pay(&client, "10", "PartyB").await.unwrap();
     stop_all([b, first, second]).await;
     let store_a = connect_store(&world.directory("PartyA")).await;
-    let idle = match store_a.witness(&name("First")).await.unwrap() {
+    let idle = match store_a.received_from(&name("First")).await.unwrap().witnesses.first() {
         Some(_) => "Second",
         None => "First",
     };

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_cash::CashApp;
-use quorate_flow::App;
+use quorate_flow::{App, PartitionSet};
 use quorate_identity::X500Name;
 use quorate_ledger::vault::{Aggregate, AggregateQuery, Field};
 use quorate_ledger::{Timestamp, TxId};
@@ -23,7 +23,7 @@ use quorate_rpc::{Client, ClientError, Options, Password, RunningFlow};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
-use quorate_storage::Store;
+use quorate_storage::{Queued, Store, StoredBy};
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, PostgresError};
@@ -561,10 +561,23 @@ pub(crate) fn load_configuration(directory: &Path) -> NodeConfiguration {
     NodeConfiguration::load(directory, None, &LoadOptions::default()).unwrap()
 }
 
+/// Selects a row for each state in the vault. A row without content only records a consumption.
+pub(crate) const VAULT_STATES: &str = "SELECT 1 FROM vault_states WHERE state IS NOT NULL";
+
 /// Connects to the database of the node in `directory`.
 pub(crate) async fn connect_store(directory: &Path) -> Store {
     let options = load_configuration(directory).database.store_options();
     Store::connect(options, Vec::new()).await.unwrap()
+}
+
+/// Returns the first messages that are queued for `organisation`. All must be in one stream, because
+/// different streams have no common order.
+pub(crate) async fn queued_for(store: &Store, organisation: &str) -> Vec<Queued> {
+    let peer = name(organisation);
+    let mut heads = store.outbox_heads(PartitionSet::ALL, StoredBy::Anyone).await.unwrap();
+    heads.retain(|head| head.stream.peer == peer && head.settled < head.last_sequence);
+    let [head] = &heads[..] else { panic!("not exactly one stream has messages: {heads:?}") };
+    store.outbox(&head.stream, 0, 10).await.unwrap()
 }
 
 pub(crate) async fn issue(client: &Client, amount: &str) -> TxId {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::{Finality, Recording, StatesToRecord};
 
-use super::Batch;
-use super::recordings::{NewState, insert_states};
+use super::Control;
+use super::states::{self, StateChange};
 use crate::archived::{Import, Pruning};
 use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
@@ -14,7 +14,8 @@ use crate::sql::{batch, int, values};
 use crate::unit::Relevance;
 
 batch!(READ_STATES, 0, [tx: Bytes],
-    "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}");
+    "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}
+     WHERE v.state IS NOT NULL");
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
     "INSERT INTO archived_transactions (tx_id, archive, visibility, evidence)
@@ -22,8 +23,12 @@ batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}
      WHERE true ON CONFLICT (tx_id) DO UPDATE SET archive = excluded.archive,
          visibility = excluded.visibility");
+// A row without content stays, because its state may still be recorded with a higher visibility.
 batch!(DELETE_STATES, 0, [tx: Bytes],
-    "DELETE FROM vault_states WHERE tx_id {in d.tx}");
+    "DELETE FROM vault_states WHERE state IS NOT NULL AND tx_id {in d.tx}");
+// A consumer that has arrived again after the pruning has left such a row.
+batch!(DELETE_CONSUMPTIONS, 0, [tx: Bytes, number: Int],
+    delete "vault_states", ["tx_id", "idx"], "tx_id = {key d.tx} AND idx = d.number");
 batch!(DELETE_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE tx_id {in d.tx}");
 batch!(DELETE_ATTACHMENTS, 0, [id: Bytes],
@@ -36,7 +41,7 @@ batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded
              (SELECT a.visibility FROM archived_transactions a WHERE a.tx_id = d.tx), d.sight),
          d.recorded, $1
      FROM {rows} WHERE true
-     ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = 1
+     ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = 1, version = 0
      WHERE transactions.status < 1");
 batch!(RESTORE_TIMES, 0, [tx: Bytes, number: Int, produced: Int, consumed: Int],
     "UPDATE vault_states SET recorded_at = d.produced, consumed_at = d.consumed
@@ -49,42 +54,42 @@ batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
     "DELETE FROM archived_transactions WHERE tx_id {in d.tx}");
 
 /// Replaces transactions with tombstones. Returns the number of transactions that were deleted.
-pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u64, Error> {
+pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Result<u64, Error> {
     let operation = "pruning archived history";
     let sql = "INSERT INTO archives (id, checksum, created_at, file)
                SELECT COALESCE(MAX(id), 0) + 1, $1, $2, $3 FROM archives WHERE true
                ON CONFLICT (checksum) DO UPDATE SET file = excluded.file RETURNING id";
     let checksum = pruning.checksum.as_bytes();
     let file = pruning.file.as_str();
-    let parameters = values![checksum, batch.now(), file];
-    let row = batch.connection.fetch_one(operation, sql, parameters);
+    let parameters = values![checksum, control.now(), file];
+    let row = control.connection.fetch_one(operation, sql, parameters);
     let missing = || Error::corrupt("list of archives", "the new row is missing");
     let archive = values![row.await?.ok_or_else(missing)?.int(0)?];
     let tombstones = pruning.transactions.iter();
     let tombstones = tombstones.flat_map(|(tx, evidence)| values![tx, evidence.clone()]);
     let tombstones = tombstones.collect();
-    batch.write(operation, &WRITE_TOMBSTONES, &archive, tombstones).await?;
+    control.write(operation, &WRITE_TOMBSTONES, &archive, tombstones).await?;
 
     let ids = id_rows(pruning.transactions.iter().map(|(tx, _)| tx));
     let mut states = Vec::new();
-    let found = batch.read(operation, &READ_STATES, &[], ids.clone());
+    let found = control.read(operation, &READ_STATES, &[], ids.clone());
     for row in found.await? {
         states.extend(values![row.bytes(0)?, row.int(1)?]);
     }
-    let schemas = batch.schemas;
+    let schemas = control.schemas;
     for mapped in &schemas.mapped {
-        let deleted = batch.write(operation, &mapped.remove, &[], states.clone());
+        let deleted = control.write(operation, &mapped.remove, &[], states.clone());
         deleted.await?;
     }
     let attachments = id_rows(pruning.attachments.iter().map(|id| id.as_bytes()));
     for (statement, rows) in [(&DELETE_ATTACHMENTS, attachments), (&DELETE_STATES, ids.clone())] {
-        batch.write(operation, statement, &[], rows).await?;
+        control.write(operation, statement, &[], rows).await?;
     }
-    batch.write(operation, &DELETE_TRANSACTIONS, &[], ids).await
+    control.write(operation, &DELETE_TRANSACTIONS, &[], ids).await
 }
 
 /// Restores pruned transactions. Returns the number of tombstones that were deleted.
-pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64, Error> {
+pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result<u64, Error> {
     let operation = "importing archived history";
     let mut recordings = Vec::new();
     for archived in &import.transactions {
@@ -97,12 +102,12 @@ pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64
             },
             finality: Finality::Final,
         };
-        let prepared = PreparedRecording::new(recording, &Relevance::default(), batch.schemas);
+        let prepared = PreparedRecording::new(recording, &Relevance::default(), control.schemas);
         recordings.push((prepared, archived));
     }
     let ids = id_rows(recordings.iter().map(|(prepared, _)| &prepared.tx));
     let mut existing = BTreeSet::new();
-    let found = batch.read(operation, &READ_STATES, &[], ids.clone());
+    let found = control.read(operation, &READ_STATES, &[], ids.clone());
     for row in found.await? {
         existing.insert(row.state_ref(0)?);
     }
@@ -121,9 +126,8 @@ pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64
             let Some(output) = output.filter(|it| !existing.contains(&it.state.reference)) else {
                 continue;
             };
-            let restored = NewState {
-                output,
-                position: state.produced_position,
+            let restored = StateChange {
+                produced: Some((state.produced_position, output)),
                 consumed: Some((state.consumed_position, state.consumed_by)),
             };
             states.insert(output.state.reference, restored);
@@ -144,14 +148,16 @@ pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64
             attachment.stored_at.as_micros(),
         ]);
     }
-    let generation = values![int(batch.fence.generation())?];
-    batch.defer_write(&RESTORE_TRANSACTIONS, &generation, transactions);
-    batch.defer_write(&RESTORE_ATTACHMENTS, &[], attachments);
-    insert_states(batch, states);
-    batch.flush_deferred().await?;
-    // `insert_states` has written the current time into the rows.
-    batch.write(operation, &RESTORE_TIMES, &[], times).await?;
-    batch.write(operation, &DELETE_TOMBSTONES, &[], ids).await
+    let generation = values![int(control.fence.generation())?];
+    control.write(operation, &RESTORE_TRANSACTIONS, &generation, transactions).await?;
+    control.write(operation, &RESTORE_ATTACHMENTS, &[], attachments).await?;
+    let keys = states.keys().flat_map(|state| values![&state.tx, state.index]);
+    control.write(operation, &DELETE_CONSUMPTIONS, &[], keys.collect()).await?;
+    let steps = states::write_steps(control.schemas, None, states);
+    control.connection.run_steps(steps).await.map_err(|failure| failure.error)?;
+    // Those steps have written the current time into the rows.
+    control.write(operation, &RESTORE_TIMES, &[], times).await?;
+    control.write(operation, &DELETE_TOMBSTONES, &[], ids).await
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
@@ -161,6 +167,7 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &READ_STATES,
         &WRITE_TOMBSTONES,
         &DELETE_STATES,
+        &DELETE_CONSUMPTIONS,
         &DELETE_TRANSACTIONS,
         &DELETE_ATTACHMENTS,
         &RESTORE_TRANSACTIONS,

@@ -1,34 +1,34 @@
-//! Adds, postpones and deletes deliveries. A batch without any costs no round trip.
+//! Adds, postpones and deletes deliveries.
 
 use std::sync::Arc;
 
 use quorate_flow::Finality;
 use quorate_flow::standard::KEEP_COPY;
 
-use super::Batch;
-use crate::error::Error;
+use super::{Batch, micros};
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, values};
+use crate::sql::{Step, batch, values};
 
 const OPERATION: &str = "writing deliveries";
 
 /// Puts the late copy of a new transaction before all those of a repair. It is about 100 years.
 const HEAD_START_MICROS: i64 = 100 * 365 * 86_400 * 1_000_000;
 
-batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text, due: Int],
-    // Older transactions are due first, so that the recipient lacks little of each backchain.
+batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text, head_start: Int],
+    // Older transactions are due first, so that the recipient lacks little of each backchain. `$1`
+    // is the version of the rows that this commit writes.
     "INSERT INTO deliveries (tx_id, recipient, flow, failures, due_at)
      SELECT d.tx, d.party, d.responder, 0, COALESCE(
-         (SELECT t.recorded_at FROM transactions t WHERE t.tx_id = d.tx AND t.recorded_at < $1),
-         d.due)
+         (SELECT t.recorded_at FROM transactions t WHERE t.tx_id = d.tx AND t.version <> $1),
+         {start} - d.head_start)
      FROM {rows} WHERE true
      ON CONFLICT (tx_id, recipient) DO NOTHING");
 batch!(DELETE_VOID, 0, [tx: Bytes],
     "DELETE FROM deliveries WHERE tx_id {in d.tx}
          AND (SELECT t.status FROM transactions t WHERE t.tx_id = deliveries.tx_id) IS NULL");
 
-/// Applies the changes. The deferred writes of the transactions must have run.
-pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
+/// Queues the changes, which must follow those of the transactions.
+pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let mut added = Vec::new();
     let mut void = Vec::new();
     for unit in units {
@@ -38,29 +38,28 @@ pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) ->
                 &delivery.tx,
                 delivery.recipient.to_string(),
                 delivery.flow.as_str(),
-                batch.now.as_micros() - head_start
+                head_start
             ]);
         }
         for recording in unit.recordings.iter().filter(|it| it.finality == Finality::Void) {
             void.extend(values![&recording.tx]);
         }
     }
-    batch.write(OPERATION, &ADD, &[batch.now()], added).await?;
-    batch.write(OPERATION, &DELETE_VOID, &[], void).await?;
+    batch.write(Step::batch(OPERATION, &ADD, values![batch.version()], added));
+    batch.write(Step::batch(OPERATION, &DELETE_VOID, Vec::new(), void));
     for unit in units {
         let Some((delivery, retry_delay)) = &unit.delivery_attempt else { continue };
         let mut parameters = values![&delivery.tx, delivery.recipient.to_string()];
         let sql = match retry_delay {
             None => "DELETE FROM deliveries WHERE tx_id = $1 AND recipient = $2",
             Some(delay) => {
-                parameters.extend(values![(batch.now + *delay).as_micros()]);
-                "UPDATE deliveries SET failures = failures + 1, due_at = $3
+                parameters.extend(values![micros(*delay)]);
+                "UPDATE deliveries SET failures = failures + 1, due_at = {start} + $3
                  WHERE tx_id = $1 AND recipient = $2"
             }
         };
-        batch.connection.execute(OPERATION, sql, parameters).await?;
+        batch.write(Step::new(OPERATION, sql, parameters));
     }
-    Ok(())
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.

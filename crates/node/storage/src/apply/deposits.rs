@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Batch;
+use super::{Batch, Control};
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, int, values};
+use crate::row_locks::RowLock;
+use crate::sql::{Step, batch, int, values};
 
 const OPERATION: &str = "writing deposits";
 
@@ -14,7 +15,7 @@ const OPERATION: &str = "writing deposits";
 const ROW_OVERHEAD_BYTES: u64 = 256;
 
 const APPEND: &str = "INSERT INTO deposits (member, starts_at, ends_at, stored_at, parcel)
-    SELECT $1, total, total + $2, $3, $4 FROM (SELECT COALESCE(
+    SELECT $1, total, total + $2, {start}, $3 FROM (SELECT COALESCE(
         (SELECT ends_at FROM deposits WHERE member = $1 ORDER BY starts_at DESC LIMIT 1), 0) AS total
     ) AS account";
 
@@ -26,25 +27,26 @@ const EXPIRED: &str = "SELECT d.member, d.starts_at FROM deposits d WHERE d.stor
 batch!(DELETE, 0, [whom: Text, start: Int],
     delete "deposits", ["member", "starts_at"], "member = {key d.whom} AND starts_at = d.start");
 
-pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
-    for unit in units {
-        for (member, parcel) in &unit.parcels {
-            let cost = int(parcel.len() as u64 + ROW_OVERHEAD_BYTES)?;
-            let parameters = values![member, cost, batch.now(), parcel.as_slice()];
-            batch.connection.execute(OPERATION, APPEND, parameters).await?;
-        }
+pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
+    let mut parcels = units.iter().flat_map(|unit| &unit.parcels).peekable();
+    if parcels.peek().is_some() {
+        batch.write(RowLock::Deposits.step());
+    }
+    for (member, parcel) in parcels {
+        let cost = int(parcel.len() as u64 + ROW_OVERHEAD_BYTES)?;
+        batch.write(Step::new(OPERATION, APPEND, values![member, cost, parcel.as_slice()]));
     }
     Ok(())
 }
 
 /// Returns the number of parcels that were deleted.
-pub(super) async fn expire(batch: &mut Batch<'_>, retention: Duration) -> Result<u64, Error> {
-    let before = values![(batch.now - retention).as_micros()];
+pub(super) async fn expire(control: &mut Control<'_>, retention: Duration) -> Result<u64, Error> {
+    let before = values![(control.now - retention).as_micros()];
     let mut keys = Vec::new();
-    for row in batch.connection.fetch(OPERATION, EXPIRED, before).await? {
+    for row in control.connection.fetch(OPERATION, EXPIRED, before).await? {
         keys.extend(values![row.text(0)?, row.int(1)?]);
     }
-    batch.write(OPERATION, &DELETE, &[], keys).await
+    control.write(OPERATION, &DELETE, &[], keys).await
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.

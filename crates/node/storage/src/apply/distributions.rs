@@ -1,4 +1,4 @@
-//! Writes distribution records. It reads nothing, so it adds no round trip to a commit.
+//! Writes distribution records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,31 +8,30 @@ use quorate_flow::{Direction, Distribution};
 use super::Batch;
 use crate::columns::visibility_code;
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, values};
+use crate::sql::{Step, batch, values};
 
-batch!(WRITE_DISTRIBUTIONS, 0,
+batch!(WRITE_DISTRIBUTIONS, 1,
     [tx: Bytes, peer: Text, seq: Int, sent: Int, visibility: Int, tag: Bytes],
     "INSERT INTO distributions (tx_id, peer, seq, sent, visibility, client_tag)
-     SELECT d.tx, d.peer, d.seq, d.sent, d.visibility, d.tag FROM {rows} WHERE true
+     SELECT d.tx, d.peer, {start} * $1 + d.seq, d.sent, d.visibility, d.tag
+     FROM {rows} WHERE true
      ON CONFLICT (tx_id, peer) DO UPDATE SET sent = distributions.sent | excluded.sent,
         visibility = CASE WHEN excluded.visibility > distributions.visibility
             THEN excluded.visibility ELSE distributions.visibility END,
         client_tag = COALESCE(distributions.client_tag, excluded.client_tag)");
 
-/// A record's position is its commit time in microseconds multiplied by this, plus its index in the
-/// batch. A counter would cost a round trip. If the clock goes back, recovery merely fetches more
-/// backchain.
+/// A record's position is the start of its commit in microseconds multiplied by this, plus its index
+/// in the batch. A counter would make all writers wait for each other. If the clock goes back,
+/// recovery merely fetches more backchain.
 pub(crate) const POSITIONS_PER_MICROSECOND: i64 = 1_024;
 
 pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
-    let first = batch.now.as_micros();
-    let first = first.saturating_mul(POSITIONS_PER_MICROSECOND);
     // One statement must not update a row twice.
     let mut merged: BTreeMap<_, (i64, Distribution)> = BTreeMap::new();
     let records = units.iter().flat_map(|unit| &unit.distributions);
     for (new, index) in records.zip(0..) {
         let entry = merged.entry((new.tx, &new.peer));
-        let (_, record) = entry.or_insert_with(|| (first.saturating_add(index), new.clone()));
+        let (_, record) = entry.or_insert_with(|| (index, new.clone()));
         if new.direction == Direction::Sent {
             record.direction = Direction::Sent;
         }
@@ -50,7 +49,8 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
             record.client_tag.map(|tag| tag.as_bytes().to_vec()),
         ]);
     }
-    batch.defer_write(&WRITE_DISTRIBUTIONS, &[], rows);
+    let scale = values![POSITIONS_PER_MICROSECOND];
+    batch.write(Step::batch("writing distribution records", &WRITE_DISTRIBUTIONS, scale, rows));
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.

@@ -5,15 +5,23 @@ use std::sync::Arc;
 
 use quorate_flow::{ClientId, ClientTag, FlowId, FlowOutcome, FlowStart, FlowStatus, Partition};
 
-use super::{Batch, BatchError, WriteHandle};
+use super::{Batch, BatchError, Control, ReadHandle};
 use crate::columns::id_rows;
 use crate::error::{DriverError, Error};
 use crate::prepare::PreparedUnit;
-use crate::sql::{Value, batch, int, values};
+use crate::sql::{Step, batch, int, values};
 use crate::timeline;
 use crate::unit::{Committed, RejectionError};
 
-batch!(INSERT_FLOWS, 3, [
+const WRITING: &str = "writing flows";
+
+batch!(READ_UNFINISHED, 0, [flow: Bytes],
+    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = {key d.flow}
+     WHERE COALESCE(f.finished_at, 0) = 0");
+batch!(READ_FINISHED, 0, [flow: Bytes],
+    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = {key d.flow}
+     WHERE COALESCE(f.finished_at, 0) <> 0");
+batch!(INSERT_FLOWS, 2, [
         flow: Bytes, class: Text, arguments: Text, client: Text, origin: Text, status: Text,
         checkpoint: Bytes, progress: Text, outcome: Text, started: Int, finished: Int,
         part: Int, events: Text, peers: Text,
@@ -22,23 +30,24 @@ batch!(INSERT_FLOWS, 3, [
          outcome, started_at, finished_at, partition_id, timeline, parties, owner, generation,
          updated_at)
      SELECT d.flow, d.class, d.arguments, d.client, d.origin, d.status, d.checkpoint, d.progress,
-         d.outcome, d.started, d.finished, d.part, d.events, d.peers, $1, $2, $3
+         d.outcome, d.started, CASE WHEN d.finished = 1 THEN {start} END, d.part, d.events, d.peers,
+         $1, $2, {start}
      FROM {rows} WHERE true");
-batch!(UPDATE_FLOWS, 3,
+batch!(UPDATE_FLOWS, 2,
     [flow: Bytes, state: Text, header: Bytes, step: Text, events: Text, peers: Text],
     &format!("UPDATE flows SET status = d.state, checkpoint = d.header,
-         progress = COALESCE(d.step, progress), owner = $1, generation = $2, updated_at = $3, {}
+         progress = COALESCE(d.step, progress), owner = $1, generation = $2, updated_at = {{start}}, {}
      FROM {{rows}} WHERE flow_id = {{key d.flow}} AND COALESCE(finished_at, 0) = 0",
      timeline::assignments()));
 batch!(FORGET_FLOWS, 0, [flow: Bytes],
     "DELETE FROM flows
      WHERE client_id IS NULL AND flow_id {in d.flow}");
-// A finished flow is never resumed, so its checkpoint is replaced by the empty value in $4.
-batch!(FINISH_FLOWS, 4,
+// A finished flow is never resumed, so its checkpoint is replaced by the empty value in $3.
+batch!(FINISH_FLOWS, 3,
     [flow: Bytes, state: Text, result: Text, step: Text, events: Text, peers: Text],
     &format!("UPDATE flows SET status = d.state, outcome = d.result,
          progress = COALESCE(d.step, progress),
-         finished_at = $1, owner = $2, generation = $3, checkpoint = $4, {}
+         finished_at = {{start}}, owner = $1, generation = $2, checkpoint = $3, {}
      FROM {{rows}}
      WHERE flow_id = {{key d.flow}} AND COALESCE(finished_at, 0) = 0
          AND COALESCE(client_id, '') <> ''",
@@ -51,8 +60,7 @@ batch!(DELETE_JOURNAL, 0, [flow: Bytes],
 batch!(DELETE_LOCKS, 0, [flow: Bytes],
     "DELETE FROM vault_locks WHERE flow_id {in d.flow}");
 batch!(FORGET_RESULTS, 0, [flow: Bytes],
-    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id {in d.flow}
-     RETURNING flow_id");
+    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id {in d.flow}");
 batch!(RECOVER_CLIENT_TAGS, 0, [tag: Bytes, tx: Bytes],
     "INSERT INTO recovered_client_tags (tag, tx_id)
      SELECT d.tag, d.tx FROM {rows} WHERE true ON CONFLICT (tag) DO NOTHING");
@@ -98,10 +106,7 @@ impl FlowChange<'_> {
     }
 }
 
-pub(super) fn apply(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<PendingSteps, BatchError> {
+pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), BatchError> {
     let mut changes: BTreeMap<FlowId, FlowChange<'_>> = BTreeMap::new();
     for (index, unit) in units.iter().enumerate() {
         for step in &unit.steps {
@@ -127,54 +132,35 @@ pub(super) fn apply(
             change.outcome = step.outcome.as_ref();
         }
     }
-    let steps = write_flows(batch, &changes)?;
+    write_flows(batch, &changes)?;
     write_journals(batch, units, &changes);
     let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
     let flows: BTreeSet<&FlowId> = ended.map(|(flow, _)| flow).collect();
-    batch.defer_write(&DELETE_JOURNAL, &[], id_rows(flows.iter().copied()));
-    batch.defer_write(&DELETE_LOCKS, &[], id_rows(flows));
-    write_client_tags(batch, units);
-    Ok(steps)
-}
-
-fn write_client_tags(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
+    batch.write(Step::batch(WRITING, &DELETE_JOURNAL, Vec::new(), id_rows(flows.iter().copied())));
+    batch.write(Step::batch(WRITING, &DELETE_LOCKS, Vec::new(), id_rows(flows)));
     let recovered = units.iter().flat_map(|unit| &unit.recovered_client_tags);
     let rows = recovered.flat_map(|(tag, tx)| values![tag.as_bytes(), tx]);
-    batch.defer_write(&RECOVER_CLIENT_TAGS, &[], rows.collect());
+    batch.write(Step::batch(WRITING, &RECOVER_CLIENT_TAGS, Vec::new(), rows.collect()));
+    Ok(())
 }
 
-pub(super) fn forget_client_tag(batch: &mut Batch<'_>, tag: &ClientTag) {
-    batch.defer_write(&FORGET_CLIENT_TAGS, &[], values![tag.as_bytes()]);
+pub(super) async fn forget_client_tag(
+    control: &mut Control<'_>,
+    tag: &ClientTag,
+) -> Result<(), Error> {
+    let rows = values![tag.as_bytes()];
+    control.write("deleting a client tag", &FORGET_CLIENT_TAGS, &[], rows).await.map(drop)
 }
 
-/// Queued database writes for the flows that started before the current database transaction.
-pub(super) struct PendingSteps {
-    /// The number of those flows. Each is changed by exactly one of `writes`.
-    flow_count: u64,
-    writes: [WriteHandle; 3],
-    first_flow: Option<FlowId>,
-}
-
-impl PendingSteps {
-    /// Checks that every updated flow existed.
-    pub(super) fn check(self, batch: &Batch<'_>) -> Result<(), BatchError> {
-        let changed = self.writes.map(|write| batch.affected_rows(write));
-        if changed.iter().sum::<u64>() < self.flow_count {
-            // The missing flow is unknown. The id is accurate once bisection has reduced the batch
-            // to one unit.
-            return Err(BatchError::UnidentifiedUnit(match self.first_flow {
-                Some(flow) => RejectionError::NoSuchFlow(flow),
-                None => RejectionError::AlreadyConsumed { count: 0 },
-            }));
-        }
-        Ok(())
-    }
+/// Returns a query for those of `flows` that are in the database and have not finished.
+pub(super) fn unfinished<'a>(flows: impl IntoIterator<Item = &'a FlowId>) -> Step {
+    Step::batch("reading flows", &READ_UNFINISHED, Vec::new(), id_rows(flows))
 }
 
 fn write_flows(
     batch: &mut Batch<'_>,
     changes: &BTreeMap<FlowId, FlowChange<'_>>,
-) -> Result<PendingSteps, BatchError> {
+) -> Result<(), BatchError> {
     let mut inserted = Vec::new();
     let mut updated = Vec::new();
     let mut ended = Vec::new();
@@ -200,7 +186,7 @@ fn write_flows(
                     progress,
                     change.outcome(),
                     start.started_at.as_micros(),
-                    outcome.map(|_| batch.now.as_micros()),
+                    outcome.is_some(),
                     i64::from(Partition::of_flow(*flow).index()),
                 ]);
                 inserted.extend(activity());
@@ -210,33 +196,30 @@ fn write_flows(
                 updated.extend(activity());
             }
             (None, Some(_)) => {
-                ended.extend(values![flow]);
+                ended.push(flow);
                 finished.extend(values![flow, change.status(), change.outcome(), progress]);
                 finished.extend(activity());
             }
         }
     }
-    let fence = batch.fence;
-    let scalars: [Value; 3] =
-        [fence.instance().into(), int(fence.generation())?.into(), batch.now()];
-    let [owner, generation, now] = scalars.clone();
-    let empty_checkpoint = Vec::<u8>::new().into();
-    let finish_scalars = [now, owner, generation, empty_checkpoint];
-    batch.defer_write(&INSERT_FLOWS, &scalars, inserted);
-    let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
-    Ok(PendingSteps {
-        flow_count: existing.clone().count() as u64,
-        writes: [
-            batch.defer_write(&UPDATE_FLOWS, &scalars, updated),
-            batch.defer_write(&FORGET_FLOWS, &[], ended),
-            batch.defer_write(&FINISH_FLOWS, &finish_scalars, finished),
-        ],
-        first_flow: existing.next().map(|(flow, _)| *flow),
-    })
+    let owner = values![batch.fence.instance(), int(batch.fence.generation())?];
+    batch.write(Step::batch(WRITING, &INSERT_FLOWS, owner.clone(), inserted));
+    let Some((first, _)) = changes.iter().find(|(_, change)| change.start.is_none()) else {
+        return Ok(());
+    };
+    // The missing flow is unknown. The id is accurate once bisection has reduced the batch to one unit.
+    let missing = || BatchError::UnidentifiedUnit(RejectionError::NoSuchFlow(*first));
+    let update = Step::batch(WRITING, &UPDATE_FLOWS, owner.clone(), updated);
+    batch.write_or(update.requiring_each(), missing());
+    batch.write_or(unfinished(ended.iter().copied()).requiring_each(), missing());
+    batch.write(Step::batch(WRITING, &FORGET_FLOWS, Vec::new(), id_rows(ended)));
+    let scalars = [owner, values![Vec::<u8>::new()]].concat();
+    batch.write(Step::batch(WRITING, &FINISH_FLOWS, scalars, finished));
+    Ok(())
 }
 
 /// Converts an error from writing `units` into a `BatchError`, detecting a duplicate client id.
-pub(super) fn classify_error(error: Error, units: &[Arc<PreparedUnit>]) -> BatchError {
+pub(crate) fn classify_error(error: Error, units: &[Arc<PreparedUnit>]) -> BatchError {
     let Error::Database { source, .. } = &error else {
         return error.into();
     };
@@ -273,7 +256,7 @@ fn write_journals(
             rows.extend(values![step.flow.as_bytes(), entries[0].0, pack(entries)]);
         }
     }
-    batch.defer_write(&INSERT_JOURNAL, &[], rows);
+    batch.write(Step::batch(WRITING, &INSERT_JOURNAL, Vec::new(), rows));
 }
 
 /// Encodes journal entries as one column value, each prefixed by its length.
@@ -302,19 +285,25 @@ pub(crate) fn unpack(mut packed: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
+/// Queues the read that [`delete_results`] needs.
+pub(super) fn read_results(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> ReadHandle {
+    let flows: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.forgotten).collect();
+    batch.read(Step::batch("reading flow results", &READ_FINISHED, Vec::new(), id_rows(flows)))
+}
+
 /// Deletes the stored results of the finished flows that the units of work list for removal.
 pub(super) async fn delete_results(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
+    finished: ReadHandle,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    let operation = "deleting flow results";
-    let flows: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.forgotten).collect();
-    let rows = id_rows(flows);
     let mut removed = BTreeSet::new();
-    for row in batch.read(operation, &FORGET_RESULTS, &[], rows).await? {
+    for row in batch.rows(finished).await? {
         removed.insert(row.flow_id(0)?);
     }
+    let deletion = Step::batch("deleting flow results", &FORGET_RESULTS, vec![], id_rows(&removed));
+    batch.write(deletion.requiring_each());
     for (unit, committed) in units.iter().zip(committed) {
         let deleted = unit.forgotten.iter().filter(|flow| removed.contains(*flow));
         committed.forgotten = deleted.copied().collect();
@@ -326,6 +315,8 @@ pub(super) async fn delete_results(
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
+        &READ_UNFINISHED,
+        &READ_FINISHED,
         &INSERT_FLOWS,
         &UPDATE_FLOWS,
         &FORGET_FLOWS,

@@ -1,29 +1,38 @@
 //! Grants soft locks on vault states to concurrent flows, so that each state goes to at most one
 //! flow.
 //!
-//! Requests with the same condition share one read of the available states. States are assigned in
-//! memory, and one statement writes all the locks. Requests in which the flow names the states are
-//! served first, because no other states would do, and the others in request order. A request that can use a
-//! selection index chooses states by amount ([`by_amount`]). Other requests take the oldest first.
+//! Requests with the same condition share one read of the available states, before the transaction.
+//! States are assigned in memory, and [`grants`] writes the locks. Requests in which the flow names
+//! the states are served first, because no other states would do, and the others in request order. A
+//! request that can use a selection index chooses states by amount ([`by_amount`]). Other requests
+//! take the oldest first.
 //!
 //! The work here delays every commit, so it is bounded, and a request may fail although the states
 //! exist. [`Selector`](crate::Selector) then searches for them outside the write transaction.
 
 mod by_amount;
+mod grants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{FlowId, LockTarget};
+use quorate_flow::{FlowId, LockTarget, Partition, PartitionSet};
 use quorate_ledger::{StateAndRef, StateRef};
 
 use self::by_amount::CandidatesByAmount;
-use super::{Batch, BatchError};
-use crate::columns::{decode_state, id_rows};
+use self::grants::{Grants, RequestKey};
+use super::{Batch, BatchError, ReadHandle, flows};
+use crate::columns::decode_state;
 use crate::error::Error;
 use crate::prepare::{PreparedLock, PreparedUnit};
-use crate::sql::{Row, batch, int, values};
-use crate::unit::LockError;
+use crate::sql::{Row, Step, batch, values};
+use crate::unit::{CommitError, LockError, RejectionError};
+
+const SCANNING: &str = "scanning for states to lock";
+const READING_NAMED: &str = "reading referenced states to lock";
+
+/// The largest factor by which a writer reads more candidates, to find some that it prefers.
+const MAX_SCALE: usize = 8;
 
 /// A write batch reads no further page of unconsumed states for one condition once it has scanned
 /// this many.
@@ -34,16 +43,13 @@ const MAX_WALKED: usize = 512;
 const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 
-batch!(READ_FLOWS, 0, [flow: Bytes],
-    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = {key d.flow}
-     WHERE COALESCE(f.finished_at, 0) = 0");
 batch!(READ_LOCKS, 0, [flow: Bytes, number: Int],
     "SELECT l.flow_id, l.seq, v.produced_seq, v.tx_id, v.idx, v.state FROM {rows}
      JOIN vault_locks l ON l.flow_id = {key d.flow} AND l.seq = d.number
      JOIN vault_states v ON v.tx_id = {key l.tx_id} AND v.idx = l.idx");
-batch!(WRITE_LOCKS, 1, [tx: Bytes, number: Int, flow: Bytes, request: Int],
+batch!(WRITE_LOCKS, 0, [tx: Bytes, number: Int, flow: Bytes, request: Int],
     "INSERT INTO vault_locks (tx_id, idx, flow_id, seq, locked_at)
-     SELECT d.tx, d.number, d.flow, d.request, $1 FROM {rows} WHERE true");
+     SELECT d.tx, d.number, d.flow, d.request, {start} FROM {rows} WHERE true");
 
 batch!(READ_NAMED, 0, [tx: Bytes, number: Int],
     "SELECT v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id FROM {rows}
@@ -63,8 +69,28 @@ struct LockableState {
     is_held: bool,
 }
 
-/// Queues the locks that steps hold on states which they produce themselves. The caller must flush
-/// them before [`apply`] selects states.
+/// Divides the states among concurrent writers, which would otherwise all choose the same best ones.
+#[derive(Clone, Copy)]
+struct Preference(PartitionSet);
+
+impl Preference {
+    fn of(batch: &Batch<'_>) -> Self {
+        Self(batch.partitions)
+    }
+
+    fn includes(self, state: &LockableState) -> bool {
+        let StateRef { tx, index } = state.reference;
+        let number = (usize::from(tx.as_bytes()[0]) + index as usize) % Partition::COUNT;
+        Partition::new(number as u8).is_some_and(|partition| self.0.contains(partition))
+    }
+
+    /// Returns how many states to read, so that about `count` are preferred.
+    fn scale(self, count: usize) -> usize {
+        count * Partition::COUNT.div_ceil(self.0.len().max(1)).min(MAX_SCALE)
+    }
+}
+
+/// Queues the locks that steps hold on states which they produce themselves.
 pub(super) fn write_step_locks(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let steps = || units.iter().flat_map(|unit| &unit.steps);
     // Nothing would release the locks of a flow that ends in this batch, even in a later step.
@@ -76,133 +102,225 @@ pub(super) fn write_step_locks(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>
             rows.extend(values![&state.tx, state.index, &step.flow, *seq]);
         }
     }
-    batch.defer_write(&WRITE_LOCKS, &[batch.now()], rows);
+    batch.write(Step::batch("writing soft locks", &WRITE_LOCKS, Vec::new(), rows));
 }
 
-/// Grants or refuses each of `requests`, and returns the results in the same order.
-pub(super) async fn apply(
-    batch: &mut Batch<'_>,
-    requests: &[Arc<PreparedLock>],
-) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, BatchError> {
-    if requests.is_empty() {
-        return Ok(Vec::new());
-    }
-    let unfinished = unfinished_flows(batch, requests).await?;
-    let existing = existing_locks(batch, requests).await?;
-    let referenced = read_referenced(batch, requests).await?;
-    let mut results: Vec<Option<Result<Vec<LockableState>, LockError>>> = requests
-        .iter()
-        .map(|request| {
-            if !unfinished.contains(&request.flow) {
-                return Some(Err(LockError::FlowEnded(request.flow)));
-            }
-            existing.get(&(request.flow, request.seq)).cloned().map(Ok)
-        })
-        .collect();
-    let mut taken: BTreeSet<StateRef> = BTreeSet::new();
-    let mut rows = Vec::new();
-    let mut order = Vec::from_iter(0..requests.len());
-    order.sort_by_key(|index| requests[*index].is_selection);
-    for index in order {
-        if results[index].is_some() {
-            continue;
+type Choice = Result<Vec<LockableState>, LockError>;
+
+/// A batch's soft lock requests, with the queued reads that usually suffice to decide them.
+pub(super) struct Selections<'a> {
+    requests: &'a [Arc<PreparedLock>],
+    unfinished: ReadHandle,
+    existing: ReadHandle,
+    referenced: ReadHandle,
+    /// In the order in which they are served.
+    groups: Vec<Group<'a>>,
+}
+
+/// The requests that share their candidates.
+struct Group<'a> {
+    /// The indexes of the requests.
+    members: Vec<usize>,
+    by_age: CandidatesByAge<'a>,
+    by_amount: Option<CandidatesByAmount<'a>>,
+}
+
+impl<'a> Group<'a> {
+    fn new(batch: &mut Batch<'_>, requests: &'a [Arc<PreparedLock>], members: Vec<usize>) -> Self {
+        let first = &*requests[members[0]];
+        let mut by_age = CandidatesByAge::new(first, members.len(), Preference::of(batch));
+        let amounts = Vec::from_iter(members.iter().filter_map(|i| indexed_amount(&requests[*i])));
+        if amounts.len() < members.len() && !first.by_reference_only {
+            by_age.queue_page(batch);
         }
-        let first = &requests[index];
-        // All requests with the same condition are served together. A duplicate request in the
-        // batch gets the result of the first.
-        let has_same_condition = |other: &PreparedLock| {
-            other.filter == first.filter && other.amount == first.amount && !is_by_reference(other)
-        };
-        let mut group: Vec<usize> = vec![index];
-        if !is_by_reference(first) {
-            group.extend(
-                (index + 1..requests.len())
-                    .filter(|i| results[*i].is_none() && has_same_condition(&requests[*i])),
-            );
-        }
-        let mut by_age = if first.by_reference_only {
-            CandidatesByAge::from_refs(first, &referenced)
-        } else {
-            CandidatesByAge::new(first, group.len())
-        };
         let ranges = first.ranges.as_ref();
-        let mut by_amount =
-            ranges.map(|ranges| CandidatesByAmount::new(first, ranges, group.len()));
-        for index in group {
-            let request = &requests[index];
-            let duplicate = (0..index).find(|i| {
-                (requests[*i].flow, requests[*i].seq) == (request.flow, request.seq)
-                    && results[*i].is_some()
-            });
-            let result = match duplicate {
-                Some(duplicate) => results[duplicate].clone().unwrap_or_else(|| Ok(Vec::new())),
-                None => {
-                    let result = match (&mut by_amount, &request.target) {
-                        (Some(by_amount), LockTarget::Sum { at_least, .. }) if *at_least > 0 => {
-                            let max_states = request.max_states;
-                            by_amount.select(batch, *at_least, max_states, &taken).await?
-                        }
-                        _ => by_age.select(batch, request, &taken).await?,
-                    };
-                    for candidate in result.iter().flatten() {
-                        taken.insert(candidate.reference);
-                        if candidate.is_held {
-                            continue;
-                        }
-                        let StateRef { tx, index } = candidate.reference;
-                        rows.extend(values![&tx, index, &request.flow, request.seq]);
-                    }
-                    result
-                }
-            };
-            results[index] = Some(result);
+        let by_amount = ranges.map(|ranges| CandidatesByAmount::new(batch, first, ranges, amounts));
+        Self { members, by_age, by_amount }
+    }
+
+    async fn select(
+        &mut self,
+        batch: &mut Batch<'_>,
+        request: &PreparedLock,
+        taken: &BTreeSet<StateRef>,
+    ) -> Result<Choice, BatchError> {
+        match (&mut self.by_amount, indexed_amount(request)) {
+            (Some(by_amount), Some(amount)) => {
+                by_amount.select(batch, amount, request.max_states, taken).await
+            }
+            _ => self.by_age.select(batch, request, taken).await,
         }
     }
-    let operation = "writing soft locks";
-    batch.write(operation, &WRITE_LOCKS, &[batch.now()], rows).await?;
-    let decode = |locked: &LockableState| decode_state(locked.reference, &locked.state);
-    let mut decoded = Vec::new();
-    for result in results {
-        decoded.push(match result.unwrap_or(Ok(Vec::new())) {
-            Ok(locked) => Ok(locked.iter().map(decode).collect::<Result<Vec<_>, Error>>()?),
-            Err(error) => Err(error),
-        });
+}
+
+/// Returns the amount of a request that can use a selection index.
+fn indexed_amount(request: &PreparedLock) -> Option<i64> {
+    match request.target {
+        LockTarget::Sum { at_least, .. } if at_least > 0 && request.ranges.is_some() => {
+            Some(at_least)
+        }
+        _ => None,
     }
-    Ok(decoded)
 }
 
 fn is_by_reference(request: &PreparedLock) -> bool {
     matches!(request.target, LockTarget::References(_))
 }
 
-async fn unfinished_flows(
-    batch: &mut Batch<'_>,
-    requests: &[Arc<PreparedLock>],
-) -> Result<BTreeSet<FlowId>, BatchError> {
-    let operation = "reading the flows that request soft locks";
-    let flows: BTreeSet<FlowId> = requests.iter().map(|request| request.flow).collect();
-    let rows = id_rows(&flows);
-    let mut unfinished = BTreeSet::new();
-    for row in batch.read(operation, &READ_FLOWS, &[], rows).await? {
-        unfinished.insert(row.flow_id(0)?);
+/// Returns the amount or the number of states that `request` needs, and its limit on states.
+fn demand(request: &PreparedLock) -> (i64, usize) {
+    match &request.target {
+        LockTarget::Sum { at_least, .. } => (*at_least, request.max_states),
+        LockTarget::Count(count) => (i64::from(*count), request.max_states),
+        LockTarget::References(refs) => {
+            // A request by reference locks all of its states or none, regardless of `max_states`.
+            let count = refs.iter().collect::<BTreeSet<_>>().len();
+            (count as i64, count)
+        }
     }
-    Ok(unfinished)
 }
 
-/// Returns the states already locked by these soft lock requests, because a flow repeats its
-/// request when it is replayed after a crash. A request in which the flow itself names the states
-/// is skipped, because its repetition names the same ones.
-async fn existing_locks(
-    batch: &mut Batch<'_>,
-    requests: &[Arc<PreparedLock>],
-) -> Result<BTreeMap<(FlowId, u32), Vec<LockableState>>, BatchError> {
-    let operation = "reading existing soft locks";
-    let requests = requests.iter().filter(|request| request.is_selection);
-    let keys: BTreeSet<_> = requests.map(|request| (request.flow, request.seq)).collect();
-    let rows = keys.iter().flat_map(|(flow, seq)| values![flow, *seq]);
-    let rows = rows.collect();
-    let mut found: BTreeMap<(FlowId, u32), Vec<LockableState>> = BTreeMap::new();
-    for row in batch.read(operation, &READ_LOCKS, &[], rows).await? {
+impl<'a> Selections<'a> {
+    pub(super) fn queue(batch: &mut Batch<'_>, requests: &'a [Arc<PreparedLock>]) -> Self {
+        let unfinished = flows::unfinished(BTreeSet::from_iter(requests.iter().map(|it| &it.flow)));
+        // A flow repeats its request when it is replayed after a crash. If the flow itself names the
+        // states, the repetition names the same ones.
+        let selections = requests.iter().filter(|request| request.is_selection);
+        let keys: BTreeSet<_> = selections.map(|request| (request.flow, request.seq)).collect();
+        let keys = keys.iter().flat_map(|(flow, seq)| values![flow, *seq]).collect();
+        let mut references: BTreeSet<&StateRef> = BTreeSet::new();
+        for request in requests.iter().filter(|request| request.by_reference_only) {
+            if let LockTarget::References(refs) = &request.target {
+                references.extend(refs);
+            }
+        }
+        let references = references.iter().flat_map(|state| values![&state.tx, state.index]);
+        let mut order = Vec::from_iter(0..requests.len());
+        order.retain(|index| batch.owns(requests[*index].flow));
+        order.sort_by_key(|index| requests[*index].is_selection);
+        let mut groups: Vec<Vec<usize>> = Vec::new();
+        for index in order {
+            let request = &requests[index];
+            let has_same_condition = |members: &&mut Vec<usize>| {
+                let other = &requests[members[0]];
+                !is_by_reference(request)
+                    && !is_by_reference(other)
+                    && (&other.filter, &other.amount) == (&request.filter, &request.amount)
+            };
+            match groups.iter_mut().find(has_same_condition) {
+                Some(members) => members.push(index),
+                None => groups.push(vec![index]),
+            }
+        }
+        Self {
+            requests,
+            unfinished: batch.read(unfinished),
+            existing: batch.read(Step::batch("reading soft locks", &READ_LOCKS, Vec::new(), keys)),
+            referenced: batch.read(Step::batch(
+                READING_NAMED,
+                &READ_NAMED,
+                vec![],
+                references.collect(),
+            )),
+            groups: groups.into_iter().map(|it| Group::new(batch, requests, it)).collect(),
+        }
+    }
+
+    /// Chooses the states for each request, and queues their locks.
+    pub(super) async fn decide(
+        self,
+        batch: &mut Batch<'_>,
+        units: &[Arc<PreparedUnit>],
+    ) -> Result<PendingLocks, BatchError> {
+        let mut unfinished = BTreeSet::new();
+        for row in batch.rows(self.unfinished).await? {
+            unfinished.insert(row.flow_id(0)?);
+        }
+        for step in units.iter().flat_map(|unit| &unit.steps) {
+            match step.outcome {
+                None => unfinished.insert(step.flow),
+                Some(_) => unfinished.remove(&step.flow),
+            };
+        }
+        let mut choices = existing_locks(batch.rows(self.existing).await?)?;
+        let referenced = referenced_states(batch.rows(self.referenced).await?)?;
+        let mut taken = std::mem::take(&mut batch.consumed);
+        let mut locks = BTreeMap::new();
+        for mut group in self.groups {
+            for index in std::mem::take(&mut group.members) {
+                let request = &*self.requests[index];
+                let key = (request.flow, request.seq);
+                // A duplicate request in the batch gets the result of the first.
+                if !unfinished.contains(&request.flow) || choices.contains_key(&key) {
+                    continue;
+                }
+                if request.by_reference_only {
+                    group.by_age.use_referenced(&referenced);
+                }
+                let choice = group.select(batch, request, &taken).await?;
+                for state in choice.iter().flatten() {
+                    taken.insert(state.reference);
+                    locks.extend((!state.is_held).then_some((state.reference, key)));
+                }
+                choices.insert(key, choice);
+            }
+        }
+        let decode = |locked: &LockableState| decode_state(locked.reference, &locked.state);
+        let mut results = Vec::new();
+        for request in self.requests {
+            let flow = request.flow;
+            let result = match choices.get(&(flow, request.seq)) {
+                _ if !batch.owns(flow) => {
+                    Err(CommitError::Rejected(Arc::new(RejectionError::NotOwner(flow))).into())
+                }
+                Some(Ok(states)) if unfinished.contains(&flow) => {
+                    Ok(states.iter().map(decode).collect::<Result<Vec<_>, Error>>()?)
+                }
+                Some(Err(error)) => Err(error.clone()),
+                _ => Err(LockError::FlowEnded(flow)),
+            };
+            results.push((Arc::clone(request), result));
+        }
+        Ok(PendingLocks { results, grants: Grants::write(batch, &locks) })
+    }
+}
+
+type LockResult = Result<Vec<StateAndRef>, LockError>;
+
+/// The results that a batch's soft lock requests have unless another writer is faster.
+pub(super) struct PendingLocks {
+    results: Vec<(Arc<PreparedLock>, LockResult)>,
+    grants: Grants,
+}
+
+impl PendingLocks {
+    /// Returns the query whose rows [`confirm`](Self::confirm) needs.
+    pub(super) fn query(&self) -> Step {
+        self.grants.query()
+    }
+
+    /// Returns the result of each request, in request order.
+    pub(super) fn confirm(
+        self,
+        granted: &[Row],
+    ) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, Error> {
+        let lost = self.grants.lost(granted)?;
+        let results = self.results.into_iter().map(|(request, result)| {
+            match lost.contains(&(request.flow, request.seq)) {
+                true => {
+                    Err(LockError::Insufficient { available: 0, requested: demand(&request).0 })
+                }
+                false => result,
+            }
+        });
+        Ok(results.collect())
+    }
+}
+
+/// Decodes the rows of [`READ_LOCKS`].
+fn existing_locks(rows: Vec<Row>) -> Result<BTreeMap<RequestKey, Choice>, Error> {
+    let mut found: BTreeMap<RequestKey, Vec<LockableState>> = BTreeMap::new();
+    for row in rows {
         let flow = row.flow_id(0)?;
         let seq = row.count(1)?.try_into().unwrap_or(u32::MAX);
         let reference = row.state_ref(3)?;
@@ -219,28 +337,17 @@ async fn existing_locks(
     for candidates in found.values_mut() {
         candidates.sort_by_key(|candidate| candidate.order);
     }
-    Ok(found)
+    Ok(found.into_iter().map(|(key, states)| (key, Ok(states))).collect())
 }
 
-/// Reads the unconsumed states that soft lock requests name by reference with no further criteria,
-/// each with the flow that has locked it, if any.
-async fn read_referenced(
-    batch: &mut Batch<'_>,
-    requests: &[Arc<PreparedLock>],
-) -> Result<BTreeMap<StateRef, (LockableState, Option<FlowId>)>, BatchError> {
-    let operation = "reading referenced states to lock";
-    let mut references: BTreeSet<&StateRef> = BTreeSet::new();
-    for request in requests.iter().filter(|request| request.by_reference_only) {
-        if let LockTarget::References(refs) = &request.target {
-            references.extend(refs);
-        }
-    }
-    let rows = references
-        .into_iter()
-        .flat_map(|state| values![state.tx.as_bytes(), state.index])
-        .collect();
+/// The unconsumed states that requests name by reference with no further criteria, each with the
+/// flow that has locked it, if any.
+type Referenced = BTreeMap<StateRef, (LockableState, Option<FlowId>)>;
+
+/// Decodes the rows of [`READ_NAMED`].
+fn referenced_states(rows: Vec<Row>) -> Result<Referenced, Error> {
     let mut found = BTreeMap::new();
-    for row in batch.read(operation, &READ_NAMED, &[], rows).await? {
+    for row in rows {
         let reference = row.state_ref(0)?;
         let holder = row.optional(4, Row::flow_id)?;
         let candidate = LockableState {
@@ -261,7 +368,10 @@ async fn read_referenced(
 /// request by reference, it reads the named states instead.
 struct CandidatesByAge<'a> {
     template: &'a PreparedLock,
+    preference: Preference,
     page_size: usize,
+    /// The read of the next page, if it is queued.
+    queued: Option<ReadHandle>,
     candidates: Vec<LockableState>,
     walked: usize,
     /// The state types whose vault states are still to be scanned, with the current type last.
@@ -271,14 +381,17 @@ struct CandidatesByAge<'a> {
 }
 
 impl<'a> CandidatesByAge<'a> {
-    fn new(template: &'a PreparedLock, requests: usize) -> Self {
-        let page_size =
-            (requests * PAGE_PER_REQUEST).clamp(*PAGE_SIZE_RANGE.start(), *PAGE_SIZE_RANGE.end());
+    fn new(template: &'a PreparedLock, requests: usize, preference: Preference) -> Self {
+        let page_size = preference
+            .scale(requests * PAGE_PER_REQUEST)
+            .clamp(*PAGE_SIZE_RANGE.start(), *PAGE_SIZE_RANGE.end());
         let types: BTreeSet<&str> = template.types.iter().map(String::as_str).collect();
         let types = types.into_iter().rev().collect();
         Self {
             template,
+            preference,
             page_size,
+            queued: None,
             candidates: Vec::new(),
             walked: 0,
             types,
@@ -288,69 +401,66 @@ impl<'a> CandidatesByAge<'a> {
     }
 
     /// Collects the states that a soft lock request names and that no other flow has locked.
-    fn from_refs(
-        request: &'a PreparedLock,
-        referenced: &BTreeMap<StateRef, (LockableState, Option<FlowId>)>,
-    ) -> Self {
-        let mut named = Self::new(request, 1);
-        named.is_exhausted = true;
+    fn use_referenced(&mut self, referenced: &Referenced) {
+        self.is_exhausted = true;
+        let request = self.template;
         if let LockTarget::References(refs) = &request.target {
             let refs: BTreeSet<&StateRef> = refs.iter().collect();
             let found = refs.into_iter().filter_map(|state| referenced.get(state));
             let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
-            named.candidates.extend(free.map(|(candidate, _)| candidate.clone()));
+            self.candidates.extend(free.map(|(candidate, _)| candidate.clone()));
         }
-        named
+    }
+
+    /// Queues the read of the next page, unless one is queued or there is none.
+    fn queue_page(&mut self, batch: &mut Batch<'_>) {
+        let mut filter = self.template.filter.clone();
+        let step = match self.types.last() {
+            _ if self.queued.is_some() => return,
+            // The states that the request names and that also match its other criteria.
+            _ if is_by_reference(self.template) => {
+                let own_flow = filter.bind(self.template.flow.as_bytes());
+                let rest =
+                    format!("AND v.status < 1 AND (l.flow_id IS NULL OR l.flow_id = {own_flow})");
+                let columns =
+                    "v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST(1 AS BIGINT)";
+                let (sql, values) = filter.select(batch.schemas, columns, &rest);
+                Step::dynamic(READING_NAMED, sql, values)
+            }
+            Some(state_type) if self.walked < MAX_WALKED => {
+                let amount = self.template.amount.as_deref().unwrap_or("1");
+                let limit = self.page_size as i64;
+                let (sql, values) =
+                    filter.walk(batch.schemas, state_type, self.after, limit, amount);
+                Step::dynamic(SCANNING, sql, values)
+            }
+            _ => return,
+        };
+        self.queued = Some(batch.read(step));
     }
 
     async fn read_page(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
-        match self.types.last() {
-            _ if is_by_reference(self.template) => self.read_named(batch).await,
-            Some(state_type) if self.walked < MAX_WALKED => self.walk(batch, state_type).await,
-            _ => {
-                self.is_exhausted = true;
-                Ok(())
-            }
-        }
-    }
-
-    async fn walk(&mut self, batch: &mut Batch<'_>, state_type: &str) -> Result<(), BatchError> {
-        let operation = "scanning for states to lock";
-        let amount = self.template.amount.as_deref().unwrap_or("1");
-        let limit = int(self.page_size as u64)?;
-        let filter = self.template.filter.clone();
-        let (sql, values) = filter.walk(batch.schemas, state_type, self.after, limit, amount);
-        let rows = batch.connection.fetch_dynamic(operation, sql, values);
-        let rows = rows.await?;
+        self.queue_page(batch);
+        let is_named = is_by_reference(self.template);
+        self.is_exhausted = is_named || self.queued.is_none();
+        let Some(queued) = self.queued.take() else { return Ok(()) };
+        let rows = batch.rows(queued).await?;
+        let first = self.candidates.len();
         for row in &rows {
             self.after = (row.int(3)?, row.int(1)?);
-            let matches_condition = row.int(6)? == 1;
+            let matches_condition = is_named || row.int(6)? == 1;
             if matches_condition {
                 self.add_row(row)?;
             }
         }
+        let preference = self.preference;
+        self.candidates[first..].sort_by_key(|state| !preference.includes(state));
         self.walked += rows.len();
         if rows.len() < self.page_size {
             self.types.pop();
             self.after = (0, -1);
         }
         self.page_size = (self.page_size * 2).min(*PAGE_SIZE_RANGE.end());
-        Ok(())
-    }
-
-    /// Reads the states that a request names by reference and that also match its other criteria.
-    async fn read_named(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
-        let operation = "reading referenced states to lock";
-        let mut filter = self.template.filter.clone();
-        let own_flow = filter.bind(self.template.flow.as_bytes());
-        let rest = format!("AND v.status < 1 AND (l.flow_id IS NULL OR l.flow_id = {own_flow})");
-        let columns = "v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST(1 AS BIGINT)";
-        let (sql, values) = filter.select(batch.schemas, columns, &rest);
-        let rows = batch.connection.fetch_dynamic(operation, sql, values);
-        for row in &rows.await? {
-            self.add_row(row)?;
-        }
-        self.is_exhausted = true;
         Ok(())
     }
 
@@ -371,18 +481,9 @@ impl<'a> CandidatesByAge<'a> {
         batch: &mut Batch<'_>,
         request: &PreparedLock,
         taken: &BTreeSet<StateRef>,
-    ) -> Result<Result<Vec<LockableState>, LockError>, BatchError> {
+    ) -> Result<Choice, BatchError> {
         self.candidates.retain(|candidate| !taken.contains(&candidate.reference));
-        let (requested, max_states) = match &request.target {
-            LockTarget::Sum { at_least, .. } => (*at_least, request.max_states),
-            LockTarget::Count(count) => (i64::from(*count), request.max_states),
-            LockTarget::References(refs) => {
-                let requested = refs.iter().collect::<BTreeSet<_>>().len();
-                // A request by reference locks all of its states or none, regardless of
-                // `max_states`.
-                (int(requested as u64)?, requested)
-            }
-        };
+        let (requested, max_states) = demand(request);
         let mut chosen: Vec<LockableState> = Vec::new();
         let mut sum = 0i64;
         let mut available = 0i64;
@@ -422,5 +523,5 @@ impl<'a> CandidatesByAge<'a> {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&READ_FLOWS, &READ_LOCKS, &WRITE_LOCKS, &READ_NAMED]
+    [vec![&*READ_LOCKS, &*WRITE_LOCKS, &*READ_NAMED], grants::statements()].concat()
 }

@@ -1,25 +1,19 @@
-//! Applies a batch of prepared units of work in one database transaction, using a few statements
+//! Turns a batch of prepared units of work into the statements of one commit, using a few statements
 //! for all units together.
 //!
-//! The units in one database transaction are independent of each other, so any order among them is
-//! correct. The order of the phases matters:
+//! Other writers commit at the same time, so [`plan`] writes nothing and holds no lock. It decides
+//! from what the writer [predicts](Predictions) or reads, and repeats each such input as a condition
+//! of a statement. If a condition fails, nothing commits, and the writer plans again.
 //!
-//! | Phase | What it does | Why it comes here |
-//! |---|---|---|
-//! | Admit | Rejects the steps of other instances' flows | It needs no query |
-//! | Run alone | Runs a rare operation, and changes a notary's replica | These can change what the next phase reads |
-//! | Decide | Reads, and decides on schedules, spends, duplicates and recordings | A notary's decisions produce messages, and a message is received before a step consumes it |
-//! | Stage | Queues the writes that depend on no other write | They share one round trip |
-//! | Flush | Sends the queued writes, and checks how many rows they changed | |
-//! | Follow up | Changes rows that the queued writes may have created or changed | PostgreSQL applies only one change per row in a combined statement |
-//! | Lock | Grants soft locks | It selects among the states that the batch has recorded |
+//! The units in one commit are independent of each other, so any order among them is correct. The
+//! statements follow one order of tables, and their rows follow key order, which makes deadlocks rare.
+//! A statement sees what the earlier ones have written or waited for.
 //!
-//! A round trip costs as much as most statements. The phases therefore first queue their reads,
-//! which are sent together ([`Batch::defer_read`]), and then queue their writes, which are sent
-//! together too ([`Batch::defer_write`]).
+//! A round trip costs as much as most statements. All reads are therefore queued first
+//! ([`Batch::read`]), and are sent together.
 //!
-//! The writer is responsible for the database transaction itself and for the fence check. It holds
-//! the write turn, so no other instance writes at the same time.
+//! The writer is responsible for the fence and for sending the commit. A rare operation is the
+//! exception to all this: it runs first, in an open transaction ([`Control`]).
 
 mod archive;
 mod cleanup;
@@ -33,25 +27,38 @@ mod notary;
 mod notary_repair;
 mod operations;
 mod partitions;
+mod predictions;
 mod queues;
 mod recordings;
 mod schedules;
 mod staging;
+mod states;
 
 pub(crate) use distributions::POSITIONS_PER_MICROSECOND;
-pub(crate) use flows::unpack;
+pub(crate) use flows::{classify_error, unpack};
+pub(crate) use predictions::Predictions;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use quorate_flow::{FlowId, Partition, PartitionSet};
-use quorate_ledger::{StateAndRef, Timestamp};
+use quorate_flow::{FlowId, PartitionSet, StreamId};
+use quorate_ledger::{StateAndRef, StateRef, Timestamp};
 
+use self::locks::{PendingLocks, Selections};
+use self::notary::NotaryReads;
+use self::predictions::Learned;
+use self::queues::StreamReads;
+use self::recordings::RecordingReads;
+use crate::changes::{Topic, Topics};
 use crate::error::{Error, ErrorClass};
 use crate::lease::Fence;
-use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
+use crate::position::{Position, SLOTS};
+use crate::prepare::{PreparedLock, PreparedUnit};
+use crate::row_locks::RowLock;
 use crate::schemas::Schemas;
-use crate::sql::{BatchStatement, BoundStatement, Combiner, Connection, Row, Value, batch, values};
-use crate::unit::{CommitError, Committed, LockError, RejectionError};
+use crate::sql::{BatchStatement, Connection, Row, Step, Value, batch, values};
+use crate::unit::{Committed, LockError, Operation, RejectionError};
 
 /// The reason why a batch of units of work was not written.
 #[derive(Debug)]
@@ -60,6 +67,8 @@ pub(crate) enum BatchError {
     Unit(usize, RejectionError),
     /// One of the batch's units of work was rejected, but it is not known which one.
     UnidentifiedUnit(RejectionError),
+    /// The database differs from what the batch has predicted or read. A new plan may succeed.
+    Conflict,
     /// The database failed for a reason unrelated to the data that the batch was writing.
     Database(Error),
 }
@@ -67,69 +76,114 @@ pub(crate) enum BatchError {
 impl From<Error> for BatchError {
     fn from(error: Error) -> Self {
         match error.class() {
+            _ if error.is_race() => Self::Conflict,
             ErrorClass::Operation => Self::UnidentifiedUnit(RejectionError::Database(error)),
             _ => Self::Database(error),
         }
     }
 }
 
-/// The open database transaction, and the state shared by all phases of writing a batch to it.
-pub(crate) struct Batch<'a> {
+/// The writer for which a commit is planned.
+pub(crate) struct Context<'a> {
+    /// It is in a transaction if and only if the batch has an operation.
     pub(crate) connection: &'a mut Connection,
     pub(crate) schemas: &'a Schemas,
     pub(crate) fence: &'a Fence,
-    /// The time of this database transaction, by the database's clock.
-    pub(crate) now: Timestamp,
-    /// The number of this database transaction among those of all instances.
-    pub(crate) turn: u64,
-    /// The partitions that the writer owned before this database transaction.
+    /// The position that the commit will have.
+    pub(crate) position: Position,
+    /// The partitions that the writer owns before the commit.
     pub(crate) partitions: PartitionSet,
-    combiner: &'a mut Combiner,
-    deferred_reads: Vec<BoundStatement>,
-    /// The rows of each deferred read that has run, in the order in which the reads were deferred.
-    read_rows: Vec<Vec<Row>>,
-    deferred: Vec<BoundStatement>,
-    /// The number of rows affected by each deferred write that has run, in the order in which the
-    /// writes were deferred.
-    affected_rows: Vec<u64>,
+    pub(crate) predictions: &'a mut Predictions,
 }
 
-/// Identifies a queued SQL write, so that its affected row count can be read after it has run.
-#[derive(Clone, Copy)]
-struct WriteHandle(Option<usize>);
+/// A commit that is being planned.
+struct Batch<'a> {
+    connection: &'a mut Connection,
+    schemas: &'a Schemas,
+    fence: &'a Fence,
+    position: Position,
+    partitions: PartitionSet,
+    predictions: &'a mut Predictions,
+    learned: Learned,
+    topics: Topics,
+    /// The states that the commit consumes, which no soft lock request may get.
+    consumed: BTreeSet<StateRef>,
+    queued_reads: Vec<Step>,
+    /// The rows of each read that has run, in the order in which the reads were queued.
+    read_rows: Vec<Vec<Row>>,
+    writes: Vec<(Step, BatchError)>,
+}
 
-/// Identifies a queued SQL statement, so that its rows can be taken with [`Batch::rows`].
+/// Identifies a queued read, so that its rows can be taken with [`Batch::rows`].
 struct ReadHandle(Option<usize>);
 
-impl<'a> Batch<'a> {
-    pub(crate) fn new(
-        connection: &'a mut Connection,
-        combiner: &'a mut Combiner,
-        schemas: &'a Schemas,
-        fence: &'a Fence,
-        now: Timestamp,
-        turn: u64,
-        partitions: PartitionSet,
-    ) -> Self {
-        Self {
-            connection,
-            schemas,
-            fence,
-            now,
-            turn,
-            partitions,
-            combiner,
-            deferred_reads: Vec::new(),
-            read_rows: Vec::new(),
-            deferred: Vec::new(),
-            affected_rows: Vec::new(),
+impl Batch<'_> {
+    fn owns(&self, flow: FlowId) -> bool {
+        self.partitions.contains_flow(flow)
+    }
+
+    /// Returns the version of the rows that the commit writes. No other commit has the same.
+    fn version(&self) -> i64 {
+        let Position { commit, slot, .. } = self.position;
+        commit.wrapping_mul(SLOTS.into()).wrapping_add(slot.into()).cast_signed()
+    }
+
+    /// Returns whether another instance may own `stream`, to which the commit adds a message. That
+    /// instance then learns of it through `topic`.
+    fn note_stream(&mut self, stream: &StreamId, topic: Topic) -> bool {
+        let is_foreign = !self.partitions.contains(stream.partition);
+        if is_foreign {
+            self.topics.insert(topic);
+        }
+        is_foreign
+    }
+
+    /// Adds a statement to the commit. If it has a condition that is not met, the batch is planned
+    /// again.
+    fn write(&mut self, step: Step) {
+        self.write_or(step, BatchError::Conflict);
+    }
+
+    /// Like [`write`](Self::write), for a condition whose failure is the error `unmet`.
+    fn write_or(&mut self, step: Step, unmet: BatchError) {
+        if !step.is_empty() {
+            self.writes.push((step, unmet));
         }
     }
 
-    fn owns(&self, flow: FlowId) -> bool {
-        self.partitions.contains(Partition::of_flow(flow))
+    /// Queues a query. All queued ones run when [`rows`](Self::rows) first needs one of them. They see
+    /// none of the batch's writes, and each has its own snapshot.
+    fn read(&mut self, step: Step) -> ReadHandle {
+        if step.is_empty() {
+            return ReadHandle(None);
+        }
+        self.queued_reads.push(step);
+        ReadHandle(Some(self.read_rows.len() + self.queued_reads.len() - 1))
     }
 
+    /// Returns the rows of a queued query.
+    async fn rows(&mut self, read: ReadHandle) -> Result<Vec<Row>, Error> {
+        let Some(index) = read.0 else {
+            return Ok(Vec::new());
+        };
+        if index >= self.read_rows.len() {
+            let rows = self.connection.run_steps(std::mem::take(&mut self.queued_reads)).await;
+            self.read_rows.extend(rows.map_err(|failure| failure.error)?);
+        }
+        Ok(std::mem::take(&mut self.read_rows[index]))
+    }
+}
+
+/// The open transaction of an operation, which holds the control row.
+struct Control<'a> {
+    connection: &'a mut Connection,
+    schemas: &'a Schemas,
+    fence: &'a Fence,
+    /// The time of the operation, by the database's clock.
+    now: Timestamp,
+}
+
+impl Control<'_> {
     fn now(&self) -> Value {
         self.now.as_micros().into()
     }
@@ -145,74 +199,6 @@ impl<'a> Batch<'a> {
         self.connection.execute_batch(operation, statement, scalars, rows).await
     }
 
-    /// Queues a statement over `rows` until [`flush_deferred`](Self::flush_deferred), which saves
-    /// database round trips. Use it only if nothing in this database transaction reads the affected
-    /// rows before the flush.
-    fn defer_write(
-        &mut self,
-        statement: &BatchStatement,
-        scalars: &[Value],
-        rows: Vec<Value>,
-    ) -> WriteHandle {
-        if rows.is_empty() {
-            return WriteHandle(None);
-        }
-        self.deferred.push(BoundStatement {
-            statement: statement.clone(),
-            scalars: scalars.to_vec(),
-            rows,
-        });
-        WriteHandle(Some(self.affected_rows.len() + self.deferred.len() - 1))
-    }
-
-    async fn flush_deferred(&mut self) -> Result<(), Error> {
-        let writes = std::mem::take(&mut self.deferred);
-        if !writes.is_empty() {
-            let affected_rows = self.combiner.execute(self.connection, "writing a batch", writes);
-            self.affected_rows.extend(affected_rows.await?);
-        }
-        Ok(())
-    }
-
-    /// Returns the number of rows affected by a queued SQL write, once the queue has been flushed.
-    fn affected_rows(&self, write: WriteHandle) -> u64 {
-        let affected_rows = write.0.and_then(|index| self.affected_rows.get(index));
-        affected_rows.copied().unwrap_or_default()
-    }
-
-    /// Queues a statement that returns rows. All queued ones run when [`rows`](Self::rows) first
-    /// needs one of them, and none sees the changes of another. The statement may write and use
-    /// `RETURNING`, but it might never run unless its rows are taken.
-    fn defer_read(
-        &mut self,
-        statement: &BatchStatement,
-        scalars: &[Value],
-        rows: Vec<Value>,
-    ) -> ReadHandle {
-        if rows.is_empty() {
-            return ReadHandle(None);
-        }
-        self.deferred_reads.push(BoundStatement {
-            statement: statement.clone(),
-            scalars: scalars.to_vec(),
-            rows,
-        });
-        ReadHandle(Some(self.read_rows.len() + self.deferred_reads.len() - 1))
-    }
-
-    /// Returns the rows of a queued statement, in no particular order.
-    async fn rows(&mut self, read: ReadHandle) -> Result<Vec<Row>, Error> {
-        let Some(index) = read.0 else {
-            return Ok(Vec::new());
-        };
-        if index >= self.read_rows.len() {
-            let reads = std::mem::take(&mut self.deferred_reads);
-            let rows = self.combiner.fetch(self.connection, "reading for a batch", reads);
-            self.read_rows.extend(rows.await?);
-        }
-        Ok(std::mem::take(&mut self.read_rows[index]))
-    }
-
     /// Runs a multi-row SQL query on the input `rows` and returns its rows in no particular order.
     async fn read(
         &mut self,
@@ -225,133 +211,143 @@ impl<'a> Batch<'a> {
     }
 }
 
-batch!(STORE_ATTACHMENTS, 1, [id: Bytes, content: Bytes, uploader: Text],
-    "INSERT INTO attachments (id, bytes, uploader, stored_at)
-     SELECT d.id, d.content, d.uploader, $1 FROM {rows} WHERE true ON CONFLICT (id) DO NOTHING");
+/// Converts a delay to the database's unit. The limit leaves room for adding the time.
+fn micros(delay: Duration) -> i64 {
+    delay.as_micros().min(1 << 62) as i64
+}
 
-batch!(RECORD_RPC, 1,
+batch!(STORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text],
+    "INSERT INTO attachments (id, bytes, uploader, stored_at)
+     SELECT d.id, d.content, d.uploader, {start} FROM {rows} WHERE true
+     ON CONFLICT (id) DO NOTHING");
+
+batch!(RECORD_RPC, 0,
     [id: Bytes, username: Text, interface: Text, action: Text, parameters: Text, allowed: Int],
     "INSERT INTO rpc_audit
          (recorded_at, invocation_id, username, interface, action, parameters, allowed)
-     SELECT $1, d.id, d.username, d.interface, d.action, d.parameters, d.allowed
+     SELECT {start}, d.id, d.username, d.interface, d.action, d.parameters, d.allowed
      FROM {rows} WHERE true");
 
 /// The results of a batch's units of work and of its soft lock requests, each in input order.
 pub(crate) type BatchResults = (Vec<Committed>, Vec<Result<Vec<StateAndRef>, LockError>>);
 
-/// Writes the units of work to the open database transaction, then grants the soft lock `requests`.
-pub(crate) async fn apply(
+/// A commit that is ready to be sent.
+pub(crate) struct Plan {
+    /// Each statement, with the error that a failure of its condition means.
+    pub(crate) writes: Vec<(Step, BatchError)>,
+    pub(crate) topics: Topics,
+    /// The partitions that the writer owns after the commit.
+    pub(crate) partitions: PartitionSet,
+    pub(crate) results: PendingResults,
+}
+
+/// The results that a batch has if its commit succeeds.
+pub(crate) struct PendingResults {
+    committed: Vec<Committed>,
+    /// The separate requests, and then those of the units.
+    locks: PendingLocks,
+    /// The indexes of the units that have a soft lock request.
+    locking_units: Vec<usize>,
+    learned: Learned,
+}
+
+impl PendingResults {
+    /// Returns the query whose rows [`confirm`](Self::confirm) needs, if any. Run it after the
+    /// writes, or after their commit.
+    pub(crate) fn query(&self) -> Option<Step> {
+        Some(self.locks.query()).filter(|step| !step.is_empty())
+    }
+
+    /// Returns the results of a commit that has succeeded, and remembers its rows.
+    pub(crate) fn confirm(
+        mut self,
+        rows: &[Row],
+        predictions: &mut Predictions,
+    ) -> Result<BatchResults, Error> {
+        predictions.note_commit(self.learned);
+        let mut locked = self.locks.confirm(rows)?;
+        let of_units = locked.split_off(locked.len() - self.locking_units.len());
+        for (index, result) in self.locking_units.into_iter().zip(of_units) {
+            self.committed[index].locked = result.ok();
+        }
+        Ok((self.committed, locked))
+    }
+}
+
+/// Plans the commit of `units` and of the `separate` soft lock requests. At most one unit may have a
+/// replica commit, and one with an operation must be alone.
+pub(crate) async fn plan(
+    context: Context<'_>,
+    units: &[Arc<PreparedUnit>],
+    separate: &[Arc<PreparedLock>],
+) -> Result<Plan, BatchError> {
+    let Context { connection, schemas, fence, position, partitions, predictions } = context;
+    let mut batch = Batch {
+        connection,
+        schemas,
+        fence,
+        position,
+        partitions,
+        predictions,
+        learned: Learned::default(),
+        topics: Topics::of(units),
+        consumed: BTreeSet::new(),
+        queued_reads: Vec::new(),
+        read_rows: Vec::new(),
+        writes: Vec::new(),
+    };
+    check_ownership(&batch, units)?;
+    let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
+    let mut owned = partitions;
+    if let Some(operation) = units.iter().find_map(|unit| unit.operation.as_ref()) {
+        assert!(units.len() == 1 && separate.is_empty(), "an operation shares its transaction");
+        Box::pin(operations::run(&mut batch, operation, &mut committed[0])).await?;
+        owned = match operation {
+            Operation::ReleasePartitions(released) => owned.difference(*released),
+            _ => owned.union(committed[0].claimed),
+        };
+    }
+    // A separate selection precedes those of units, because it has usually failed once in a unit.
+    let of_units = units.iter().flat_map(|unit| &unit.lock);
+    let requests: Vec<Arc<PreparedLock>> = separate.iter().chain(of_units).cloned().collect();
+    let locks = plan_writes(&mut batch, units, &requests, &mut committed).await?;
+    let locking_units = (0..units.len()).filter(|index| units[*index].lock.is_some()).collect();
+    let results = PendingResults { committed, locks, locking_units, learned: batch.learned };
+    Ok(Plan { writes: batch.writes, topics: batch.topics, partitions: owned, results })
+}
+
+async fn plan_writes(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
     requests: &[Arc<PreparedLock>],
-) -> Result<BatchResults, BatchError> {
-    check_ownership(batch, units)?;
-    let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
-    if let Some(operation) = units.iter().find_map(|unit| unit.operation.as_ref()) {
-        assert!(units.len() == 1 && requests.is_empty(), "an operation shares its transaction");
-        Box::pin(operations::run(batch, operation, &mut committed[0])).await?;
-    }
-    notary::apply_replica(batch, units).await?;
-    let mut responses: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
-    let decided = decide(batch, units, &mut responses, &mut committed).await?;
-    let staged = stage(batch, units, decided, &mut committed).await?;
-    let flushed = flush(batch, units, staged).await?;
-    follow_up(batch, units, flushed, &mut committed).await?;
-    let locked = lock_states(batch, units, requests, &mut committed).await?;
-    assert!(batch.deferred.is_empty(), "a write was queued after the last flush");
-    Ok((committed, locked))
-}
-
-/// The result of [`decide`].
-struct Decided<'a> {
-    /// The notary's responses, for each unit.
-    responses: &'a [Vec<Outgoing>],
-    outbox_numbers: queues::OutboxNumbers<'a>,
-    inbox_deletion: queues::PendingDeletion,
-    owed: recordings::Owed,
-}
-
-/// The result of [`stage`], with the writes whose row counts [`flush`] checks.
-struct Staged {
-    inbox_deletion: queues::PendingDeletion,
-    steps: flows::PendingSteps,
-    owed: recordings::Owed,
-}
-
-/// The result of [`flush`].
-struct Flushed {
-    owed: recordings::Owed,
-}
-
-async fn decide<'a>(
-    batch: &mut Batch<'_>,
-    units: &'a [Arc<PreparedUnit>],
-    responses: &'a mut [Vec<Outgoing>],
     committed: &mut [Committed],
-) -> Result<Decided<'a>, BatchError> {
-    schedules::apply(batch, units).await?;
-    let sequences = queues::read_sequences(batch, units);
-    let recording_reads = recordings::queue_reads(batch, units)?;
-    notary::apply(batch, units, committed, responses).await?;
-    let responses = &*responses;
-    let outbox_numbers = queues::reserve_numbers(batch, units, responses)?;
-    let mut consumed = queues::consumed_ids(units)?;
-    queues::receive(batch, units, sequences, &mut consumed, committed).await?;
-    let inbox_deletion = queues::consume(batch, units, consumed).await?;
-    let owed = recordings::apply(batch, units, recording_reads, committed).await?;
-    Ok(Decided { responses, outbox_numbers, inbox_deletion, owed })
-}
+) -> Result<PendingLocks, BatchError> {
+    let streams = StreamReads::of_units(batch, units);
+    let transactions = RecordingReads::queue(batch, units);
+    let spent = NotaryReads::queue(batch, units);
+    let finished = flows::read_results(batch, units);
+    let selections = Selections::queue(batch, requests);
 
-async fn stage(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    decided: Decided<'_>,
-    committed: &mut [Committed],
-) -> Result<Staged, BatchError> {
-    let Decided { responses, outbox_numbers, inbox_deletion, owed } = decided;
-    let steps = flows::apply(batch, units)?;
-    queues::send(batch, units, responses, outbox_numbers, committed).await?;
-    queues::replace(batch, units).await?;
-    queues::settle(batch, units);
+    let decisions = spent.decide(batch, units, committed).await?;
+    queues::receive(batch, units, streams, committed).await?;
+    queues::send(batch, units, &decisions.responses, committed).await?;
+    queues::replace_and_settle(batch, units)?;
+    recordings::apply(batch, units, transactions).await?;
     distributions::apply(batch, units);
-    staging::apply(batch, units)?;
-    locks::write_step_locks(batch, units);
+    deliveries::apply(batch, units);
     write_attachments(batch, units);
-    for (index, unit) in units.iter().enumerate() {
-        check_settings(batch, index, unit).await?;
-        write_settings(batch, unit).await?;
-    }
-    instances::apply(batch, units).await?;
+    flows::apply(batch, units)?;
+    flows::delete_results(batch, units, finished, committed).await?;
+    locks::write_step_locks(batch, units);
+    staging::apply(batch, units)?;
+    instances::apply(batch, units)?;
     write_rpc_audit(batch, units);
-    Ok(Staged { inbox_deletion, steps, owed })
-}
 
-async fn flush(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    staged: Staged,
-) -> Result<Flushed, BatchError> {
-    let flushed = batch.flush_deferred().await;
-    flushed.map_err(|error| flows::classify_error(error, units))?;
-    staged.inbox_deletion.check(batch)?;
-    staged.steps.check(batch)?;
-    Ok(Flushed { owed: staged.owed })
-}
-
-async fn follow_up(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    Flushed { owed }: Flushed,
-    committed: &mut [Committed],
-) -> Result<(), BatchError> {
-    schedules::pause_replacements(batch, units).await?;
-    if !owed.is_empty() {
-        Box::pin(recordings::produce_owed(batch, units, owed, committed)).await?;
-    }
-    recordings::abandon(batch, units).await?;
-    deliveries::apply(batch, units).await?;
-    flows::delete_results(batch, units, committed).await?;
-    Ok(deposits::apply(batch, units).await?)
+    // The remaining statements take locks that many commits need, so they come last.
+    write_settings(batch, units);
+    deposits::apply(batch, units)?;
+    decisions.steps.into_iter().for_each(|step| batch.write(step));
+    selections.decide(batch, units).await
 }
 
 /// Rejects a unit with a step of a flow that another instance may be running. A partition changes
@@ -365,41 +361,13 @@ fn check_ownership(batch: &Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(),
     Ok(())
 }
 
-/// Grants the soft lock requests of the writer's own flows, and rejects the others. Returns the
-/// results of the `separate` requests, and stores those of the units' requests in `committed`.
-async fn lock_states(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    separate: &[Arc<PreparedLock>],
-    committed: &mut [Committed],
-) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, BatchError> {
-    // A separate selection precedes those of units, because it has usually failed once in a unit.
-    let of_units = units.iter().flat_map(|unit| &unit.lock);
-    let requests: Vec<Arc<PreparedLock>> = separate.iter().chain(of_units).cloned().collect();
-    let owned = requests.iter().filter(|request| batch.owns(request.flow));
-    let owned: Vec<_> = owned.cloned().collect();
-    let mut results = locks::apply(batch, &owned).await?;
-    for (index, request) in requests.iter().enumerate() {
-        if !batch.owns(request.flow) {
-            let rejection = Arc::new(RejectionError::NotOwner(request.flow));
-            results.insert(index, Err(CommitError::Rejected(rejection).into()));
-        }
-    }
-    let mut unit_results = results.split_off(separate.len()).into_iter();
-    for (unit, committed) in units.iter().zip(committed) {
-        if unit.lock.is_some() {
-            committed.locked = unit_results.next().and_then(Result::ok);
-        }
-    }
-    Ok(results)
-}
-
 fn write_attachments(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
-    let mut rows = Vec::new();
+    let mut by_id = BTreeMap::new();
     for new in units.iter().flat_map(|unit| &unit.attachments) {
-        rows.extend(values![new.id.as_bytes(), &*new.bytes, &*new.uploader]);
+        by_id.entry(new.id).or_insert(new);
     }
-    batch.defer_write(&STORE_ATTACHMENTS, &[batch.now()], rows);
+    let rows = by_id.values().flat_map(|it| values![it.id.as_bytes(), &*it.bytes, &*it.uploader]);
+    batch.write(Step::batch("storing attachments", &STORE_ATTACHMENTS, Vec::new(), rows.collect()));
 }
 
 fn write_rpc_audit(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
@@ -414,49 +382,41 @@ fn write_rpc_audit(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
             invocation.allowed
         ]);
     }
-    batch.defer_write(&RECORD_RPC, &[batch.now()], rows);
+    batch.write(Step::batch("recording RPC calls", &RECORD_RPC, Vec::new(), rows));
 }
 
-/// Rejects the unit at `index` if a setting does not have the value that the unit expects.
-async fn check_settings(
-    batch: &mut Batch<'_>,
-    index: usize,
-    unit: &PreparedUnit,
-) -> Result<(), BatchError> {
-    for (name, expected) in &unit.expected_settings {
-        let sql = "SELECT value FROM settings WHERE name = $1";
-        let operation = "reading a setting";
-        let parameters = values![name.as_str()];
-        let row = batch.connection.fetch_one(operation, sql, parameters).await?;
-        if row.map(|row| row.text(0)).transpose()? != *expected {
+/// Rejects a unit if a setting does not have the value that the unit expects.
+fn write_settings(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
+    if units.iter().all(|unit| unit.settings.is_empty() && unit.expected_settings.is_empty()) {
+        return;
+    }
+    batch.write(RowLock::Settings.step());
+    // Settings change rarely, so they are written one at a time, in order.
+    for (index, unit) in units.iter().enumerate() {
+        for (name, expected) in &unit.expected_settings {
+            let sql = "SELECT 1 WHERE (SELECT value FROM settings WHERE name = $1)
+                           IS NOT DISTINCT FROM $2";
+            let check =
+                Step::new("reading a setting", sql, values![name.as_str(), expected.clone()]);
             let rejection = RejectionError::SettingChanged(name.clone());
-            return Err(BatchError::Unit(index, rejection));
+            batch.write_or(check.requiring(1), BatchError::Unit(index, rejection));
+        }
+        for (name, value) in &unit.settings {
+            let (sql, parameters) = match value {
+                Some(value) => (
+                    "INSERT INTO settings (name, value) VALUES ($1, $2)
+                     ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+                    values![name.as_str(), value.as_str()],
+                ),
+                None => ("DELETE FROM settings WHERE name = $1", values![name.as_str()]),
+            };
+            batch.write(Step::new("writing a setting", sql, parameters));
         }
     }
-    Ok(())
-}
-
-async fn write_settings(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<(), BatchError> {
-    // Settings change rarely, so they are written one at a time, in order.
-    for (name, value) in &unit.settings {
-        let (sql, parameters) = match value {
-            Some(value) => (
-                "INSERT INTO settings (name, value) VALUES ($1, $2)
-                 ON CONFLICT (name) DO UPDATE SET value = excluded.value",
-                values![name.as_str(), value.as_str()],
-            ),
-            None => ("DELETE FROM settings WHERE name = $1", values![name.as_str()]),
-        };
-        let operation = "writing a setting";
-        batch.connection.execute(operation, sql, parameters).await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use quorate_testkit::postgres::Postgres;
     use rstest::rstest;
     use serde_json::Value as Json;
@@ -478,7 +438,8 @@ mod tests {
             crate::distributions::statements(),
             flows::statements(),
             crate::forged::statements(),
-            instances::statements(),
+            states::statements(),
+            crate::progress::statements(),
             crate::instances::statements(),
             locks::statements(),
             notary::statements(),

@@ -2,12 +2,12 @@
 //! gets the same result.
 //!
 //! The entries of all units are decided in order, against the stored data and the earlier decisions
-//! in the same database transaction. The number of statements does not depend on the number of
-//! entries.
+//! in the same batch. The number of statements does not depend on the number of entries.
 //!
-//! Several notary workers may share one database, each under its own lease. The write turn
-//! serialises their transactions, so what a worker reads still holds when it commits. Primary keys
-//! alone would not ensure this for reference states, which are only read.
+//! Several instances or workers may share one database. The commit therefore locks
+//! [`RowLock::Notary`], and then checks that the spent states are those that the decisions have
+//! assumed. Primary keys alone would not ensure this for reference states, which are only read.
+//! Counting suffices, because only a repair changes or deletes a row, and that ends all leases.
 //!
 //! The commits of a notary cluster's replica read and add the same rows. A database takes either
 //! decisions or replica commits, and a sealed one takes neither.
@@ -17,17 +17,26 @@ use std::sync::Arc;
 
 use quorate_ledger::{StateRef, TxId};
 
-use super::{Batch, BatchError, ReadHandle};
+use super::{Batch, BatchError, Control, ReadHandle};
 use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::{Outgoing, PreparedUnit};
-use crate::spends::{NotarisedTransaction, NotaryResult, SEALED_SETTING, Spends, SpentIndex};
-use crate::sql::{batch, int, values};
+use crate::row_locks::RowLock;
+use crate::spends::{NotaryResult, ReplicaCommit, SEALED_SETTING, SpentIndex};
+use crate::sql::{Row, Step, Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
-batch!(READ_PROVIDER, 0, [seal: Text],
-    "SELECT (SELECT s.value FROM settings s WHERE s.name = d.seal) AS seal,
-         (SELECT r.version FROM notary_replica r WHERE r.singleton = 1) AS version FROM {rows}");
+const READING: &str = "reading spent states";
+const WRITING: &str = "writing spent states";
+
+const READ_PROVIDER: &str = "SELECT (SELECT s.value FROM settings s WHERE s.name = $1),
+    COALESCE((SELECT r.version FROM notary_replica r WHERE r.singleton = 1), 0)";
+/// `$3` is 1 for decisions. A quarantine may have begun during the wait for the lock.
+const CHECK_PROVIDER: &str = "SELECT 1 FROM database_state
+    WHERE singleton = 1 AND (quarantine IS NULL OR $3 = 0)
+        AND (SELECT s.value FROM settings s WHERE s.name = $1) IS NULL
+        AND COALESCE((SELECT r.version FROM notary_replica r WHERE r.singleton = 1), 0) = $2";
+
 batch!(READ_COMMITTED, 0, [tx: Bytes],
     "SELECT n.tx_id, n.committed_at
      FROM {rows} JOIN notary_transactions n ON n.tx_id = {key d.tx}");
@@ -39,41 +48,134 @@ batch!(INSERT_STATES, 0, [tx: Bytes, number: Int, consumer: Bytes],
      SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true");
 batch!(INSERT_TRANSACTIONS, 0, [tx: Bytes, requester: Text, evidence: Bytes, decided: Int],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at)
-     SELECT d.tx, d.requester, d.evidence, d.decided FROM {rows} WHERE true");
+     SELECT d.tx, d.requester, d.evidence, COALESCE(d.decided, {start}) FROM {rows} WHERE true");
 batch!(INSERT_PAGES, 0, [number: Int, hash: Bytes, content: Bytes],
     "INSERT INTO notary_history (page, digest, spends)
      SELECT d.number, d.hash, d.content FROM {rows} WHERE true");
-batch!(WRITE_REPLICA, 0, [number: Int, content: Bytes],
-    "INSERT INTO notary_replica (singleton, version, checkpoint)
-     SELECT 1, d.number, d.content FROM {rows} WHERE true
-     ON CONFLICT (singleton) DO UPDATE SET version = excluded.version,
-         checkpoint = COALESCE(excluded.checkpoint, notary_replica.checkpoint)");
-batch!(WRITE_CONFIGURATION, 0, [content: Bytes],
-    "INSERT INTO notary_log_configuration (singleton, configuration)
-     SELECT 1, d.content FROM {rows} WHERE true
-     ON CONFLICT (singleton) DO UPDATE SET configuration = excluded.configuration");
+const WRITE_REPLICA: &str = "INSERT INTO notary_replica (singleton, version, checkpoint)
+    VALUES (1, $1, $2) ON CONFLICT (singleton) DO UPDATE SET version = excluded.version,
+        checkpoint = COALESCE(excluded.checkpoint, notary_replica.checkpoint)";
+const WRITE_CONFIGURATION: &str = "INSERT INTO notary_log_configuration (singleton, configuration)
+    VALUES (1, $1) ON CONFLICT (singleton) DO UPDATE SET configuration = excluded.configuration";
 
-pub(super) async fn apply(
-    batch: &mut Batch<'_>,
+/// The transactions and states that a batch's decisions, or its replica commit, depend on.
+pub(super) struct NotaryReads {
+    transactions: Vec<Value>,
+    states: Vec<Value>,
+    /// The reads of the provider, the transactions and the states. Without them, the batch expects
+    /// new transactions with unspent states.
+    reads: Option<[ReadHandle; 3]>,
+}
+
+/// The result of [`NotaryReads::decide`].
+#[derive(Default)]
+pub(super) struct Decisions {
+    /// The steps that check and record the decisions. The first takes a lock, so they come late.
+    pub(super) steps: Vec<Step>,
+    /// The responses of each unit.
+    pub(super) responses: Vec<Vec<Outgoing>>,
+}
+
+/// The rows that a batch adds, in any order.
+#[derive(Default)]
+struct NewSpends {
+    states: Vec<(StateRef, TxId)>,
+    /// Each transaction with the other columns of [`INSERT_TRANSACTIONS`].
+    transactions: Vec<(TxId, Vec<Value>)>,
+}
+
+impl NotaryReads {
+    /// A batch has at most one replica commit.
+    pub(super) fn queue(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Self {
+        let mut transactions = BTreeSet::new();
+        let mut states: BTreeSet<&StateRef> = BTreeSet::new();
+        let mut must_read = false;
+        for unit in units {
+            for entry in unit.notary.iter().flat_map(|notary| &notary.entries) {
+                transactions.insert(&entry.tx);
+                states.extend(entry.inputs.iter().chain(&entry.references));
+            }
+            must_read |= unit.notary.is_some() && batch.predictions.is_cautious();
+            if let Some(commit) = &unit.notary_replica {
+                transactions.extend(&commit.transactions);
+                states.extend(&commit.states);
+                must_read = true;
+            }
+        }
+        let transactions = id_rows(transactions);
+        let states = Vec::from_iter(states.iter().flat_map(|it| values![&it.tx, it.index]));
+        let reads = must_read.then(|| {
+            [
+                Step::new(READING, READ_PROVIDER, values![SEALED_SETTING]),
+                Step::batch(READING, &READ_COMMITTED, Vec::new(), transactions.clone()),
+                Step::batch(READING, &READ_SPENT, Vec::new(), states.clone()),
+            ]
+            .map(|step| batch.read(step))
+        });
+        Self { transactions, states, reads }
+    }
+
+    pub(super) async fn decide(
+        self,
+        batch: &mut Batch<'_>,
+        units: &[Arc<PreparedUnit>],
+        committed: &mut [Committed],
+    ) -> Result<Decisions, BatchError> {
+        let mut decisions = Decisions::default();
+        decisions.responses.resize_with(units.len(), Vec::new);
+        let first_decision = units.iter().position(|unit| unit.notary.is_some());
+        let mut indexed = units.iter().enumerate();
+        let replica =
+            indexed.find_map(|(index, unit)| Some((index, unit.notary_replica.as_ref()?)));
+        let Some(first) = replica.map(|(index, _)| index).or(first_decision) else {
+            return Ok(decisions);
+        };
+        let mut version = 0;
+        let mut spent = SpentIndex::default();
+        if let Some([provider, transactions, states]) = self.reads {
+            version = replica_version(batch.rows(provider).await?.pop(), first)?;
+            for row in batch.rows(transactions).await? {
+                spent.notarised.insert(row.tx_id(0)?);
+            }
+            for row in batch.rows(states).await? {
+                spent.spent.insert(row.state_ref(0)?, row.tx_id(2)?);
+            }
+        }
+        if let Some((index, _)) = replica.filter(|(_, commit)| commit.version != version) {
+            return Err(BatchError::Unit(index, RejectionError::ReplicaChanged));
+        }
+        if let Some(index) = first_decision.filter(|_| version > 0 || replica.is_some()) {
+            return Err(BatchError::Unit(index, RejectionError::NotaryReplicated));
+        }
+        let provider = values![SEALED_SETTING, int(version)?, replica.is_none()];
+        let steps = &mut decisions.steps;
+        steps.extend([
+            RowLock::Notary.step(),
+            Step::new(WRITING, CHECK_PROVIDER, provider).requiring(1),
+        ]);
+        // Each change of a replica has its own version.
+        if version == 0 {
+            let transactions = Step::batch(WRITING, &READ_COMMITTED, Vec::new(), self.transactions);
+            let states = Step::batch(WRITING, &READ_SPENT, Vec::new(), self.states);
+            steps.push(transactions.requiring(spent.notarised.len()));
+            steps.push(states.requiring(spent.spent.len()));
+        }
+        let new = match replica {
+            Some((_, commit)) => update_replica(commit, spent, steps)?,
+            None => decide_entries(units, spent, &mut decisions.responses, committed)?,
+        };
+        decisions.steps.extend(new.into_steps());
+        Ok(decisions)
+    }
+}
+
+fn decide_entries(
     units: &[Arc<PreparedUnit>],
-    committed: &mut [Committed],
+    mut spent: SpentIndex,
     responses: &mut [Vec<Outgoing>],
-) -> Result<(), BatchError> {
-    let requests = || {
-        let commits = units.iter().filter_map(|unit| unit.notary.as_ref());
-        commits.flat_map(|notary| &notary.entries)
-    };
-    let Some(first) = units.iter().position(|unit| unit.notary.is_some()) else {
-        return Ok(());
-    };
-    let requested: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
-    let used: BTreeSet<StateRef> = requests()
-        .flat_map(|entry| entry.inputs.iter().chain(&entry.references).copied())
-        .collect();
-    let reads = IndexReads::queue(batch, &requested, &used);
-    check_database_provider(batch, first).await?;
-    let mut spent = reads.index(batch).await?;
-    let mut spends = Spends::default();
+    committed: &mut [Committed],
+) -> Result<NewSpends, BatchError> {
+    let mut new = NewSpends::default();
     for (index, unit) in units.iter().enumerate() {
         let Some(notary) = &unit.notary else { continue };
         let mut results = Vec::new();
@@ -84,14 +186,9 @@ pub(super) async fn apply(
             if result == NotaryResult::Committed
                 && let Some(states) = spent.record(tx, inputs)
             {
-                let states = states.into_iter().map(|state| (state, tx));
-                spends.states.extend(states);
-                spends.transactions.push(NotarisedTransaction {
-                    tx,
-                    requester: entry.requester.as_str().to_owned(),
-                    request_signature: entry.request_signature.clone(),
-                    committed_at: batch.now,
-                });
+                new.states.extend(states.into_iter().map(|state| (state, tx)));
+                let signature = entry.request_signature.as_slice();
+                new.transactions.push((tx, values![&entry.requester, signature, None::<i64>]));
             }
             results.push(result);
         }
@@ -102,144 +199,88 @@ pub(super) async fn apply(
             .collect();
         committed[index].notary = results;
     }
-    insert_spends(batch, &[&spends]);
-    Ok(())
+    Ok(new)
 }
 
-/// Applies the replica commits, each after the writes of the previous one.
-pub(super) async fn apply_replica(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    for (index, unit) in units.iter().enumerate() {
-        let Some(commit) = &unit.notary_replica else {
-            continue;
-        };
-        let reads = IndexReads::queue(batch, &commit.transactions, &commit.states);
-        if replica_version(batch, index).await? != commit.version {
-            return Err(BatchError::Unit(index, RejectionError::ReplicaChanged));
+/// Adds the steps that write the replica's history, and returns its spends.
+fn update_replica(
+    commit: &ReplicaCommit,
+    spent: SpentIndex,
+    steps: &mut Vec<Step>,
+) -> Result<NewSpends, Error> {
+    let update = (commit.update)(spent);
+    let mut new = NewSpends::default();
+    let mut pages = Vec::new();
+    for page in &update.pages {
+        pages.extend(values![
+            int(page.head.pages)?,
+            page.head.digest.as_bytes(),
+            page.spends.encode()
+        ]);
+        new.states.extend(page.spends.states.iter().copied());
+        for row in &page.spends.transactions {
+            let signature = row.request_signature.as_slice();
+            let columns = values![row.requester.as_str(), signature, row.committed_at.as_micros()];
+            new.transactions.push((row.tx, columns));
         }
-        let spent = reads.index(batch).await?;
-        let update = (commit.update)(spent);
-        let spends: Vec<&Spends> = update.pages.iter().map(|page| &page.spends).collect();
-        insert_spends(batch, &spends);
-        let mut pages = Vec::new();
-        for page in &update.pages {
-            let number = int(page.head.pages)?;
-            let digest = page.head.digest.as_bytes();
-            pages.extend(values![number, digest, page.spends.encode()]);
-        }
-        batch.defer_write(&INSERT_PAGES, &[], pages);
-        let replica = values![int(commit.version + 1)?, update.checkpoint];
-        batch.defer_write(&WRITE_REPLICA, &[], replica);
-        if let Some(configuration) = update.configuration {
-            batch.defer_write(&WRITE_CONFIGURATION, &[], values![&*configuration]);
-        }
-        batch.flush_deferred().await?;
     }
-    Ok(())
+    steps.push(Step::batch(WRITING, &INSERT_PAGES, Vec::new(), pages));
+    let replica = values![int(commit.version + 1)?, update.checkpoint];
+    steps.push(Step::new(WRITING, WRITE_REPLICA, replica));
+    if let Some(configuration) = update.configuration {
+        steps.push(Step::new(WRITING, WRITE_CONFIGURATION, values![&*configuration]));
+    }
+    Ok(new)
 }
 
-/// Seals the spent states for the batch's only unit.
-pub(super) async fn seal(batch: &mut Batch<'_>) -> Result<(), BatchError> {
-    let index = 0;
-    check_database_provider(batch, index).await?;
+impl NewSpends {
+    /// Inserts the rows in key order, so that each index page is visited only once.
+    fn into_steps(mut self) -> [Step; 2] {
+        self.states.sort_unstable();
+        self.transactions.sort_unstable_by_key(|(tx, _)| *tx);
+        let states = self.states.iter();
+        let states = states.flat_map(|(state, consumer)| values![&state.tx, state.index, consumer]);
+        let transactions = self.transactions.into_iter();
+        let transactions = transactions.flat_map(|(tx, rest)| values![&tx].into_iter().chain(rest));
+        [
+            Step::batch(WRITING, &INSERT_STATES, Vec::new(), states.collect()),
+            Step::batch(WRITING, &INSERT_TRANSACTIONS, Vec::new(), transactions.collect()),
+        ]
+    }
+}
+
+/// Seals the spent states. The transaction must exclude all writers.
+pub(super) async fn seal(control: &mut Control<'_>) -> Result<(), BatchError> {
+    check_database_provider(control).await?;
     let operation = "sealing the spent states";
     let sql = "INSERT INTO settings (name, value)
                SELECT $1, 'true' FROM database_state WHERE quarantine IS NULL";
-    if batch.connection.execute(operation, sql, values![SEALED_SETTING]).await? == 0 {
-        return Err(BatchError::Unit(index, RejectionError::SealQuarantined));
+    if control.connection.execute(operation, sql, values![SEALED_SETTING]).await? == 0 {
+        return Err(BatchError::Unit(0, RejectionError::SealQuarantined));
     }
     Ok(())
 }
 
-/// Rejects the unit at `index` if the database is sealed or has a replica.
-pub(super) async fn check_database_provider(
-    batch: &mut Batch<'_>,
-    index: usize,
-) -> Result<(), BatchError> {
-    match replica_version(batch, index).await? {
+/// Rejects an operation if the database is sealed or has a replica.
+pub(super) async fn check_database_provider(control: &mut Control<'_>) -> Result<(), BatchError> {
+    let row = control.connection.fetch_one(READING, READ_PROVIDER, values![SEALED_SETTING]).await?;
+    match replica_version(row, 0)? {
         0 => Ok(()),
-        _ => Err(BatchError::Unit(index, RejectionError::NotaryReplicated)),
+        _ => Err(BatchError::Unit(0, RejectionError::NotaryReplicated)),
     }
 }
 
-/// Returns the version of the replica. Rejects the unit at `index` if the database is sealed.
-async fn replica_version(batch: &mut Batch<'_>, index: usize) -> Result<u64, BatchError> {
-    let read = batch.defer_read(&READ_PROVIDER, &[], values![SEALED_SETTING]);
-    let Some(row) = batch.rows(read).await?.pop() else {
-        return Err(Error::corrupt("notary replica", "the query has no result").into());
-    };
-    if row.opt_text(0)?.is_some() {
-        return Err(BatchError::Unit(index, RejectionError::NotarySealed));
+/// Decodes the result of [`READ_PROVIDER`]. Rejects the unit at `index` if the database is sealed.
+fn replica_version(row: Option<Row>, index: usize) -> Result<u64, BatchError> {
+    let row = row.ok_or_else(|| Error::corrupt("notary replica", "the query has no result"))?;
+    match row.opt_text(0)? {
+        Some(_) => Err(BatchError::Unit(index, RejectionError::NotarySealed)),
+        None => Ok(row.count(1)?),
     }
-    match row.opt_int(1)? {
-        Some(_) => Ok(row.count(1)?),
-        None => Ok(0),
-    }
-}
-
-/// The queued reads of a [`SpentIndex`].
-struct IndexReads {
-    notarised: ReadHandle,
-    spent: ReadHandle,
-}
-
-impl IndexReads {
-    fn queue(
-        batch: &mut Batch<'_>,
-        transactions: &BTreeSet<TxId>,
-        states: &BTreeSet<StateRef>,
-    ) -> Self {
-        let states = states.iter();
-        let states = states.flat_map(|state| values![&state.tx, state.index]);
-        Self {
-            notarised: batch.defer_read(&READ_COMMITTED, &[], id_rows(transactions)),
-            spent: batch.defer_read(&READ_SPENT, &[], states.collect()),
-        }
-    }
-
-    async fn index(self, batch: &mut Batch<'_>) -> Result<SpentIndex, Error> {
-        let mut index = SpentIndex::default();
-        for row in batch.rows(self.notarised).await? {
-            index.notarised.insert(row.tx_id(0)?);
-        }
-        for row in batch.rows(self.spent).await? {
-            index.spent.insert(row.state_ref(0)?, row.tx_id(2)?);
-        }
-        Ok(index)
-    }
-}
-
-/// Queues the insertion of the rows in key order, so that each index page is visited only once.
-fn insert_spends(batch: &mut Batch<'_>, spends: &[&Spends]) {
-    let mut states: Vec<_> = spends.iter().flat_map(|it| &it.states).collect();
-    states.sort_unstable();
-    let states = states.into_iter();
-    let rows = states.flat_map(|(state, consumer)| values![&state.tx, state.index, consumer]);
-    batch.defer_write(&INSERT_STATES, &[], rows.collect());
-
-    let mut transactions: Vec<_> = spends.iter().flat_map(|it| &it.transactions).collect();
-    transactions.sort_unstable_by_key(|row| row.tx);
-    let rows = transactions.into_iter().flat_map(|row| {
-        let requester = row.requester.as_str();
-        let signature = row.request_signature.as_slice();
-        values![&row.tx, requester, signature, row.committed_at.as_micros()]
-    });
-    batch.defer_write(&INSERT_TRANSACTIONS, &[], rows.collect());
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![
-        &READ_PROVIDER,
-        &READ_COMMITTED,
-        &READ_SPENT,
-        &INSERT_STATES,
-        &INSERT_TRANSACTIONS,
-        &INSERT_PAGES,
-        &WRITE_REPLICA,
-        &WRITE_CONFIGURATION,
-    ]
+    vec![&READ_COMMITTED, &READ_SPENT, &INSERT_STATES, &INSERT_TRANSACTIONS, &INSERT_PAGES]
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ledger::{NotarisationRequest, StateRef, TxId};
 
-use super::{Batch, BatchError};
+use super::{BatchError, Control};
 use crate::sql::{batch, values};
 use crate::unit::{NotaryRepair, SignedSpends};
 
@@ -39,11 +39,14 @@ batch!(WRITE_RIVALS, 0, [tx: Bytes, number: Int, rival: Bytes],
      SELECT d.tx, d.number, d.rival FROM {rows} WHERE true
      ON CONFLICT (tx_id, idx, rival) DO NOTHING");
 
-/// Runs the repair step of the batch's only unit.
-pub(super) async fn apply(batch: &mut Batch<'_>, repair: &NotaryRepair) -> Result<(), BatchError> {
-    super::notary::check_database_provider(batch, 0).await?;
+/// Runs a repair step. The transaction must exclude all writers.
+pub(super) async fn apply(
+    control: &mut Control<'_>,
+    repair: &NotaryRepair,
+) -> Result<(), BatchError> {
+    super::notary::check_database_provider(control).await?;
     match repair {
-        NotaryRepair::Import(spends) => import(batch, spends).await?,
+        NotaryRepair::Import(spends) => import(control, spends).await?,
         NotaryRepair::ReleaseOverridden(first_byte) => {
             let sql = "DELETE FROM notary_states WHERE tx_id >= $1 AND tx_id <= $2
                      AND consumed_by IN (SELECT r.rival FROM notary_rivals r WHERE
@@ -51,19 +54,19 @@ pub(super) async fn apply(batch: &mut Batch<'_>, repair: &NotaryRepair) -> Resul
             let mut last = [u8::MAX; 32];
             last[0] = *first_byte;
             let range = values![&[*first_byte], &last];
-            batch.connection.execute(OPERATION, sql, range).await?;
+            control.connection.execute(OPERATION, sql, range).await?;
         }
     }
     Ok(())
 }
 
-async fn import(batch: &mut Batch<'_>, page: &SignedSpends) -> Result<(), BatchError> {
+async fn import(control: &mut Control<'_>, page: &SignedSpends) -> Result<(), BatchError> {
     let used: BTreeSet<&StateRef> = page.spends.values().flatten().collect();
     let rows = used.iter();
     let rows = rows.flat_map(|state| values![&state.tx, state.index]);
     let mut consumers: BTreeMap<StateRef, TxId> = BTreeMap::new();
     let mut proven: BTreeSet<TxId> = BTreeSet::new();
-    let stored = batch.read(OPERATION, &READ_CONSUMERS, &[], rows.collect());
+    let stored = control.read(OPERATION, &READ_CONSUMERS, &[], rows.collect());
     for row in stored.await? {
         consumers.insert(row.state_ref(0)?, row.tx_id(2)?);
         if row.int(3)? == 1 {
@@ -117,10 +120,10 @@ async fn import(batch: &mut Batch<'_>, page: &SignedSpends) -> Result<(), BatchE
         (&*DELETE_TRANSACTIONS, overridden),
         (&*WRITE_RIVALS, rivals),
     ] {
-        batch.write(OPERATION, statement, &[], rows).await?;
+        control.write(OPERATION, statement, &[], rows).await?;
     }
-    let now = [batch.now()];
-    let written = batch.write(OPERATION, &WRITE_TRANSACTIONS, &now, transactions);
+    let now = [control.now()];
+    let written = control.write(OPERATION, &WRITE_TRANSACTIONS, &now, transactions);
     written.await?;
     Ok(())
 }

@@ -1,395 +1,487 @@
-//! Writes the inbox and the outbox. Assigns gapless sequence numbers to outgoing messages and
-//! deduplicates incoming ones.
+//! Writes the inbox and the outbox. Assigns sequence numbers to the messages of each stream,
+//! and deduplicates incoming ones.
+//!
+//! Any writer may add to any stream, but one usually adds many messages in a row. It therefore
+//! remembers the streams' rows. Each update requires the row's previous number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use quorate_flow::InboxId;
-use quorate_identity::X500Name;
+use quorate_flow::{InboxId, Partition, StreamId};
+use quorate_identity::{SecureHash, X500Name};
 
-use super::{Batch, BatchError, ReadHandle, WriteHandle};
+use super::{Batch, BatchError, ReadHandle};
+use crate::changes::Topic;
+use crate::columns::id_rows;
 use crate::error::Error;
-use crate::prepare::{Outgoing, PreparedUnit};
-use crate::sql::{batch, int, mask, values};
+use crate::prepare::{BufferedMessage, Outgoing, PreparedUnit};
+use crate::sql::{Step, Value, batch, int, values};
 use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, Received, RejectionError};
 
-/// Maximum number of one peer's epochs in which duplicates are detected. A peer starts an epoch
+const READING: &str = "reading the message streams";
+const RECEIVING: &str = "writing the inbox";
+const SENDING: &str = "writing the outbox";
+
+/// Maximum number of one stream's epochs in which duplicates are detected. A peer starts an epoch
 /// only when its database is restored, so only a hostile peer resends messages of an older one.
-const MAX_EPOCHS_PER_PEER: u32 = 16;
+const MAX_EPOCHS_PER_STREAM: usize = 16;
 
-batch!(READ_SEQUENCES, 0, [peer: Text, epoch: Bytes],
-    "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
-            COALESCE((SELECT p.last_number FROM inbound_peers p WHERE p.peer = d.peer), 0)
-     FROM {rows} LEFT JOIN inbound_epochs m ON m.peer = {key d.peer} AND m.epoch = d.epoch");
-batch!(WRITE_SEQUENCES, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
-    "INSERT INTO inbound_epochs (peer, epoch, sequence, base, begun_at)
-     SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
-     ON CONFLICT (peer, epoch)
-     DO UPDATE SET sequence = excluded.sequence, base = excluded.base, resumes = NULL");
-batch!(WRITE_PEERS, 1, [peer: Text, last_number: Int, witness: Bytes],
-    "INSERT INTO inbound_peers (peer, last_number, witness, turn)
-     SELECT d.peer, d.last_number, d.witness, $1 FROM {rows} WHERE true
-     ON CONFLICT (peer)
-     DO UPDATE SET last_number = excluded.last_number, turn = excluded.turn,
-                   witness = COALESCE(excluded.witness, inbound_peers.witness)");
-batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes, partitions: Int],
-    "INSERT INTO inbox (peer, sequence, envelope, partitions, received_at)
-     SELECT d.peer, d.sequence, d.envelope, d.partitions, $1 FROM {rows} WHERE true");
-batch!(DELETE_INBOX, 0, [whom: Text, number: Int],
-    delete "inbox", ["peer", "sequence"], "peer = {key d.whom} AND sequence = d.number");
-batch!(NUMBER_OUTBOX, 1, [peer: Text, many: Int],
-    "INSERT INTO outbox_peers (peer, epoch, last_sequence, turn)
-     SELECT d.peer, {random16}, d.many, $1 FROM {rows} WHERE true
-     ON CONFLICT (peer)
-     DO UPDATE SET last_sequence = outbox_peers.last_sequence + excluded.last_sequence,
-                   turn = excluded.turn
-     RETURNING peer, epoch, last_sequence");
-batch!(INSERT_OUTBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
-    "INSERT INTO outbox (peer, sequence, envelope, enqueued_at)
-     SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
-batch!(REPLACE_OUTBOX, 0, [whom: Text, number: Int, content: Bytes],
+/// The inbox numbers that an instance skips if it changes the epoch of another instance's stream. Until
+/// the owner notices, it may give them to buffered messages of the previous epoch.
+const SKIPPED_NUMBERS: u64 = 1 << 24;
+
+batch!(READ_INBOUND, 0, [whom: Text],
+    "SELECT s.peer, s.partition_id, s.epoch, s.sequence, s.resumes, s.last_number
+     FROM {rows} JOIN inbound_streams s ON s.peer = {key d.whom}");
+batch!(READ_FORMER_EPOCHS, 0, [whom: Text],
+    "SELECT f.peer, f.partition_id, f.epoch, f.sequence, f.resumes, f.ended_at
+     FROM {rows} JOIN former_epochs f ON f.peer = {key d.whom}");
+batch!(READ_OUTBOUND, 0, [whom: Text],
+    "SELECT s.peer, s.partition_id, s.epoch, s.last_sequence
+     FROM {rows} JOIN outbound_streams s ON s.peer = {key d.whom}");
+
+batch!(INSERT_INBOUND, 0,
+    [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, proof: Bytes, other: Int],
+    "INSERT INTO inbound_streams
+         (peer, partition_id, last_number, epoch, sequence, witness, by_non_owner, resumes, stored_at)
+     SELECT d.whom, d.part, d.number, d.id, d.sent, d.proof, d.other, 0, {start}
+     FROM {rows} WHERE true ON CONFLICT (peer, partition_id) DO NOTHING");
+batch!(UPDATE_INBOUND, 0,
+    [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, proof: Bytes, other: Int, old: Int],
+    "UPDATE inbound_streams SET last_number = d.number, epoch = d.id, sequence = d.sent,
+         witness = COALESCE(d.proof, witness), by_non_owner = d.other, resumes = 0,
+         stored_at = {start}
+     FROM {rows} WHERE peer = {key d.whom} AND partition_id = d.part AND last_number = d.old");
+batch!(DELETE_FORMER_EPOCHS, 0, [whom: Text, part: Int],
+    delete "former_epochs", ["peer", "partition_id", "epoch"],
+    "peer = {key d.whom} AND partition_id = d.part");
+batch!(INSERT_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes, sent: Int, gap: Int, ended: Int],
+    "INSERT INTO former_epochs (peer, partition_id, epoch, sequence, resumes, ended_at)
+     SELECT d.whom, d.part, d.id, d.sent, d.gap, COALESCE(d.ended, {start}) FROM {rows}");
+batch!(INSERT_INBOX, 0, [whom: Text, part: Int, number: Int, content: Bytes],
+    "INSERT INTO inbox (peer, partition_id, sequence, envelope, received_at)
+     SELECT d.whom, d.part, d.number, d.content, {start} FROM {rows} WHERE true
+     ON CONFLICT (peer, partition_id, sequence) DO NOTHING");
+batch!(DELETE_INBOX, 0, [whom: Text, part: Int, number: Int],
+    delete "inbox", ["peer", "partition_id", "sequence"],
+    "peer = {key d.whom} AND partition_id = d.part AND sequence = d.number");
+
+batch!(INSERT_OUTBOUND, 0, [whom: Text, part: Int, id: Bytes, number: Int, other: Int],
+    "INSERT INTO outbound_streams (peer, partition_id, epoch, last_sequence, by_non_owner)
+     SELECT d.whom, d.part, d.id, d.number, d.other
+     FROM {rows} WHERE true ON CONFLICT (peer, partition_id) DO NOTHING");
+batch!(UPDATE_OUTBOUND, 0, [whom: Text, part: Int, id: Bytes, number: Int, other: Int, old: Int],
+    "UPDATE outbound_streams SET last_sequence = d.number, by_non_owner = d.other FROM {rows}
+     WHERE peer = {key d.whom} AND partition_id = d.part AND epoch = d.id
+         AND last_sequence = d.old");
+batch!(INSERT_OUTBOX, 0, [whom: Text, part: Int, number: Int, id: Bytes, content: Bytes],
+    "INSERT INTO outbox (peer, partition_id, sequence, epoch, envelope, enqueued_at)
+     SELECT d.whom, d.part, d.number, d.id, d.content, {start} FROM {rows}");
+batch!(REPLACE_OUTBOX, 0, [whom: Text, part: Int, number: Int, content: Bytes],
     "UPDATE outbox SET envelope = d.content FROM {rows}
-     WHERE peer = {key d.whom} AND sequence = d.number");
-batch!(DELETE_OUTBOX, 0, [whom: Text, up_to: Int],
-    delete "outbox", ["peer", "sequence"], "peer = {key d.whom} AND sequence <= d.up_to");
+     WHERE peer = {key d.whom} AND partition_id = d.part AND sequence = d.number");
+batch!(DELETE_OUTBOX, 0, [whom: Text, part: Int, up_to: Int],
+    delete "outbox", ["peer", "partition_id", "sequence"],
+    "peer = {key d.whom} AND partition_id = d.part AND sequence <= d.up_to");
 
-/// The highest sequence number received in one epoch (incarnation) of a peer's message queue.
+/// The rows of all streams to and from one peer.
 #[derive(Default)]
-struct InboundQueue {
-    /// The last sequence number received in this epoch of the peer's queue, or 0 if there is none.
-    last: u64,
-    /// The offset that converts the sender's sequence number into the inbox sequence number. Inbox
-    /// numbers increase across all epochs, even if an earlier epoch resumes because the peer ran on
-    /// an old copy of its database by mistake.
-    base: u64,
-    /// Whether the local database was restored from a backup since the last message, so that the
-    /// next message may skip sequence numbers.
-    allows_gap: bool,
-    changed: bool,
+pub(super) struct PeerStreams {
+    inbound: BTreeMap<Partition, InboundStream>,
+    /// The epoch and the last sequence number of each stream.
+    outbound: BTreeMap<Partition, (Epoch, u64)>,
 }
 
-/// Returns the messages that a unit receives. A buffered one comes with its predicted inbox number.
-fn incoming(unit: &PreparedUnit) -> impl Iterator<Item = (&Received, Option<u64>)> {
+#[derive(Default)]
+struct InboundStream {
+    /// The inbox sequence number of the last message, or 0 if the stream has no row.
+    last_number: u64,
+    /// The epochs in the order of their last messages.
+    epochs: Vec<EpochEnd>,
+}
+
+/// The last message that was received in one epoch (incarnation) of a peer's stream.
+struct EpochEnd {
+    epoch: Epoch,
+    sequence: u64,
+    /// Whether the local database was restored from a backup since that message, so that the next
+    /// one may skip sequence numbers.
+    allows_gap: bool,
+    /// When another epoch followed, if that was read from the database.
+    ended_at: Option<i64>,
+}
+
+/// What a batch has changed in an inbound stream.
+struct InboundChange<'a> {
+    previous_number: u64,
+    witness: Option<&'a [u8]>,
+    has_switched_epoch: bool,
+    /// Whether the owner may not have read all messages that another instance has stored.
+    has_unread: bool,
+}
+
+impl InboundStream {
+    /// Returns whether `message` is new. It is a duplicate otherwise.
+    fn is_new(&self, message: &Received) -> Result<bool, RejectionError> {
+        // The first message seen in an epoch may have any sequence number, because earlier messages
+        // went to a predecessor of this database. The same applies to messages received between a
+        // backup and its restore.
+        let Some(end) = self.epochs.iter().find(|end| end.epoch == message.epoch) else {
+            return Ok(true);
+        };
+        let stream = || message.stream.clone();
+        let found = message.sequence;
+        if found <= end.sequence {
+            return match message.is_repeat {
+                true => Ok(false),
+                false => Err(RejectionError::UnexpectedDuplicate { stream: stream(), found }),
+            };
+        }
+        match end.allows_gap || found == end.sequence + 1 {
+            true => Ok(true),
+            false => {
+                Err(RejectionError::SequenceGap { stream: stream(), last: end.sequence, found })
+            }
+        }
+    }
+
+    fn is_unknown(&self, message: &Received) -> bool {
+        !self
+            .epochs
+            .iter()
+            .any(|end| end.epoch == message.epoch && end.sequence >= message.sequence)
+    }
+
+    /// Gives `message` the next inbox number. Returns whether the last message had another epoch.
+    fn append(&mut self, message: &Received, is_owner: bool) -> bool {
+        let Received { epoch, mut sequence, .. } = *message;
+        let has_switched = self.epochs.last().is_some_and(|end| end.epoch != epoch);
+        if let Some(index) = self.epochs.iter().position(|end| end.epoch == epoch) {
+            // A buffered message can be older if its sender has equivocated.
+            sequence = sequence.max(self.epochs.remove(index).sequence);
+        }
+        self.epochs.push(EpochEnd { epoch, sequence, allows_gap: false, ended_at: None });
+        if self.epochs.len() > MAX_EPOCHS_PER_STREAM {
+            self.epochs.remove(0);
+        }
+        if has_switched && !is_owner {
+            self.last_number += SKIPPED_NUMBERS;
+        }
+        self.last_number += 1;
+        has_switched
+    }
+}
+
+/// Returns the messages that a unit receives. A buffered one comes with its entry in the buffer.
+fn incoming(unit: &PreparedUnit) -> impl Iterator<Item = (&Received, Option<&BufferedMessage>)> {
     let buffered = unit.buffered.iter();
-    let buffered = buffered.map(|buffered| (&buffered.message, Some(buffered.number)));
+    let buffered = buffered.map(|buffered| (&buffered.message, Some(&**buffered)));
     buffered.chain(unit.received.iter().map(|message| (message, None)))
 }
 
-/// Returns the messages that `units` consume. Rejects a unit that consumes one a second time.
-pub(super) fn consumed_ids(units: &[Arc<PreparedUnit>]) -> Result<BTreeSet<&InboxId>, BatchError> {
-    let mut ids = BTreeSet::new();
-    for (index, unit) in units.iter().enumerate() {
-        if !unit.consumed.iter().all(|id| ids.insert(id)) {
-            let rejection = RejectionError::AlreadyConsumed { count: 1 };
-            return Err(BatchError::Unit(index, rejection));
-        }
+fn key(stream: &StreamId) -> Vec<Value> {
+    values![&stream.peer, stream.partition]
+}
+
+/// The queued reads of the streams of some peers.
+pub(super) struct StreamReads {
+    peers: BTreeSet<X500Name>,
+    inbound: ReadHandle,
+    former_epochs: ReadHandle,
+    outbound: ReadHandle,
+}
+
+impl StreamReads {
+    /// Queues the reads for those peers of `units` that the writer does not remember.
+    pub(super) fn of_units(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Self {
+        let received = units.iter().flat_map(|unit| incoming(unit)).map(|(it, _)| &it.stream);
+        let sent = units.iter().flat_map(|unit| &unit.outgoing).map(|it| &it.stream);
+        Self::queue(batch, received.chain(sent))
     }
-    Ok(ids)
+
+    fn queue<'a>(batch: &mut Batch<'_>, streams: impl Iterator<Item = &'a StreamId>) -> Self {
+        let mut peers = BTreeSet::new();
+        for StreamId { peer, .. } in streams {
+            if batch.learned.peers.contains_key(peer) {
+                continue;
+            }
+            match batch.predictions.take_peer(peer) {
+                Some(streams) => drop(batch.learned.peers.insert(peer.clone(), streams)),
+                None => drop(peers.insert(peer.clone())),
+            }
+        }
+        let mut read =
+            |statement| batch.read(Step::batch(READING, statement, Vec::new(), id_rows(&peers)));
+        // The epochs come second. If a commit lands in between, the stream's number is then stale.
+        let inbound = read(&READ_INBOUND);
+        let former_epochs = read(&READ_FORMER_EPOCHS);
+        let outbound = read(&READ_OUTBOUND);
+        Self { peers, inbound, former_epochs, outbound }
+    }
+
+    /// Makes the streams available to the batch, and returns the peers that were read.
+    async fn load(self, batch: &mut Batch<'_>) -> Result<BTreeSet<X500Name>, Error> {
+        let mut peers: BTreeMap<String, PeerStreams> = BTreeMap::new();
+        let former = batch.rows(self.former_epochs).await?.into_iter().map(|row| (row, false));
+        let current = batch.rows(self.inbound).await?.into_iter().map(|row| (row, true));
+        for (row, is_current) in former.chain(current) {
+            let streams = peers.entry(row.text(0)?).or_default();
+            let stream = streams.inbound.entry(row.partition(1)?).or_default();
+            let epoch = row.epoch(2)?;
+            let ended_at = (!is_current).then_some(row.int(5)?);
+            let allows_gap = row.int(4)? != 0;
+            stream.epochs.retain(|end| end.epoch != epoch);
+            stream.epochs.push(EpochEnd { epoch, sequence: row.count(3)?, allows_gap, ended_at });
+            stream.epochs.sort_by_key(|end| end.ended_at.unwrap_or(i64::MAX));
+            if is_current {
+                stream.last_number = row.count(5)?;
+            }
+        }
+        for row in batch.rows(self.outbound).await? {
+            let streams = peers.entry(row.text(0)?).or_default();
+            streams.outbound.insert(row.partition(1)?, (row.epoch(2)?, row.count(3)?));
+        }
+        for peer in &self.peers {
+            let streams = peers.remove(peer.as_str()).unwrap_or_default();
+            batch.learned.peers.insert(peer.clone(), streams);
+        }
+        Ok(self.peers)
+    }
 }
 
-/// Returns the peers and epochs of the messages that `units` receive.
-fn incoming_queues(units: &[Arc<PreparedUnit>]) -> BTreeSet<(&X500Name, &Epoch)> {
-    let messages = units.iter().flat_map(|unit| incoming(unit));
-    let queues = messages.map(|(message, _)| (&message.peer, &message.epoch));
-    queues.collect()
+fn streams_of<'a>(batch: &'a mut Batch<'_>, peer: &X500Name) -> &'a mut PeerStreams {
+    batch.learned.peers.get_mut(peer).expect("the streams of each peer are loaded before their use")
 }
 
-/// Queues the read of the last sequence numbers that [`receive`] needs.
-pub(super) fn read_sequences(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> ReadHandle {
-    let queues = incoming_queues(units).into_iter();
-    let keys = queues.flat_map(|(peer, epoch)| values![peer.as_str(), epoch]);
-    batch.defer_read(&READ_SEQUENCES, &[], keys.collect())
-}
-
-/// Advances the peers' last sequence numbers, and adds the new messages to the inbox. A new message
-/// that is in `consumed` gets no row, and is removed from that set.
+/// Advances the inbound streams, adds their new messages to the inbox, and deletes the consumed
+/// ones. A message that is both new and consumed gets no row.
 pub(super) async fn receive(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
-    read_sequences: ReadHandle,
-    consumed: &mut BTreeSet<&InboxId>,
+    reads: StreamReads,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    let keys = incoming_queues(units).into_iter();
-    let mut queues: BTreeMap<_, _> = keys.map(|key| (key, InboundQueue::default())).collect();
-    for row in batch.rows(read_sequences).await? {
-        let peer = row.text(0)?;
-        let epoch = row.bytes(1)?;
-        let found = queues.iter_mut().find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
-        if let Some((_, queue)) = found {
-            queue.last = row.count(2)?;
-            queue.allows_gap = row.opt_int(3)?.is_some();
-            queue.base = row.count(4)?.saturating_sub(queue.last);
+    let read_peers = reads.load(batch).await?;
+    let mut consumed = BTreeSet::new();
+    for (index, unit) in units.iter().enumerate() {
+        if !unit.consumed.iter().all(|id| consumed.insert(id)) {
+            return Err(BatchError::Unit(index, RejectionError::AlreadyConsumed));
         }
     }
-    let mut rows = Vec::new();
+    let mut changes: BTreeMap<&StreamId, InboundChange<'_>> = BTreeMap::new();
+    let mut inserted = Vec::new();
+    let mut carried = BTreeSet::new();
+    let is_shared = batch.fence.is_shared();
     for (index, unit) in units.iter().enumerate() {
-        for (message, predicted) in incoming(unit) {
-            let Some(queue) = queues.get_mut(&(&message.peer, &message.epoch)) else {
+        for (message, buffered) in incoming(unit) {
+            let id = &message.stream;
+            let predicted = buffered.map(|it| it.number);
+            if predicted.is_some_and(|number| !carried.insert((id, number))) {
                 continue;
+            }
+            let is_owner = batch.partitions.contains(id.partition);
+            let stream = streams_of(batch, &id.peer).inbound.entry(id.partition).or_default();
+            let previous_number = stream.last_number;
+            let is_new = match predicted {
+                None => stream.is_new(message),
+                // An earlier unit or another instance may have stored a buffered message. Consuming
+                // it then needs its row.
+                Some(number) if number <= previous_number + 1 => Ok(number > previous_number),
+                Some(_) => Err(RejectionError::Mispredicted {
+                    stream: id.clone(),
+                    sequence: message.sequence,
+                }),
             };
-            let number = queue.base.saturating_add(message.sequence);
-            if predicted.is_some_and(|predicted| predicted != number) {
-                let peer = message.peer.clone();
-                let sequence = message.sequence;
-                let rejection = RejectionError::Mispredicted { peer, sequence };
-                return Err(BatchError::Unit(index, rejection));
+            let is_new = is_new.map_err(|rejection| match read_peers.contains(&id.peer) {
+                true => BatchError::Unit(index, rejection),
+                // Another instance may have advanced the stream.
+                false => BatchError::Conflict,
+            })?;
+            // Another instance has either stored this buffered message, or skipped its number.
+            let overtaken = buffered
+                .filter(|it| !is_new && is_shared && !it.is_written.load(Ordering::Relaxed));
+            if let Some(buffered) = overtaken {
+                inserted.extend(key(id));
+                inserted.extend(values![int(buffered.number)?, &*message.envelope]);
             }
-            // An earlier unit may have stored a buffered message. Consuming it then needs its row.
-            if message.sequence <= queue.last {
-                if predicted.is_none() {
-                    committed[index].received.push(ReceiveOutcome::Duplicate);
-                }
+            let is_skipped = overtaken.is_some() && stream.is_unknown(message);
+            if !is_new && !is_skipped {
+                committed[index]
+                    .received
+                    .extend(predicted.is_none().then_some(ReceiveOutcome::Duplicate));
                 continue;
             }
-            // The first message seen in an epoch may have any sequence number, because earlier
-            // messages went to a predecessor of this database. The same applies to messages
-            // received between a backup and its restore.
-            let may_skip = queue.last == 0 || queue.allows_gap;
-            if !may_skip && message.sequence != queue.last + 1 {
-                let peer = message.peer.clone();
-                let last = queue.last;
-                let found = message.sequence;
-                let gap = RejectionError::SequenceGap { peer, last, found };
-                return Err(BatchError::Unit(index, gap));
-            }
-            if queue.last == 0 && queue.base > 0 {
-                tracing::warn!(
-                    peer = %message.peer,
-                    "the peer's message queue has a new epoch because its database was \
-                     restored from a backup or recreated. Sessions that the peer has lost fail \
-                     when the peer recovers"
-                );
-                evict_epochs(batch, &message.peer).await?;
-            }
-            let stored = int(number)
+            int(message.sequence)
                 .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
-            queue.last = message.sequence;
-            queue.allows_gap = false;
-            queue.changed = true;
-            let id = InboxId { peer: message.peer.clone(), sequence: number };
-            if !consumed.remove(&id) {
-                let envelope = &*message.envelope;
-                let partitions = mask(message.partitions);
-                rows.extend(values![&message.peer, stored, envelope, partitions]);
+            let unchanged = InboundChange {
+                previous_number,
+                witness: None,
+                has_switched_epoch: false,
+                has_unread: false,
+            };
+            let change = changes.entry(id).or_insert(unchanged);
+            change.has_switched_epoch |= stream.append(message, is_owner);
+            change.witness = message.witness.as_deref().or(change.witness);
+            if is_skipped {
+                // The message has its row already, so the number that it has just taken stays unused.
+                change.has_unread = true;
+                continue;
+            }
+            let inbox = InboxId { stream: id.clone(), sequence: stream.last_number };
+            if !consumed.remove(&inbox) {
+                inserted.extend(key(id));
+                inserted.extend(values![int(inbox.sequence)?, &*message.envelope]);
             }
             if predicted.is_none() {
-                committed[index].received.push(ReceiveOutcome::Accepted(id));
+                committed[index].received.push(ReceiveOutcome::Accepted(inbox));
             }
         }
     }
-    let mut sequence_rows = Vec::new();
-    let mut last_numbers: BTreeMap<&X500Name, u64> = BTreeMap::new();
-    for ((peer, epoch), queue) in queues.iter().filter(|(_, queue)| queue.changed) {
-        sequence_rows.extend(values![*peer, *epoch, int(queue.last)?, int(queue.base)?]);
-        let last_number = last_numbers.entry(*peer).or_default();
-        *last_number = (*last_number).max(queue.base + queue.last);
+    write_inbound_streams(batch, changes)?;
+    batch.write(Step::batch(RECEIVING, &INSERT_INBOX, Vec::new(), inserted));
+    let mut deleted = Vec::new();
+    for id in consumed {
+        deleted.extend(key(&id.stream));
+        deleted.push(int(id.sequence)?.into());
     }
-    let mut witnesses: BTreeMap<&X500Name, &[u8]> = BTreeMap::new();
-    for (peer, witness) in units.iter().flat_map(|unit| &unit.witnesses) {
-        witnesses.insert(peer, witness);
-    }
-    let mut peer_rows = Vec::new();
-    for (peer, last_number) in last_numbers {
-        let witness = witnesses.get(peer).map(|witness| witness.to_vec());
-        peer_rows.extend(values![peer, int(last_number)?, witness]);
-    }
-    let turn = values![int(batch.turn)?];
-    batch.defer_write(&WRITE_PEERS, &turn, peer_rows);
-    let now = [batch.now()];
-    batch.defer_write(&WRITE_SEQUENCES, &now, sequence_rows);
-    batch.defer_write(&INSERT_INBOX, &now, rows);
+    // A missing message has already been processed, and processing it again must not be committed.
+    let deletion = Step::batch(RECEIVING, &DELETE_INBOX, Vec::new(), deleted).requiring_each();
+    batch.write_or(deletion, BatchError::UnidentifiedUnit(RejectionError::AlreadyConsumed));
     Ok(())
 }
 
-/// Makes room for a new epoch of `peer` by deleting its least recently used ones.
-async fn evict_epochs(batch: &mut Batch<'_>, peer: &X500Name) -> Result<(), Error> {
-    let operation = "deleting old epochs of a peer's queue";
-    let sql = "DELETE FROM inbound_epochs WHERE peer = $1 AND epoch NOT IN
-                   (SELECT m.epoch FROM inbound_epochs m WHERE m.peer = $1
-                    ORDER BY m.base + m.sequence DESC LIMIT $2)";
-    let parameters = values![peer, MAX_EPOCHS_PER_PEER - 1];
-    batch.connection.execute(operation, sql, parameters).await?;
-    Ok(())
-}
-
-/// A queued SQL write that deletes from the inbox the messages that have been processed.
-pub(super) struct PendingDeletion {
-    expected: u64,
-    deleted: WriteHandle,
-}
-
-impl PendingDeletion {
-    /// Checks that every consumed message was still in the inbox. A missing message has already
-    /// been processed, and processing it again must not be committed.
-    pub(super) fn check(&self, batch: &Batch<'_>) -> Result<(), BatchError> {
-        match self.expected.checked_sub(batch.affected_rows(self.deleted)) {
-            Some(0) | None => Ok(()),
-            Some(count) => {
-                Err(BatchError::UnidentifiedUnit(RejectionError::AlreadyConsumed { count }))
+fn write_inbound_streams(
+    batch: &mut Batch<'_>,
+    changes: BTreeMap<&StreamId, InboundChange<'_>>,
+) -> Result<(), Error> {
+    let mut inserted = Vec::new();
+    let mut updated = Vec::new();
+    let mut switched = Vec::new();
+    let mut former_epochs = Vec::new();
+    for (id, change) in changes {
+        let by_non_owner = batch.note_stream(id, Topic::Inbox) || change.has_unread;
+        let stream = &streams_of(batch, &id.peer).inbound[&id.partition];
+        let (current, former) = stream.epochs.split_last().expect("the stream has a new message");
+        let rows = if change.previous_number == 0 { &mut inserted } else { &mut updated };
+        rows.extend(key(id));
+        rows.extend(values![int(stream.last_number)?, &current.epoch, int(current.sequence)?]);
+        rows.extend(values![change.witness.map(<[u8]>::to_vec), by_non_owner]);
+        if change.previous_number > 0 {
+            rows.push(int(change.previous_number)?.into());
+        }
+        if change.has_switched_epoch {
+            switched.extend(key(id));
+            for end in former {
+                former_epochs.extend(key(id));
+                former_epochs.extend(values![&end.epoch, int(end.sequence)?]);
+                former_epochs.extend(values![end.allows_gap, end.ended_at]);
             }
         }
     }
-}
-
-/// Deletes the messages `ids` from the inbox, and applies the partial consumptions of `units`.
-pub(super) async fn consume(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    ids: BTreeSet<&InboxId>,
-) -> Result<PendingDeletion, BatchError> {
-    consume_in_partitions(batch, units).await?;
-    let mut rows = Vec::new();
-    for id in &ids {
-        rows.extend(values![id.peer.as_str(), int(id.sequence)?]);
-    }
-    Ok(PendingDeletion {
-        expected: ids.len() as u64,
-        deleted: batch.defer_write(&DELETE_INBOX, &[], rows),
-    })
-}
-
-/// Removes partitions from messages, and deletes the messages that have none left. Only resets
-/// belong to several partitions. They are rare, so they are written one at a time.
-async fn consume_in_partitions(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    let operation = "consuming a message in some partitions";
-    let update = "UPDATE inbox SET partitions = partitions & ~CAST($3 AS BIGINT)
-                  WHERE peer = $1 AND sequence = $2 AND (partitions & $3) = $3";
-    let delete = "DELETE FROM inbox WHERE peer = $1 AND sequence = $2 AND partitions = 0";
-    for (index, unit) in units.iter().enumerate() {
-        for (id, partitions) in &unit.consumed_in {
-            batch.flush_deferred().await?;
-            let connection = &mut *batch.connection;
-            let sequence = int(id.sequence)?;
-            let parameters = values![&id.peer, sequence, mask(*partitions)];
-            if connection.execute(operation, update, parameters).await? == 0 {
-                let rejection = RejectionError::AlreadyConsumed { count: 1 };
-                return Err(BatchError::Unit(index, rejection));
-            }
-            let parameters = values![&id.peer, sequence];
-            connection.execute(operation, delete, parameters).await?;
-        }
-    }
+    batch.write(Step::batch(RECEIVING, &INSERT_INBOUND, Vec::new(), inserted).requiring_each());
+    batch.write(Step::batch(RECEIVING, &UPDATE_INBOUND, Vec::new(), updated).requiring_each());
+    batch.write(Step::batch(RECEIVING, &DELETE_FORMER_EPOCHS, Vec::new(), switched));
+    batch.write(Step::batch(RECEIVING, &INSERT_FORMER_EPOCHS, Vec::new(), former_epochs));
     Ok(())
 }
 
-/// Returns the messages that `units` send, each with the index of its unit.
-fn outgoing<'a>(
-    units: &'a [Arc<PreparedUnit>],
-    responses: &'a [Vec<Outgoing>],
-) -> Vec<(usize, &'a Outgoing)> {
-    let mut messages = Vec::new();
-    for (index, (unit, responses)) in units.iter().zip(responses).enumerate() {
-        let own = unit.outgoing.iter().chain(responses);
-        messages.extend(own.map(|message| (index, message)));
-    }
-    messages
-}
-
-/// The number of outgoing messages for each peer, and the statement that reserves their numbers.
-pub(super) struct OutboxNumbers<'a> {
-    counts: BTreeMap<&'a X500Name, u64>,
-    reserved: ReadHandle,
-}
-
-/// Queues the statement that reserves the outbox sequence numbers that [`send`] assigns.
-pub(super) fn reserve_numbers<'a>(
-    batch: &mut Batch<'_>,
-    units: &'a [Arc<PreparedUnit>],
-    responses: &'a [Vec<Outgoing>],
-) -> Result<OutboxNumbers<'a>, Error> {
-    let mut counts: BTreeMap<&X500Name, u64> = BTreeMap::new();
-    for (_, message) in outgoing(units, responses) {
-        *counts.entry(&message.peer).or_default() += 1;
-    }
-    let mut rows = Vec::new();
-    for (peer, count) in &counts {
-        rows.extend(values![peer.as_str(), int(*count)?]);
-    }
-    let turn = values![int(batch.turn)?];
-    let reserved = batch.defer_read(&NUMBER_OUTBOX, &turn, rows);
-    Ok(OutboxNumbers { counts, reserved })
-}
-
+/// Queues the messages of `units`, each followed by its notary's `responses`.
 pub(super) async fn send(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
     responses: &[Vec<Outgoing>],
-    OutboxNumbers { counts, reserved }: OutboxNumbers<'_>,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
-    for row in batch.rows(reserved).await? {
-        numbers.insert(row.text(0)?, (row.epoch(1)?, row.count(2)?));
+    let reads = StreamReads::queue(batch, responses.iter().flatten().map(|it| &it.stream));
+    reads.load(batch).await?;
+    let log = batch.position.log;
+    let mut previous: BTreeMap<&StreamId, u64> = BTreeMap::new();
+    let mut messages = Vec::new();
+    for ((unit, responses), committed) in units.iter().zip(responses).zip(committed) {
+        for Outgoing { stream, envelope } in unit.outgoing.iter().chain(responses) {
+            let outbound = streams_of(batch, &stream.peer).outbound.entry(stream.partition);
+            let (epoch, last) = outbound.or_insert_with(|| (first_epoch(&log, stream), 0));
+            previous.entry(stream).or_insert(*last);
+            *last += 1;
+            messages.extend(key(stream));
+            messages.extend(values![int(*last)?, &*epoch, &**envelope]);
+            committed.outgoing.push(Queued {
+                stream: stream.clone(),
+                sequence: *last,
+                epoch: *epoch,
+                envelope: envelope.clone(),
+            });
+        }
     }
-    // Derive the first sequence number of this batch from each peer's new last sequence number.
-    let mut next: BTreeMap<&X500Name, (Epoch, u64)> = BTreeMap::new();
-    for (peer, count) in counts {
-        let (epoch, last) = numbers.get(peer.as_str()).copied().ok_or_else(|| {
-            let reason = "no sequence numbers were allocated";
-            Error::corrupt(format!("outbox of {peer}"), reason)
-        })?;
-        next.insert(peer, (epoch, last - count + 1));
+    let mut inserted = Vec::new();
+    let mut updated = Vec::new();
+    for (stream, previous) in previous {
+        let by_non_owner = batch.note_stream(stream, Topic::Outbox);
+        let (epoch, last) = streams_of(batch, &stream.peer).outbound[&stream.partition];
+        let rows = if previous == 0 { &mut inserted } else { &mut updated };
+        rows.extend(key(stream));
+        rows.extend(values![&epoch, int(last)?, by_non_owner]);
+        if previous > 0 {
+            rows.push(int(previous)?.into());
+        }
     }
-    let mut rows = Vec::new();
-    for (index, message) in outgoing(units, responses) {
-        let Some((epoch, number)) = next.get_mut(&message.peer) else {
-            continue;
-        };
-        let sequence = *number;
-        *number += 1;
-        rows.extend(values![&message.peer, int(sequence)?, &*message.envelope]);
-        committed[index].outgoing.push(Queued {
-            peer: message.peer.clone(),
-            sequence,
-            epoch: *epoch,
-            envelope: message.envelope.clone(),
-        });
-    }
-    batch.defer_write(&INSERT_OUTBOX, &[batch.now()], rows);
+    batch.write(Step::batch(SENDING, &INSERT_OUTBOUND, Vec::new(), inserted).requiring_each());
+    batch.write(Step::batch(SENDING, &UPDATE_OUTBOUND, Vec::new(), updated).requiring_each());
+    batch.write(Step::batch(SENDING, &INSERT_OUTBOX, Vec::new(), messages));
     Ok(())
 }
 
-pub(super) async fn replace(
+/// Derives the epoch of a new stream from the random id of the writer's commit log. A copy of the
+/// database, or one that was rolled back, creates the stream in another log.
+fn first_epoch(log: &[u8; 16], stream: &StreamId) -> Epoch {
+    let parts =
+        [b"quorate epoch", &log[..], &[stream.partition.index()], stream.peer.as_str().as_bytes()];
+    let hash = SecureHash::sha256_parts(&parts);
+    *hash.as_bytes().first_chunk().expect("a hash is longer than an epoch")
+}
+
+/// Replaces queued messages, and deletes those that peers have accepted.
+pub(super) fn replace_and_settle(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
-) -> Result<(), BatchError> {
-    let mut rows = Vec::new();
+) -> Result<(), Error> {
+    let mut replaced = Vec::new();
     for (number, message) in units.iter().flat_map(|unit| &unit.replaced) {
-        rows.extend(values![&message.peer, int(*number)?, &*message.envelope]);
+        replaced.extend(key(&message.stream));
+        replaced.extend(values![int(*number)?, &*message.envelope]);
     }
-    let operation = "replacing messages";
-    batch.write(operation, &REPLACE_OUTBOX, &[], rows).await?;
-    Ok(())
-}
-
-pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
-    let mut highest: BTreeMap<&X500Name, u64> = BTreeMap::new();
-    for (peer, up_to) in units.iter().flat_map(|unit| &unit.settled) {
-        let current = highest.entry(peer).or_default();
+    batch.write(Step::batch(SENDING, &REPLACE_OUTBOX, Vec::new(), replaced));
+    let mut highest: BTreeMap<&StreamId, u64> = BTreeMap::new();
+    for (stream, up_to) in units.iter().flat_map(|unit| &unit.settled) {
+        let current = highest.entry(stream).or_default();
         *current = (*current).max(*up_to);
     }
-    let mut rows = Vec::new();
-    for (peer, up_to) in highest {
+    let mut settled = Vec::new();
+    for (stream, up_to) in highest {
+        settled.extend(key(stream));
         // `i64::MAX` covers every sequence number that can have been assigned.
-        rows.extend(values![peer, i64::try_from(up_to).unwrap_or(i64::MAX)]);
+        settled.push(i64::try_from(up_to).unwrap_or(i64::MAX).into());
     }
-    batch.defer_write(&DELETE_OUTBOX, &[], rows);
+    batch.write(Step::batch(SENDING, &DELETE_OUTBOX, Vec::new(), settled));
+    Ok(())
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &READ_SEQUENCES,
-        &WRITE_SEQUENCES,
-        &WRITE_PEERS,
+        &READ_INBOUND,
+        &READ_FORMER_EPOCHS,
+        &READ_OUTBOUND,
+        &INSERT_INBOUND,
+        &UPDATE_INBOUND,
+        &DELETE_FORMER_EPOCHS,
+        &INSERT_FORMER_EPOCHS,
         &INSERT_INBOX,
         &DELETE_INBOX,
-        &NUMBER_OUTBOX,
+        &INSERT_OUTBOUND,
+        &UPDATE_OUTBOUND,
         &INSERT_OUTBOX,
         &REPLACE_OUTBOX,
         &DELETE_OUTBOX,

@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use quorate_flow::{TransferId, TransferStatus};
 
-use super::Batch;
+use super::{Batch, Control};
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, int, values};
+use crate::sql::{Step, batch, int, values};
 
-batch!(WRITE_TRANSFERS, 1, [id: Bytes, flow: Bytes, party: Text, state: Int, added: Int],
+const WRITING: &str = "staging a backchain";
+
+batch!(WRITE_TRANSFERS, 0, [id: Bytes, flow: Bytes, party: Text, state: Int, added: Int],
     "INSERT INTO backchain_transfers (transfer_id, flow_id, peer, status, staged_bytes, started_at)
-     SELECT d.id, d.flow, d.party, d.state, d.added, $1 FROM {rows} WHERE true
+     SELECT d.id, d.flow, d.party, d.state, d.added, {start} FROM {rows} WHERE true
      ON CONFLICT (transfer_id) DO UPDATE SET status = excluded.status,
         staged_bytes = backchain_transfers.staged_bytes + excluded.staged_bytes");
 batch!(WRITE_STAGED, 0, [id: Bytes, name: Bytes, content: Bytes],
@@ -39,15 +41,15 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
             entries.extend(values![id, key.as_slice(), value.as_slice()]);
         }
     }
-    batch.defer_write(&WRITE_TRANSFERS, &[batch.now()], transfers);
-    batch.defer_write(&WRITE_STAGED, &[], entries);
+    batch.write(Step::batch(WRITING, &WRITE_TRANSFERS, Vec::new(), transfers));
+    batch.write(Step::batch(WRITING, &WRITE_STAGED, Vec::new(), entries));
     Ok(())
 }
 
 /// Deletes the entries of a transfer whose keys are less than `end`, or the whole transfer if `end`
 /// is `None`. Returns the number of deleted rows.
 pub(super) async fn delete(
-    batch: &mut Batch<'_>,
+    control: &mut Control<'_>,
     transfer: TransferId,
     end: Option<&[u8]>,
 ) -> Result<u64, Error> {
@@ -56,14 +58,14 @@ pub(super) async fn delete(
     if let Some(end) = end {
         let sql = "DELETE FROM backchain_staging WHERE transfer_id = $1 AND name < $2";
         let parameters = values![id, end];
-        return batch.connection.execute(operation, sql, parameters).await;
+        return control.connection.execute(operation, sql, parameters).await;
     }
     let mut deleted = 0;
     for sql in [
         "DELETE FROM backchain_staging WHERE transfer_id = $1",
         "DELETE FROM backchain_transfers WHERE transfer_id = $1",
     ] {
-        deleted += batch.connection.execute(operation, sql, values![id]).await?;
+        deleted += control.connection.execute(operation, sql, values![id]).await?;
     }
     Ok(deleted)
 }

@@ -31,7 +31,7 @@ batch!(READ_VISIBILITIES, 0, [tx: Bytes],
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.produced_seq, v.recorded_at, v.consumed_seq, v.consumed_at,
             v.consumed_by
-     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}");
+     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx} WHERE v.state IS NOT NULL");
 batch!(READ_TOMBSTONES, 0, [tx: Bytes],
     "SELECT a.tx_id, a.visibility
      FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}");

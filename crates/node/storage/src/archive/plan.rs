@@ -228,9 +228,9 @@ impl ArchivePlan {
     /// final or archived transaction. Any other vault state pins its transaction.
     async fn list(&mut self, after: Vec<u8>) -> Result<Vec<ListedTransaction>, Error> {
         let sql = "SELECT t.tx_id, CAST(LENGTH(t.bytes) AS BIGINT),
-                (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = t.tx_id),
+                (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = t.tx_id AND v.state IS NOT NULL),
                 (SELECT COUNT(*) FROM vault_states v
-                 WHERE v.tx_id = t.tx_id AND v.consumed_at < $3 AND COALESCE(
+                 WHERE v.tx_id = t.tx_id AND v.state IS NOT NULL AND v.consumed_at < $3 AND COALESCE(
                      (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by),
                      (SELECT 1 FROM transactions c WHERE c.tx_id = v.consumed_by AND c.status > 0),
                      0) > 0),

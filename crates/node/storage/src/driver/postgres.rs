@@ -2,6 +2,7 @@
 //!
 //! No task serves the socket. Each request polls it, so dropping the session closes it at once.
 
+mod cork;
 mod tls;
 
 use std::error::Error as _;
@@ -14,6 +15,7 @@ use std::{fmt, iter};
 
 use bytes::BytesMut;
 use futures::TryStreamExt as _;
+use futures::future::maybe_done;
 use hashlink::LruCache;
 use quorate_runtime::tasks::error_chain;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -26,6 +28,7 @@ use tokio_postgres::{
 };
 use tracing::warn;
 
+use self::cork::{Cork, CorkedSocket};
 pub(crate) use self::tls::TlsSettings;
 use super::{STATEMENT_CACHE, Value};
 use crate::error::{DriverError, SqlResult};
@@ -48,8 +51,18 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
 pub(crate) struct PostgresSession {
     client: Client,
     socket: Socket,
+    cork: Cork,
     statements: LruCache<Arc<str>, Statement>,
 }
+
+/// A statement and its parameters.
+pub(crate) struct Request {
+    pub(crate) sql: Arc<str>,
+    pub(crate) parameters: Vec<Parameter>,
+}
+
+/// A request whose statement the server has prepared.
+pub(crate) struct PreparedRequest(Statement, Vec<Parameter>);
 
 /// The driver's side of a connection.
 struct Socket {
@@ -136,7 +149,9 @@ impl PostgresSession {
         let address = quorate_runtime::net::join(&server.host, server.port);
         let tcp = quorate_runtime::net::connect(&address).await?;
         tcp.set_nodelay(true)?;
-        let stream = login.tls.negotiate(tcp, &server.host).await?;
+        let cork = Cork::default();
+        let stream =
+            login.tls.negotiate(CorkedSocket::new(tcp, cork.clone()), &server.host).await?;
         let mut config = tokio_postgres::Config::new();
         config.dbname(&login.database).application_name(application_name);
         // The stream is already encrypted if it has to be.
@@ -148,22 +163,80 @@ impl PostgresSession {
         config.password(login.password.as_ref().map_or("", |password| password.expose()));
         let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(login_error)?;
         let socket = Socket { connection: Some(Box::new(connection)), failure: None };
-        Ok(Self { client, socket, statements: LruCache::new(STATEMENT_CACHE) })
+        Ok(Self { client, socket, cork, statements: LruCache::new(STATEMENT_CACHE) })
+    }
+
+    fn cached(&mut self, sql: &str, parameters: &[Parameter]) -> Option<Statement> {
+        let statement = self.statements.get(sql)?;
+        let types = parameters.iter().map(Parameter::sql_type);
+        statement.params().iter().cloned().eq(types).then(|| statement.clone())
     }
 
     async fn prepare(&mut self, sql: &str, parameters: &[Parameter]) -> SqlResult<Statement> {
-        let types = Vec::from_iter(parameters.iter().map(Parameter::sql_type));
-        if let Some(statement) = self.statements.get(sql)
-            && statement.params() == types
-        {
-            return Ok(statement.clone());
+        if let Some(statement) = self.cached(sql, parameters) {
+            return Ok(statement);
         }
+        let types = Vec::from_iter(parameters.iter().map(Parameter::sql_type));
         let statement = self.socket.run(Box::pin(self.client.prepare_typed(sql, &types))).await?;
         if statement.params().len() != types.len() {
             return Err(DriverError::invalid("a parameter of the statement has no value"));
         }
         self.statements.insert(sql.into(), statement.clone());
         Ok(statement)
+    }
+
+    /// Returns the request unchanged if its statement is not prepared yet.
+    pub(crate) fn find_prepared(&mut self, request: Request) -> Result<PreparedRequest, Request> {
+        match self.cached(&request.sql, &request.parameters) {
+            Some(statement) => Ok(PreparedRequest(statement, request.parameters)),
+            None => Err(request),
+        }
+    }
+
+    pub(crate) async fn prepare_request(&mut self, request: Request) -> SqlResult<PreparedRequest> {
+        let statement = self.prepare(&request.sql, &request.parameters).await?;
+        Ok(PreparedRequest(statement, request.parameters))
+    }
+
+    /// Fails if the server is known to have closed the connection. It sends nothing, and never waits.
+    pub(crate) async fn check_open(&mut self) -> SqlResult<()> {
+        match poll_fn(|context| Poll::Ready(self.socket.poll_until_closed(context))).await {
+            Poll::Pending => Ok(()),
+            Poll::Ready(cause) => Err(cause.map_or_else(closed, Into::into)),
+        }
+    }
+
+    /// Sends all `requests` in one write to the socket, and returns the result of each. The server
+    /// runs them in order, and continues after a failure.
+    pub(crate) async fn pipeline(
+        &mut self,
+        requests: Vec<PreparedRequest>,
+    ) -> SqlResult<Vec<SqlResult<Vec<Row>>>> {
+        let Self { client, socket, cork, .. } = self;
+        let client = &*client;
+        let query = |PreparedRequest(statement, parameters)| {
+            Box::pin(maybe_done(async move {
+                client.query_raw(&statement, parameters).await?.try_collect::<Vec<_>>().await
+            }))
+        };
+        let mut queries = Vec::from_iter(requests.into_iter().map(query));
+        // The first poll of a query passes its request to the driver.
+        let mut poll_all = |context: &mut Context<'_>| {
+            let polls = queries.iter_mut().map(|query| query.as_mut().poll(context));
+            match polls.filter(Poll::is_pending).count() {
+                0 => Poll::Ready(Ok(())),
+                _ => Poll::Pending,
+            }
+        };
+        let sending = poll_fn(|context| {
+            let _ = poll_all(context);
+            let _ = cork.hold(|| socket.poll_until_closed(context));
+            Poll::Ready(())
+        });
+        sending.await;
+        socket.run(poll_fn(poll_all)).await?;
+        let results = queries.iter_mut().filter_map(|query| query.as_mut().take_output());
+        Ok(results.map(|result| result.map_err(Into::into)).collect())
     }
 
     /// Runs a statement and returns the number of affected rows.
@@ -227,7 +300,7 @@ impl PostgresSession {
 
     /// Ends the session so that the server logs no lost connection. It never waits for the server.
     pub(crate) async fn close(self) {
-        let Self { client, mut socket, statements } = self;
+        let Self { client, mut socket, statements, .. } = self;
         // In this order, the driver sends only the termination message.
         drop(client);
         drop(statements);
@@ -239,6 +312,10 @@ impl From<tokio_postgres::Error> for DriverError {
     fn from(error: tokio_postgres::Error) -> Self {
         if let Some(rejection) = error.as_db_error() {
             let code = rejection.code().code().to_owned();
+            // The code of the function `quorate_require_rows`.
+            if code == "QR001" {
+                return Self::UnmetCondition;
+            }
             let message = rejection.message().to_owned();
             let constraint = rejection.constraint().map(Box::from);
             return Self::Postgres { code, message, constraint };

@@ -13,10 +13,10 @@ use super::eviction::evicting;
 use super::expiry::micros;
 use super::fence::{Fence, fenced_error};
 use super::locking::{TAKEOVER_TIMEOUT, begin, update};
-use crate::Store;
 use crate::error::{Error, ErrorContext};
 use crate::options::Engine;
-use crate::sql::{Value, int, values};
+use crate::sql::{Step, Value, int, values};
+use crate::{Store, commit_log};
 
 /// Renews the lease with a heartbeat and returns the database's time.
 ///
@@ -47,6 +47,27 @@ pub async fn renew_for(
         Some(row) => row.timestamp(0),
         None => Err(fenced_error(&mut control, fence).await),
     }
+}
+
+/// Returns the last step of a commit, which renews the lease and then returns a row.
+///
+/// It skips a locked row, because a revocation keeps that lock while it waits for this commit.
+pub(crate) fn renewal_step(engine: Engine, fence: &Fence) -> Result<Step, Error> {
+    let sql = match engine {
+        Engine::Postgres => {
+            "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
+             WHERE ctid = (SELECT ctid FROM leases
+                 WHERE resource = $1 AND generation = $2 AND term = $3 AND released = 0
+                 FOR NO KEY UPDATE SKIP LOCKED)
+             RETURNING renewed_at"
+        }
+        Engine::Sqlite => {
+            "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
+             WHERE resource = $1 AND generation = $2 AND term = $3 AND released = 0
+             RETURNING renewed_at"
+        }
+    };
+    Ok(Step::new("renewing the lease", sql, fence.key()?))
 }
 
 /// Returns the factor by which this instance should lengthen its lease. It is 1 without overload.
@@ -125,6 +146,7 @@ async fn release_on_sqlite(
     if is_released {
         let lease = (fence.resource(), int(fence.generation())?);
         events::record_loss(&mut connection, lease, PartitionSet::ALL, reason).await?;
+        commit_log::close_ended(&mut connection).await?;
     }
     connection.commit().await.context(operation)?;
     connection.close().await;

@@ -15,7 +15,7 @@ use super::fence::Fence;
 use super::holder::Holder;
 use super::locking;
 use super::rows::{self, Lease};
-use crate::error::{Error, ErrorClass, ErrorContext};
+use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{Connection, Value, int, values};
 use crate::{Store, commit_log};
@@ -180,8 +180,8 @@ impl Candidate {
         if let Some(held) = held(&conflicts) {
             return Ok(held);
         }
-        let mut connection = locking::begin_turn(&self.store, &leases(conflicts)).await?;
-        let outcome = Box::pin(self.acquire_in_turn(&mut connection)).await;
+        let mut connection = locking::begin_control(&self.store, &leases(conflicts)).await?;
+        let outcome = Box::pin(self.acquire_in_control(&mut connection)).await;
         let has_ended = match &outcome {
             Ok(AcquireOutcome::Acquired(_)) => true,
             Ok(AcquireOutcome::Held { .. }) => connection.rollback().await.is_ok(),
@@ -198,7 +198,7 @@ impl Candidate {
     /// in between. Returns `None` if the lease has been lost. Otherwise like
     /// [`try_acquire`](Self::try_acquire).
     pub async fn next_term(&mut self, fence: &Fence) -> Result<Option<Fence>, Error> {
-        let mut connection = locking::begin_turn(&self.store, &[]).await?;
+        let mut connection = locking::begin_control(&self.store, &[]).await?;
         let next = Box::pin(async {
             let leases = rows::read(&mut connection, Some(&self.resource)).await?;
             let mut active = leases.iter().filter(|it| !it.released && it.holder == self.holder);
@@ -258,12 +258,12 @@ impl Candidate {
         members
     }
 
-    /// Tries to acquire the lease in a transaction that holds the write turn, and commits if so.
-    async fn acquire_in_turn(
+    /// Tries to acquire the lease in a transaction that holds the control row, and commits if so.
+    async fn acquire_in_control(
         &mut self,
         connection: &mut Connection,
     ) -> Result<AcquireOutcome, Error> {
-        // Read again, because another candidate may have had the turn first.
+        // Read again, because another candidate may have had the row first.
         let members = self.members(rows::read(connection, Some(&self.resource)).await?);
         let conflicts = self.conflicts(members);
         if let Some(held) = held(&conflicts) {
@@ -309,12 +309,13 @@ impl Candidate {
         }
     }
 
-    /// Takes a turn for a new term, adds the term to the lease history, and opens its commit log.
+    /// Adds a new term to the lease history, and opens its commit log.
     async fn begin_term(&self, connection: &mut Connection) -> Result<Fence, Error> {
-        let sql = "UPDATE write_turn SET number = number + 1, term = {random16} RETURNING term";
-        let row = connection.fetch_one(ACQUIRING, sql, values![]).await?;
-        let row = row.ok_or_else(|| Error::corrupt("write turn", "its row is missing"))?;
-        let term = row.array(0, "lease term id")?;
+        // An operator may have deleted an active lease.
+        commit_log::close_ended(connection).await?;
+        let row = connection.fetch_one(ACQUIRING, "SELECT {random16}", values![]).await?;
+        let term =
+            row.ok_or_else(DriverError::no_row).context(ACQUIRING)?.array(0, "lease term id")?;
         let generation = next_generation(connection, &self.resource).await?;
         let sql = "INSERT INTO lease_history (resource, machine, base_directory, process_id,
                        process_started, host, generation, acquired_at)
@@ -434,6 +435,7 @@ async fn end_lease(
     if is_ended {
         let lease = (lease.resource.as_str(), int(lease.generation)?);
         record_loss(connection, lease, PartitionSet::ALL, reason).await?;
+        commit_log::close_ended(connection).await?;
     }
     Ok(is_ended)
 }

@@ -1,7 +1,7 @@
 //! The log of the partitions that each lease term has gained and lost. `timeline` interprets it.
 //!
 //! An event is written in the transaction that changes the ownership. It takes no further lock: the
-//! table has no unique key, and only the holder of the write turn deletes rows. Nothing but the
+//! table has no unique key, and only the holder of the control row deletes rows. Nothing but the
 //! timeline depends on the log.
 
 use quorate_flow::PartitionSet;
@@ -143,7 +143,7 @@ fn parameters(
 }
 
 /// Records that `fence` has been granted `set`, and deletes the oldest events. The transaction must
-/// hold the write turn.
+/// hold the control row.
 pub(crate) async fn record_gain(
     connection: &mut Connection,
     fence: &Fence,
@@ -180,8 +180,9 @@ pub(crate) async fn record_restore(connection: &mut Connection) -> Result<(), Er
     Ok(())
 }
 
-/// Releases a lease on PostgreSQL and records the loss. Returns whether the lease was active. It is
-/// one statement, so that a process that stalls cannot keep the lease's row locked.
+/// Releases a lease on PostgreSQL, closes its commit logs and records the loss. Returns whether the
+/// lease was active. It is one statement, so that a process that stalls cannot keep the lease's row
+/// locked.
 pub(super) async fn release_and_record(
     connection: &mut Connection,
     fence: &Fence,
@@ -191,6 +192,8 @@ pub(super) async fn release_and_record(
         "WITH ended AS (
              UPDATE leases SET released = 1, renewals = renewals + 1
              WHERE resource = $1 AND generation = $2 AND term = $7 AND released = 0 RETURNING *
+         ), closed AS (
+             UPDATE commit_logs c SET term = NULL FROM ended WHERE c.is_latest = 1 AND c.term = $7
          ), recorded AS (",
         insert!("ended"),
         ") SELECT generation FROM ended"

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_runtime::tasks::{error_chain, lock};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::holder::ProcessIdentity;
 use super::rows::{self, Lease};
@@ -32,18 +32,43 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter timeout for a process that is known to be suspended.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How long a commit or a feed waits before, and between, its checks for a stalled writer.
+pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
+
 const TERMINATING: &str = "terminating a stalled writer's session";
 
-/// Evicts the holder of the write turn if it has stalled, and returns whether it did. Call it
-/// repeatedly while waiting for the turn, because the next holder may have stalled too. It can take
-/// a second, and it is cancellation-safe.
+/// Evicts the writers that have stalled in a transaction, and returns whether there were any. Call it
+/// repeatedly while waiting for a lock, because the next holder may have stalled too. It can take a
+/// second, and it is cancellation-safe.
 ///
 /// * On PostgreSQL, it terminates a writer's session that has waited a second for its client.
 /// * On SQLite, it kills a process that keeps the write lock and is suspended or has let its lease
 ///   lapse. The holder of an exclusive lease is killed only by a takeover, and other programs are
 ///   never killed.
 pub async fn evict_stalled_writer(store: &Store) -> Result<bool, Error> {
-    evict(store, &[]).await
+    evict(store, &[], None).await
+}
+
+/// Awaits the `work` of a writer, and evicts the stalled writers that it may be waiting for. Its own
+/// PostgreSQL process, `own_backend`, is spared, because a slow upload looks like a stall.
+pub(crate) async fn evict_while<T>(
+    store: &Store,
+    own_backend: Option<i64>,
+    work: impl Future<Output = T>,
+) -> T {
+    let evictions = async {
+        loop {
+            tokio::time::sleep(EVICTION_INTERVAL).await;
+            if let Err(error) = Box::pin(evict(store, &[], own_backend)).await {
+                debug!("cannot evict a stalled writer: {error}");
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = evictions => never,
+    }
 }
 
 /// Awaits `work`, which needs a database lock, and evicts stalled writers meanwhile. `ending` lists
@@ -64,7 +89,7 @@ pub(super) async fn evicting<T>(
         }
         loop {
             tokio::time::sleep(TAKEOVER_GRACE).await;
-            match Box::pin(evict(store, ending)).await {
+            match Box::pin(evict(store, ending, None)).await {
                 Ok(_) => {}
                 Err(error @ Error::TakeoverBlocked { .. }) if !ending.is_empty() => return error,
                 Err(error) => warn!("cannot evict a stalled writer: {}", error_chain(&error)),
@@ -78,33 +103,35 @@ pub(super) async fn evicting<T>(
     }
 }
 
-async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
+async fn evict(store: &Store, ending: &[Lease], spared: Option<i64>) -> Result<bool, Error> {
     // The pooled connections may all be waiting for the stalled writer.
     if let Some(mut spare) = store.database().spares().control().await {
-        return terminate_sessions(store, &mut spare, ending).await;
+        return terminate_sessions(store, &mut spare, ending, spared).await;
     }
     let mut connection = store.database().connect(ConnectionPurpose::Control).await?;
     let evicted = match &store.database().options().url {
         DatabaseUrl::Sqlite { path } if !store.database().is_server() => {
             kill_process(&mut connection, path, ending).await
         }
-        _ => terminate_sessions(store, &mut connection, ending).await,
+        _ => terminate_sessions(store, &mut connection, ending, spared).await,
     };
     connection.close().await;
     evicted
 }
 
-/// Terminates a stalled holder of the write turn, and the sessions that lock the rows of `ending`.
+/// Terminates the stalled holders of a commit log or a row lock, and the sessions that lock the
+/// rows of `ending`.
 async fn terminate_sessions(
     store: &Store,
     connection: &mut Connection,
     ending: &[Lease],
+    spared: Option<i64>,
 ) -> Result<bool, Error> {
     // If this instance is overloaded, the holder is probably only slow too.
     let factor = lock(store.database().overload()).factor();
     let millis = (STALL_TIMEOUT * factor).as_millis() as i64;
     let sessions = match connection.engine() {
-        Engine::Postgres => terminate_backends(connection, millis, ending).await?,
+        Engine::Postgres => terminate_backends(connection, millis, ending, spared).await?,
         Engine::Sqlite => terminate_simulated(connection, millis, ending).await?,
     };
     for row in &sessions {
@@ -120,18 +147,23 @@ async fn terminate_backends(
     connection: &mut Connection,
     millis: i64,
     ending: &[Lease],
+    spared: Option<i64>,
 ) -> Result<Vec<Row>, Error> {
     let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
                FROM pg_stat_activity
-               WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM write_turn)
-                   AND wait_event_type = 'Client'
+               WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM row_locks
+                       UNION ALL SELECT xmax FROM commit_logs WHERE is_latest = 1)
+                   AND wait_event_type = 'Client' AND CAST(pid AS BIGINT) <> $4
                    AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond'";
-    let parameters = values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME];
+    let parameters =
+        values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME, spared.unwrap_or(0)];
     let mut sessions = connection.fetch(TERMINATING, sql, parameters).await?;
     for lease in ending {
         let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
-                   FROM pg_stat_activity WHERE application_name = $1 AND backend_xid IN
-                       (SELECT xmax FROM leases WHERE resource = $2 AND generation = $3)";
+                   FROM pg_stat_activity WHERE application_name = $1 AND backend_xid IN (
+                       SELECT unnest(ARRAY[l.xmax, c.xmax]) FROM leases l
+                           LEFT JOIN commit_logs c ON c.is_latest = 1 AND c.term = l.term
+                       WHERE l.resource = $2 AND l.generation = $3)";
         let generation = lease.generation as i64;
         let parameters = values![APPLICATION_NAME, lease.resource.as_str(), generation];
         sessions.extend(connection.fetch(TERMINATING, sql, parameters).await?);

@@ -48,7 +48,7 @@ impl Fence {
     }
 
     /// Returns the parameters `$1` to `$3` that select the token's lease row.
-    pub(super) fn key(&self) -> Result<Vec<Value>, Error> {
+    pub(crate) fn key(&self) -> Result<Vec<Value>, Error> {
         Ok(values![self.resource(), int(self.generation())?, &self.term])
     }
 }

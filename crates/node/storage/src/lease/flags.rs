@@ -1,6 +1,6 @@
 //! The flags that an operator sets on an instance's lease. They outlive the instance's process.
 
-use super::locking::{begin_turn, update};
+use super::locking::{begin_control, update};
 use crate::Store;
 use crate::error::{Error, ErrorContext};
 use crate::sql::values;
@@ -29,8 +29,8 @@ pub async fn set_preferred(store: &Store, resource: &str, instance: &str) -> Res
                SET preferred = CASE WHEN machine || ':' || base_directory = $2 THEN 1 ELSE 0 END
                WHERE resource = $1 AND (preferred = 1 OR machine || ':' || base_directory = $2)
                RETURNING preferred";
-    // The turn orders concurrent calls, which could otherwise leave two instances preferred.
-    let mut connection = begin_turn(store, &[]).await?;
+    // The control row orders concurrent calls, which could otherwise leave two instances preferred.
+    let mut connection = begin_control(store, &[]).await?;
     let parameters = values![resource, instance];
     let rows = connection.fetch(operation, sql, parameters).await?;
     let is_known = rows.iter().any(|row| matches!(row.int(0), Ok(1)));

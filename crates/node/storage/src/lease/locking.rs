@@ -10,7 +10,8 @@ use crate::Store;
 use crate::database::ConnectionPurpose;
 use crate::error::{Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
-use crate::sql::{Connection, Row, Value, values};
+use crate::row_locks::RowLock;
+use crate::sql::{Connection, Row, Value};
 
 /// How long a lease takeover waits in total for the SQLite write lock before it fails.
 pub(super) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,14 +77,12 @@ async fn begin_on(
     Ok(connection)
 }
 
-/// Starts a transaction that holds the write turn, so that no instance commits or acquires a lease
-/// until it ends. `ending` lists the leases that the caller is about to revoke.
-pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
+/// Starts a transaction that holds the control row, so that no instance acquires a lease or a
+/// partition until it ends. `ending` lists the leases that the caller is about to revoke.
+pub(super) async fn begin_control(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
     let locked = evicting(store, ending, async {
         let mut connection = begin_takeover(store).await?;
-        let operation = "waiting for the write turn";
-        let sql = "UPDATE write_turn SET term = term";
-        connection.execute(operation, sql, values![]).await?;
+        RowLock::Control.acquire(&mut connection).await?;
         Ok(connection)
     });
     let is_elsewhere = |lease: &&Lease| lease.holder.process.is_alive().is_none();

@@ -2,15 +2,15 @@
 //!
 //! Each instance has one lease row for a resource. A standby's lease is *released*. An instance
 //! becomes *active* by acquiring its lease, which starts a new *term* with a new *generation*. Both
-//! form the fencing token: the [`Writer`](crate::Writer) checks and locks the row in every database
-//! transaction, so a takeover happens either entirely before or entirely after a write.
-//! Configuration and clocks determine how soon a failed holder is detected, but the guarantee that
-//! it can no longer write depends on neither.
+//! form the fencing token: the [`Writer`](crate::Writer) checks it and locks its commit log in every
+//! database transaction. Ending a term closes that log, so a takeover happens either entirely
+//! before or entirely after a write. Configuration and clocks determine how soon a failed holder is
+//! detected, but the guarantee that it can no longer write depends on neither.
 //!
 //! Either one exclusive lease or any number of shared leases are active on a resource. The holder
 //! of an exclusive lease on [`NODE_RESOURCE`] owns all partitions. Holders of shared leases claim
-//! and release partitions through their writers. A transaction locks rows in this order: the write
-//! turn, leases, commit logs, partitions.
+//! and release partitions through their writers. The module `row_locks` has the order in which a
+//! transaction locks rows.
 //!
 //! A holder that stalls in the middle of a transaction keeps its locks. Other instances do not wait
 //! for it. On PostgreSQL, they terminate its session. On SQLite, which is shared only within one
@@ -38,6 +38,7 @@ mod locking;
 mod rows;
 mod timeline;
 
+pub(crate) use active::renewal_step;
 pub use active::{
     overload_factor, record_renewal, release, renew, renew_for, set_profile, step_down,
 };
@@ -45,6 +46,7 @@ pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
 pub use events::LossReason;
 pub(crate) use events::{record_gain, record_loss, record_restore};
 pub use eviction::evict_stalled_writer;
+pub(crate) use eviction::{EVICTION_INTERVAL, evict_while};
 pub use expiry::Policy;
 pub use fence::Fence;
 pub(crate) use fence::fenced_error;

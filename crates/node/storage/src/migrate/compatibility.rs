@@ -15,6 +15,7 @@ use std::time::Duration;
 use super::{AppliedMigration, CORE, KnownMigration};
 use crate::error::{Error, SchemaError};
 use crate::lease;
+use crate::row_locks::exclude_writers;
 use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, values};
 use crate::unit::UnitOfWork;
@@ -86,8 +87,8 @@ pub(super) async fn remove_tolerated(
     Ok(())
 }
 
-/// Fails if one of the `pending` migrations would break a running instance. Otherwise takes the
-/// write turn, because a migration that locked tables first could deadlock with a writer.
+/// Fails if one of the `pending` migrations would break a running instance. Otherwise excludes all
+/// writers, because a migration that locked tables first could deadlock with a writer.
 pub(super) async fn coordinate_with_instances(
     pending: &[&KnownMigration],
     connection: &mut Connection,
@@ -104,7 +105,7 @@ pub(super) async fn coordinate_with_instances(
         // The database has no tables yet, so no instance uses it.
         return Ok(());
     }
-    take_turn(connection).await?;
+    exclude_writers(connection).await?;
     let breaks = |known: &&&KnownMigration| known.oldest_compatible > Some(applied);
     if let Some(breaking) = pending.iter().find(breaks)
         && let Some(instance) = running_instance(connection).await?
@@ -113,13 +114,6 @@ pub(super) async fn coordinate_with_instances(
         return Err(SchemaError::InUse { version, instance }.into());
     }
     Ok(())
-}
-
-/// Blocks writes and lease acquisitions until the open transaction ends.
-pub(super) async fn take_turn(connection: &mut Connection) -> Result<(), Error> {
-    let sql = "UPDATE write_turn SET number = number";
-    let taken = connection.execute(OPERATION, sql, values![]);
-    taken.await.map(drop)
 }
 
 /// Returns the name of an active instance.

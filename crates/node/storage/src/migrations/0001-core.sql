@@ -50,26 +50,43 @@ CREATE TABLE lease_history (
 
 -- Each writer counts its commits in a log of its own. Closed logs are kept, because a position can
 -- name them at any later time.
--- is_latest: 1 in the last log of each slot. That log is open while an active lease has its term.
+-- is_latest: 1 in the row of a slot. A new log takes that row over, and a copy keeps the old log.
+-- term: the lease term that may commit in the log, or NULL if the log is closed.
 -- started_at: the start of the term. It increases from term to term, even if the clock goes back.
 -- commits: the number of the log's last commit. A new log continues the count of its slot.
+-- block: the place of the slot's last commit in the feeds.
 -- The other columns hold the number of the slot's last commit that changed each topic.
 CREATE TABLE commit_logs (
     id {bytes} NOT NULL PRIMARY KEY,
     slot BIGINT NOT NULL CHECK (slot >= 0 AND slot < 64),
     is_latest BIGINT NOT NULL,
-    term {bytes} NOT NULL,
+    term {bytes},
     generation BIGINT NOT NULL,
     started_at BIGINT NOT NULL,
     commits BIGINT NOT NULL,
-    inbox BIGINT NOT NULL,
-    outbox BIGINT NOT NULL,
-    vault BIGINT NOT NULL,
-    flow_changes BIGINT NOT NULL,
-    requests BIGINT NOT NULL,
-    settings BIGINT NOT NULL
+    block BIGINT NOT NULL DEFAULT 0,
+    inbox BIGINT NOT NULL DEFAULT 0,
+    outbox BIGINT NOT NULL DEFAULT 0,
+    vault BIGINT NOT NULL DEFAULT 0,
+    flow_changes BIGINT NOT NULL DEFAULT 0,
+    requests BIGINT NOT NULL DEFAULT 0,
+    settings BIGINT NOT NULL DEFAULT 0
 );
 CREATE UNIQUE INDEX commit_logs_latest ON commit_logs (slot) WHERE is_latest = 1;
+
+{postgres -- A session that cached blocks would use them out of order.
+CREATE SEQUENCE quorate_blocks CACHE 1 OWNED BY commit_logs.block;
+
+-- Aborts a commit whose statement has not found or changed the number of rows that it expects.
+CREATE OR REPLACE FUNCTION quorate_require_rows(actual BIGINT, required BIGINT) RETURNS BIGINT
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF actual <> required THEN
+        RAISE EXCEPTION 'a condition of the commit is not met: % rows instead of %', actual, required
+            USING ERRCODE = 'QR001', HINT = 'Quorate handles this by itself.';
+    END IF;
+    RETURN actual;
+END $$;}
 
 -- term: the lease term that owns the partition. It is free unless an active lease has this term.
 -- epoch: the number of times that the partition has been granted to a new owner.
@@ -82,14 +99,9 @@ INSERT INTO partitions (id, epoch)
 WITH RECURSIVE ids (id) AS (SELECT 0 UNION ALL SELECT id + 1 FROM ids WHERE id < 63)
 SELECT id, 0 FROM ids;
 
--- The one row that every write transaction and every lease acquisition locks first.
--- number, term: the last turn, and the lease term that took it.
-CREATE TABLE write_turn (
-    singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
-    number BIGINT NOT NULL,
-    term {bytes}
-);
-INSERT INTO write_turn (singleton, number) VALUES (1, 0);
+-- Transactions lock these rows to order what no key orders. See the module `row_locks`.
+CREATE TABLE row_locks (name {text} NOT NULL PRIMARY KEY);
+INSERT INTO row_locks (name) VALUES ('control'), ('settings'), ('deposits'), ('notary');
 
 -- The recent gains and losses of partitions.
 -- number: exceeds that of every event that was committed before. It is not unique, because a unique
@@ -130,6 +142,10 @@ CREATE TABLE instance_requests (
 -- newest_evidence: the start of the newest term that has proved a rollback.
 -- quarantine: why no instance may use the database, or NULL.
 -- timeline, synchronous: how a notary last saw the PostgreSQL server replicate.
+-- block_offset: what a commit adds to the sequence's value to get its block.
+-- flow_change_offset: what a commit adds to its block to number its flow changes. It starts at the
+--     current time, so that a cursor from another database is not mistaken for one of this database.
+-- flow_changes_deleted: the number up to which flow changes may have been deleted.
 CREATE TABLE database_state (
     singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     database_id {bytes} NOT NULL,
@@ -138,19 +154,14 @@ CREATE TABLE database_state (
     newest_evidence BIGINT NOT NULL,
     quarantine {text},
     timeline BIGINT,
-    synchronous BIGINT NOT NULL
+    synchronous BIGINT NOT NULL,
+    block_offset BIGINT NOT NULL DEFAULT 0,
+    flow_change_offset BIGINT NOT NULL,
+    flow_changes_deleted BIGINT NOT NULL
 );
-INSERT INTO database_state
-    (singleton, database_id, incarnation, valid_from, newest_evidence, synchronous)
-    VALUES (1, {random16}, 0, 0, 0, 0);
-
--- Flow changes are numbered from the current time, so that a cursor from another database is not
--- mistaken for one of this database.
-CREATE TABLE counters (
-    name {text} NOT NULL PRIMARY KEY,
-    value BIGINT NOT NULL
-);
-INSERT INTO counters (name, value) VALUES ('vault', 0), ('flow_changes', {now});
+INSERT INTO database_state (singleton, database_id, incarnation, valid_from, newest_evidence,
+        synchronous, flow_change_offset, flow_changes_deleted)
+    VALUES (1, {random16}, 0, 0, 0, 0, {start}, {start});
 
 -- The ledger.
 
@@ -159,6 +170,7 @@ INSERT INTO counters (name, value) VALUES ('vault', 0), ('flow_changes', {now});
 -- accepted: the visibility that the node has agreed to by recording it as in flight, or 0.
 -- abandoned: 1 if its flow has ended without a result, so that the node cancels it while in flight.
 -- client_tag: the tag of the client id whose flow made the transaction.
+-- version: identifies the commit that last wrote the row, not counting abandoned.
 CREATE TABLE transactions (
     tx_id {bytes} NOT NULL PRIMARY KEY,
     bytes {bytes} NOT NULL,
@@ -168,7 +180,8 @@ CREATE TABLE transactions (
     generation BIGINT NOT NULL,
     accepted BIGINT NOT NULL DEFAULT 0,
     abandoned BIGINT NOT NULL DEFAULT 0,
-    client_tag {bytes}
+    client_tag {bytes},
+    version BIGINT NOT NULL DEFAULT 0
 );
 -- Finds the in-flight transactions without scanning the final ones.
 CREATE INDEX transactions_in_flight ON transactions (recorded_at) WHERE status = 0;
@@ -268,6 +281,8 @@ CREATE TABLE archived_transactions (
 
 -- The vault.
 
+-- A row without produced_seq has no content. It records that a state which the vault does not hold
+-- is consumed, because the transaction that produced it may be recorded later.
 -- status: 0 unconsumed, 1 consumed, 2 unconsumed but forged with a retired notary's key.
 -- participants: the hashes of the participants' keys, 32 bytes each.
 -- pool_key, subpool_key, quantity: set if the state's application schema has a selection index.
@@ -279,14 +294,14 @@ CREATE TABLE archived_transactions (
 CREATE TABLE vault_states (
     tx_id {bytes} NOT NULL,
     idx BIGINT NOT NULL,
-    state_type {text} NOT NULL,
-    contract {text} NOT NULL,
-    notary {text} NOT NULL,
-    state {bytes} NOT NULL,
-    participants {bytes} NOT NULL,
+    state_type {text},
+    contract {text},
+    notary {text},
+    state {bytes},
+    participants {bytes},
     status BIGINT NOT NULL,
-    produced_seq BIGINT NOT NULL,
-    recorded_at BIGINT NOT NULL,
+    produced_seq BIGINT,
+    recorded_at BIGINT,
     consumed_seq BIGINT,
     consumed_at BIGINT,
     consumed_by {bytes},
@@ -297,10 +312,12 @@ CREATE TABLE vault_states (
     due_flow {text},
     due_failures BIGINT,
     due_paused BIGINT,
-    PRIMARY KEY (tx_id, idx)
+    PRIMARY KEY (tx_id, idx),
+    CONSTRAINT vault_states_order CHECK (consumed_seq > produced_seq)
 );
-CREATE INDEX vault_produced ON vault_states (produced_seq);
-CREATE INDEX vault_consumed ON vault_states (consumed_seq) WHERE consumed_seq IS NOT NULL;
+CREATE INDEX vault_produced ON vault_states (produced_seq) WHERE produced_seq IS NOT NULL;
+CREATE INDEX vault_consumed ON vault_states (consumed_seq)
+    WHERE consumed_seq IS NOT NULL AND state_type IS NOT NULL;
 -- With tx_id, an aggregate query reaches an application's table without reading the wide rows of
 -- vault_states.
 CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx, tx_id)
@@ -316,15 +333,6 @@ CREATE INDEX vault_subpool ON vault_states (subpool_key, quantity)
 CREATE INDEX vault_due ON vault_states (due_flow, due_at)
     WHERE status < 1 AND due_flow IS NOT NULL;
 CREATE INDEX vault_forged ON vault_states (tx_id) WHERE status > 1;
-
--- Consumed states that are not in the vault. The transaction that produced them may be recorded
--- later.
-CREATE TABLE vault_consumptions (
-    tx_id {bytes} NOT NULL,
-    idx BIGINT NOT NULL,
-    consumed_by {bytes} NOT NULL,
-    PRIMARY KEY (tx_id, idx)
-) {clustered};
 
 -- Soft locks. They change often, so a column in the wide, heavily indexed vault_states would cost
 -- more.
@@ -383,10 +391,11 @@ CREATE TABLE journal (
 ) {uncompressed};
 
 -- The recent flow changes of all instances, one row per database transaction.
--- number: the number of the row's last change.
+-- number: the place of the row in the feed. entries: the number of changes in the row.
 CREATE TABLE flow_changes (
     number BIGINT NOT NULL PRIMARY KEY,
     recorded_at BIGINT NOT NULL,
+    entries BIGINT NOT NULL,
     changes {bytes} NOT NULL
 ) {uncompressed};
 
@@ -397,59 +406,68 @@ CREATE TABLE recovered_client_tags (
     tx_id {bytes} NOT NULL
 );
 
--- Message queues.
+-- Message queues. Each peer has one stream for each partition, in each direction.
 
--- sequence: the message's number in the sender's queue, offset by the queue's earlier epochs.
--- partitions: the partitions that have yet to consume the message.
+-- sequence: the message's number among those received on its stream.
 CREATE TABLE inbox (
     peer {text} NOT NULL,
+    partition_id BIGINT NOT NULL,
     sequence BIGINT NOT NULL,
     envelope {bytes} NOT NULL,
     received_at BIGINT NOT NULL,
-    partitions BIGINT NOT NULL,
-    PRIMARY KEY (peer, sequence)
+    PRIMARY KEY (peer, partition_id, sequence)
 ) {uncompressed};
 
--- begun_at: the arrival time of the epoch's first message.
--- resumes: 1 if the database was restored from a backup, so the next message may skip sequence
+-- The last message of each stream on which one has arrived.
+-- last_number: its sequence in the inbox. epoch, sequence: its place in the sender's stream.
+-- resumes: 1 if this database was restored from a backup, so the next message may skip sequence
 --     numbers.
-CREATE TABLE inbound_epochs (
+-- witness: the last signed position of the peer's database that came with a message.
+-- by_non_owner: 1 if an instance that does not own the partition has stored the message.
+CREATE TABLE inbound_streams (
     peer {text} NOT NULL,
+    partition_id BIGINT NOT NULL,
+    last_number BIGINT NOT NULL,
     epoch {bytes} NOT NULL,
     sequence BIGINT NOT NULL,
-    base BIGINT NOT NULL,
-    begun_at BIGINT NOT NULL,
-    resumes BIGINT,
-    PRIMARY KEY (peer, epoch)
-);
-
--- One row for each peer from which a message has arrived: its highest inbox sequence number in any
--- epoch, and the last witness (the signed position of the peer's database) that it sent.
--- turn: the last write turn that added a message from the peer.
-CREATE TABLE inbound_peers (
-    peer {text} NOT NULL PRIMARY KEY,
-    last_number BIGINT NOT NULL,
+    resumes BIGINT NOT NULL,
     witness {bytes},
-    turn BIGINT NOT NULL
+    by_non_owner BIGINT NOT NULL,
+    stored_at BIGINT NOT NULL,
+    PRIMARY KEY (peer, partition_id)
 );
 
--- epoch: the original queue epoch of a message that was queued before the database was restored
---     from a backup. NULL means the current epoch in outbox_peers.
+-- The last message of each earlier epoch of a stream, for detecting duplicates.
+-- ended_at: when a message of another epoch followed it.
+CREATE TABLE former_epochs (
+    peer {text} NOT NULL,
+    partition_id BIGINT NOT NULL,
+    epoch {bytes} NOT NULL,
+    sequence BIGINT NOT NULL,
+    resumes BIGINT NOT NULL,
+    ended_at BIGINT NOT NULL,
+    PRIMARY KEY (peer, partition_id, epoch)
+);
+
+-- epoch: that of the stream when the message was queued. A restore gives the stream a new one.
 CREATE TABLE outbox (
     peer {text} NOT NULL,
+    partition_id BIGINT NOT NULL,
     sequence BIGINT NOT NULL,
-    envelope {bytes} NOT NULL,
+    epoch {bytes} NOT NULL,
     enqueued_at BIGINT NOT NULL,
-    epoch {bytes},
-    PRIMARY KEY (peer, sequence)
+    envelope {bytes} NOT NULL,
+    PRIMARY KEY (peer, partition_id, sequence)
 ) {uncompressed};
 
--- turn: the last write turn that added a message for the peer.
-CREATE TABLE outbox_peers (
-    peer {text} NOT NULL PRIMARY KEY,
+-- by_non_owner: 1 if an instance that does not own the partition has queued the last message.
+CREATE TABLE outbound_streams (
+    peer {text} NOT NULL,
+    partition_id BIGINT NOT NULL,
     epoch {bytes} NOT NULL,
     last_sequence BIGINT NOT NULL,
-    turn BIGINT NOT NULL
+    by_non_owner BIGINT NOT NULL,
+    PRIMARY KEY (peer, partition_id)
 );
 
 -- The notary.

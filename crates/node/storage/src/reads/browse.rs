@@ -14,6 +14,9 @@ use crate::sql::values;
 /// Maximum size of the state that represents a pool, in bytes.
 const MAX_SAMPLE_BYTES: usize = 16 * 1024;
 
+/// The number of states that are examined for each recent transaction. Larger updates shorten the list.
+const STATES_PER_UPDATE: u32 = 32;
+
 /// The unconsumed states of one subpool of a selection index, or of one pool without subpools.
 #[derive(Debug)]
 pub struct PoolTotal {
@@ -81,24 +84,23 @@ impl Store {
         Ok(totals)
     }
 
-    /// Returns the transactions of the last `limit` vault updates, newest first and without
+    /// Returns up to `limit` transactions of the last vault updates, newest first and without
     /// repetitions. A consumer that only the notary has reported is not a stored transaction.
     pub async fn recent_transactions(&self, limit: u32) -> Result<Vec<TxId>, Error> {
-        let sql = "SELECT COALESCE(
-                (SELECT tx_id FROM vault_states WHERE produced_seq = u.seq LIMIT 1),
-                (SELECT consumed_by FROM vault_states WHERE consumed_seq = u.seq LIMIT 1))
-            FROM (
-                SELECT seq FROM (SELECT DISTINCT produced_seq AS seq FROM vault_states
-                    ORDER BY produced_seq DESC LIMIT $1) p
-                UNION
-                SELECT seq FROM (SELECT DISTINCT consumed_seq AS seq FROM vault_states
-                    WHERE consumed_seq IS NOT NULL ORDER BY consumed_seq DESC LIMIT $1) c) u
+        let sql = "SELECT tx FROM (
+                SELECT * FROM (SELECT tx_id AS tx, produced_seq AS seq FROM vault_states
+                    WHERE produced_seq IS NOT NULL ORDER BY produced_seq DESC LIMIT $1) p
+                UNION ALL
+                SELECT * FROM (SELECT consumed_by, consumed_seq FROM vault_states
+                    WHERE consumed_seq IS NOT NULL AND state_type IS NOT NULL
+                    ORDER BY consumed_seq DESC LIMIT $1) c) u
             ORDER BY u.seq DESC LIMIT $1";
         let operation = "reading recent transactions";
-        let limit = values![limit.min(MAX_ROWS)];
-        let mut ids = self.fetch_all(operation, sql, limit, |row| row.tx_id(0)).await?;
+        let states = values![limit.saturating_mul(STATES_PER_UPDATE).min(MAX_ROWS)];
+        let mut ids = self.fetch_all(operation, sql, states, |row| row.tx_id(0)).await?;
         let mut seen = std::collections::BTreeSet::new();
         ids.retain(|id| seen.insert(*id));
+        ids.truncate(limit as usize);
         Ok(ids)
     }
 

@@ -182,7 +182,8 @@ async fn pruned_transaction_changes_the_vault_only_once(
         let unit = recording(&received, StatesToRecord::None, finality);
         node.commit(unit).await;
     }
-    assert_eq!(node.record(&received).await.vault_updates, []);
+    node.record(&received).await;
+    assert_eq!(updates(Cursor::START).await, []);
     assert_eq!(store.unconsumed_references(None, 10).await.unwrap(), []);
     let stored = store.transactions(&[received.id()]).await.unwrap();
     assert!(stored[&received.id()].is_final);
@@ -192,7 +193,7 @@ async fn pruned_transaction_changes_the_vault_only_once(
     for archive in [again, archive] {
         node.commit(UnitOfWork::import(archive)).await;
     }
-    assert_eq!(node.record(&received).await.vault_updates, []);
+    node.record(&received).await;
     assert_eq!(updates(Cursor::START).await, history);
     assert_eq!(updates(cursor).await, []);
 }

@@ -202,13 +202,15 @@ async fn reused_epoch_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
     let outdated = node.store.outdated_epochs(future_time(&node).await);
     let outdated = outdated.await.unwrap();
     assert!(!outdated.is_empty());
-    // The old epoch is used again between the search and the removal. Its next inbox numbers
-    // already belong to the other epoch.
+    // The old epoch is used again between the search and the removal.
     assert_eq!(node.receive(1, &[2]).await, [accepted(4)]);
     let committed = node.commit(UnitOfWork::cleanup(outdated)).await;
     assert_eq!(committed.removed_rows, 0);
     assert_eq!(node.receive(1, &[2]).await, [Duplicate]);
-    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 0);
+    // The other epoch is now the superseded one.
+    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 1);
+    let stored = node.store.received_from(&them().name).await.unwrap();
+    assert_eq!(stored.last, [(stream().partition, [1; 16], 2)]);
 }
 
 /// Deletions are fenced like any other write.

@@ -162,8 +162,8 @@ async fn invalid_unit_does_not_affect_its_batch(#[values(Sqlite, Postgres)] engi
     }
     // One row and one message for each good unit, and nothing of the bad ones.
     assert_eq!(node.unfinished().await.len(), 81);
-    let page = node.store.outbox(&them().name, 0, 1_000).await.unwrap();
-    let numbers: Vec<u64> = page.messages.iter().map(|(number, _)| *number).collect();
+    let page = node.store.outbox(&stream(), 0, 1_000).await.unwrap();
+    let numbers: Vec<u64> = page.iter().map(|queued| queued.sequence).collect();
     assert_eq!(numbers, (1..=80).collect::<Vec<_>>());
 }
 
@@ -407,17 +407,17 @@ async fn server_crash_loses_and_duplicates_nothing() {
     let mut page = Err(());
     for _ in 0..50 {
         // Right after a crash the readers' connections are dead too.
-        if let Ok(found) = node.store.outbox(&them().name, 0, 10_000).await {
+        if let Ok(found) = node.store.outbox(&stream(), 0, 10_000).await {
             page = Ok(found);
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let messages = page.unwrap().messages;
     let mut sent = BTreeMap::new();
-    for ((sequence, bytes), expected) in messages.into_iter().zip(1_u64..) {
+    for (queued, expected) in page.unwrap().into_iter().zip(1_u64..) {
+        let sequence = queued.sequence;
         assert_eq!(sequence, expected, "the sequence numbers have a gap");
-        let previous = sent.insert(Envelope::decode(&bytes).unwrap().sequence, sequence);
+        let previous = sent.insert(Envelope::decode(&queued.envelope).unwrap().sequence, sequence);
         assert_eq!(previous, None, "a message was queued twice");
     }
     for (number, sequence) in &confirmed {

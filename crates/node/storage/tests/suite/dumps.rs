@@ -82,11 +82,20 @@ async fn dump_is_one_snapshot_and_restores_every_table(
     let vault = copy.vault_query(&VaultQuery::default()).await;
     assert_eq!(vault.unwrap().total, Some(300));
     let tables = ["vault_states", "transactions", "flows", "inbox", "outbox"];
-    for table in tables.into_iter().chain(["login_key", coins().table]) {
+    let streams = ["inbound_streams", "outbound_streams"];
+    for table in tables.into_iter().chain(streams).chain(["login_key", coins().table]) {
         let original = rows(&node.store, table).await;
         assert!(!original.is_empty(), "{table}");
         assert_eq!(rows(&copy, table).await, original, "{table}");
     }
+
+    // The feeds continue after the dump, although the copy has a new sequence of blocks.
+    let cursor = copy.vault_cursor().await.unwrap();
+    assert_eq!(cursor, node.store.vault_cursor().await.unwrap());
+    db.run_sql("UPDATE database_state SET quarantine = NULL").await;
+    let issued = start_writer(copy.clone(), "b").await.issue("GBP", &[1]).await;
+    let updates = copy.vault_updates_since(cursor, 10).await.unwrap();
+    assert!(updates.iter().map(|update| update.tx).eq([issued.id()]), "{updates:?}");
 }
 
 #[rstest]
@@ -178,7 +187,8 @@ async fn backfill_after_a_restore_removes_rows_of_lost_states(
 
 /// Each line of the golden file has a label and a part of the dump in hexadecimal. A new schema
 /// version changes the header and the hashes of the changed tables. Any other difference needs a
-/// new version of the format.
+/// new version of the format. Its `block_offset` is -1, which a restore into a new PostgreSQL
+/// database sets.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_dump_is_read_and_written_unchanged(#[values(Sqlite, Postgres)] engine: Engine) {
@@ -212,7 +222,7 @@ async fn database_state_with_another_key_is_refused(#[values(Sqlite, Postgres)] 
     let store = db.store().await;
     let mut bytes = golden();
     // The row's length, the tag of `Some`, and the first byte of the key.
-    let start = [0x50, 0, 0, 0, 1, 1];
+    let start = [0x6b, 0, 0, 0, 1, 1];
     let row = bytes.windows(start.len()).position(|it| it == start).unwrap();
     bytes[row + 5] = 2;
     let before = dump(&store).await;

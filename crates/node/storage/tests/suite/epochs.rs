@@ -1,5 +1,6 @@
-//! Tests the state that is kept for each sending peer: its epochs and its witness.
+//! Tests the state that is kept for each inbound stream: its epochs and its witness.
 
+use quorate_flow::Partition;
 use quorate_storage::Engine;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::ReceiveOutcome::Duplicate;
@@ -10,10 +11,10 @@ use crate::support::*;
 /// A hostile peer starts a new epoch with every message.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn only_recent_epochs_of_a_peer_are_kept(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn only_recent_epochs_of_a_stream_are_kept(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let mut honest = receiving(1, &[1]);
-    honest.received[0].peer = notary().name;
+    honest.received[0].stream.peer = notary().name;
     let message = honest.received.clone();
     node.commit(honest).await;
     for epoch in 1..=40 {
@@ -31,16 +32,24 @@ async fn only_recent_epochs_of_a_peer_are_kept(#[values(Sqlite, Postgres)] engin
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn last_witness_of_a_peer_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn last_witness_of_each_stream_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
-    let peer = them().name;
+    let witnesses = async |peer| node.store.received_from(&peer).await.unwrap().witnesses;
     let cases = [(None, None), (Some(1), Some(1)), (None, Some(1)), (Some(2), Some(2))];
     for (number, (sent, stored)) in (1..).zip(cases) {
         let mut unit = receiving(1, &[number]);
-        unit.witness = sent.map(|byte| (peer.clone(), vec![byte]));
+        unit.received[0].witness = sent.map(|byte: u8| vec![byte].into());
         node.commit(unit).await;
-        let expected = stored.map(|byte: u8| vec![byte]);
-        assert_eq!(node.store.witness(&peer).await.unwrap(), expected);
+        let expected = Vec::from_iter(stored.map(|byte: u8| vec![byte]));
+        assert_eq!(witnesses(them().name).await, expected);
     }
-    assert_eq!(node.store.witness(&notary().name).await.unwrap(), None);
+    assert!(witnesses(notary().name).await.is_empty());
+
+    // Another instance of the peer must not overwrite the evidence of the first one.
+    clock_tick(&node.store).await;
+    let mut other = receiving(1, &[1]);
+    other.received[0].stream.partition = Partition::new(63).unwrap();
+    other.received[0].witness = Some(vec![3_u8].into());
+    node.commit(other).await;
+    assert_eq!(witnesses(them().name).await, [[3_u8], [2]]);
 }

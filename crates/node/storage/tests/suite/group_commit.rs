@@ -13,7 +13,7 @@ use crate::shared_leases::HOUR;
 use crate::support::*;
 
 /// Queues all `units` before a new writer starts, and returns their results.
-async fn commit_backlog(
+pub(crate) async fn commit_backlog(
     db: &Db,
     metrics: &Metrics,
     units: Vec<UnitOfWork>,
@@ -37,8 +37,9 @@ async fn batches(max_units: usize, max_bytes: usize, sizes: &[usize]) -> Vec<usi
     db.options.group_commit.max_bytes = max_bytes;
     let store = db.store().await;
     db.run_sql(
-        "CREATE TRIGGER note_turn AFTER INSERT ON settings BEGIN
-             UPDATE settings SET value = (SELECT number FROM write_turn) WHERE name = NEW.name;
+        "CREATE TRIGGER note_commit AFTER INSERT ON settings BEGIN
+             UPDATE settings SET value = (SELECT MAX(commits) FROM commit_logs)
+             WHERE name = NEW.name;
          END",
     )
     .await;
@@ -50,8 +51,8 @@ async fn batches(max_units: usize, max_bytes: usize, sizes: &[usize]) -> Vec<usi
     for result in commit_backlog(&db, &Metrics::new(), units.collect()).await {
         result.unwrap();
     }
-    let turns = store.settings("unit ").await.unwrap();
-    turns.chunk_by(|one, other| one == other).map(<[_]>::len).collect()
+    let commits = store.settings("unit ").await.unwrap();
+    commits.chunk_by(|one, other| one == other).map(<[_]>::len).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -149,7 +150,6 @@ async fn fault_is_retried_only_within_its_timeout() {
     }
 }
 
-/// The second unit is already queued, so the first commit also starts the next transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_continues_after_a_fault_and_keeps_a_healthy_session() {
     let mut db = database(Postgres).await;
@@ -160,7 +160,7 @@ async fn writer_continues_after_a_fault_and_keeps_a_healthy_session() {
         (INVALID, IN_STATEMENT, "rejected", 1),
         (LOCKED, IN_STATEMENT, "committed", 1),
         (DISK_FULL, IN_STATEMENT, "committed", 2),
-        (INVALID, IN_COMMIT, "rejected", 2),
+        (INVALID, IN_COMMIT, "rejected", 1),
     ] {
         inject(&db, fault, timing, 1).await;
         let units = vec![setting("first"), setting("second")];

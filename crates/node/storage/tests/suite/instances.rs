@@ -26,16 +26,19 @@ async fn delete_outdated(node: &Node, retention: Duration) {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn flow_changes_are_dense_and_bounded(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn flow_changes_are_ordered_and_bounded(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let read = async |after| node.store.flow_changes(after).await.unwrap();
     let start = read(0).await.after;
     node.commit(changes(vec![vec![1], vec![2]])).await;
     node.commit(changes(vec![vec![3]])).await;
     let page = read(0).await;
-    assert_eq!((page.after, page.latest), (start, start + 3));
-    assert_eq!(page.changes, [[1], [2], [3]]);
-    assert_eq!(read(start + 2).await.changes, [[3]]);
+    let [(first, _), (second, _)] = page.commits[..] else { panic!("{page:?}") };
+    assert!(start < first && first < second, "{page:?}");
+    assert_eq!((page.after, page.end, page.latest), (start, second, second));
+    assert_eq!(page.commits[0].1, [[1], [2]]);
+    assert_eq!(page.commits[1].1, [[3]]);
+    assert_eq!(read(first).await.commits, page.commits[1..]);
     let outdated = node.store.outdated_flow_changes(HOUR).await.unwrap();
     assert!(outdated.is_empty());
 
@@ -43,12 +46,15 @@ async fn flow_changes_are_dense_and_bounded(#[values(Sqlite, Postgres)] engine: 
     node.commit(changes(vec![vec![4; 128]; 40_000])).await;
     node.commit(changes(vec![vec![5]])).await;
     let page = read(start).await;
-    assert_eq!((page.changes.len(), page.latest), (40_003, start + 40_004));
+    assert!(page.commits.iter().map(|(_, changes)| changes.len()).eq([2, 1, 40_000]));
+    assert_eq!(page.end, page.commits[2].0);
+    let last = page.latest;
+    assert_eq!(read(page.end).await.commits, [(last, vec![vec![5]])]);
     delete_outdated(&node, HOUR).await;
-    assert_eq!(read(start).await.after, start + 3);
+    assert_eq!(read(start).await.after, second);
     delete_outdated(&node, Duration::ZERO).await;
     let page = read(start).await;
-    assert_eq!((page.after, page.changes.len()), (start + 40_004, 0));
+    assert_eq!((page.after, page.commits.len()), (last, 0));
 }
 
 #[rstest]
@@ -60,7 +66,9 @@ async fn restore_skips_the_numbers_of_lost_changes(#[values(Sqlite, Postgres)] e
     clock_tick(&node.store).await;
     node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
     let page = node.store.flow_changes(0).await.unwrap();
-    assert!(page.changes.is_empty() && page.after > before, "{page:?}");
+    assert!(page.commits.is_empty() && page.after > before, "{page:?}");
+    node.commit(changes(vec![vec![2]])).await;
+    assert_eq!(node.store.flow_changes(page.after).await.unwrap().commits.len(), 1);
 }
 
 #[rstest]

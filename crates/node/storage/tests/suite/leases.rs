@@ -11,7 +11,8 @@ use quorate_flow::{Checkpoint, FlowId, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
-    DatabaseUrl, Engine, Error, Options, Store, UnitOfWork, WriterExit, migrate,
+    DatabaseUrl, Engine, Error, Operation, Options, ResponseBuilder, Store, UnitOfWork, WriterExit,
+    migrate,
 };
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, tier};
@@ -216,6 +217,14 @@ async fn generation_is_not_reused_after_row_deletion(#[values(Sqlite, Postgres)]
 const CHILD_URL: &str = "TEST_CHILD_URL";
 const CHILD_MODE: &str = "TEST_CHILD_MODE";
 
+/// Returns a unit that runs `callback` in a transaction that locks all commit logs. Without the
+/// operation, the writer would run it before the transaction.
+fn calling_in_transaction(callback: ResponseBuilder) -> UnitOfWork {
+    let mut unit = UnitOfWork::of(Operation::PauseFlows);
+    unit.notary = notarising(Vec::new(), callback).notary;
+    unit
+}
+
 /// The body of the child process that the tests below start. It acquires the lease and commits one
 /// unit. It then blocks inside a second commit, with a shared lease in `shared` mode. In `flood`
 /// mode it commits forever instead, and in `busy` mode it does so with slow transactions. In `sql`
@@ -253,7 +262,7 @@ async fn child_process() {
         };
         let commit_forever = async || {
             loop {
-                node.commit(notarising(Vec::new(), Arc::new(slow))).await;
+                node.commit(calling_in_transaction(Arc::new(slow))).await;
             }
         };
         // With several callers, the writer rarely finds its queue empty.
@@ -273,7 +282,7 @@ async fn child_process() {
         // After resuming, nothing in this transaction may become durable.
         Ok(Vec::new())
     };
-    let mut unit = notarising(Vec::new(), Arc::new(stop));
+    let mut unit = calling_in_transaction(Arc::new(stop));
     unit.steps.push(start(flow(2), None));
     match node.writer.commit(unit).await {
         Ok(_) => println!("child: committed"),
@@ -375,8 +384,9 @@ async fn suspended_holder_does_not_block_takeover(#[values(Sqlite, Postgres)] en
     if engine == Postgres {
         process.signal(Signal::CONT);
         drop(process.child.stdin.take());
-        let message = process.next_message();
-        assert_eq!(message.as_deref(), Some("refused, fenced true"));
+        // The writer plans the commit again before it reaches the fence.
+        let mut messages = std::iter::from_fn(|| process.next_message());
+        assert_eq!(messages.find(|it| it != "stopping").unwrap(), "refused, fenced true");
     } else {
         // SQLite is shared only within one host, so the takeover kills the holder.
         assert_eq!(process.child.wait().unwrap().signal(), Some(9));
@@ -531,24 +541,25 @@ async fn busy_process_does_not_starve_others_on_sqlite() {
     let node = join(&store, "b").await;
     let mut process = Process::start(&db, "busy");
     assert_eq!(process.next_message().as_deref(), Some("writing"));
-    let turn = async || -> u64 {
-        let rows = store.ad_hoc_query("SELECT number FROM write_turn", 1).await;
+    let commits = async || -> u64 {
+        let sql = "SELECT SUM(commits) AS n FROM commit_logs WHERE is_latest = 1";
+        let rows = store.ad_hoc_query(sql, 1).await;
         let mut digits = rows.unwrap().remove(0);
         digits.retain(|c| c.is_ascii_digit());
         digits.parse().unwrap()
     };
-    let mut turns_waited = 0;
+    let mut commits_waited = 0;
     for round in 0..2 * ROUNDS {
-        let last = turn().await;
-        until("the other process is writing", async || turn().await > last).await;
-        let before = turn().await;
+        let last = commits().await;
+        until("the other process is writing", async || commits().await > last).await;
+        let before = commits().await;
         match round % 2 {
             0 => _ = lease::renew(&store, node.writer.fence()).await.unwrap(),
             _ => node.set("name", "value").await,
         }
-        turns_waited += turn().await - before;
+        commits_waited += commits().await - before;
     }
-    assert!(turns_waited <= 10 * ROUNDS, "{turns_waited}");
+    assert!(commits_waited <= 10 * ROUNDS, "{commits_waited}");
 }
 
 /// A process killed while writing leaves only complete units, including all acknowledged ones, and
@@ -722,19 +733,19 @@ async fn standby_reports_a_database_that_it_cannot_open() {
 #[rstest]
 #[case::sqlite(
     Sqlite,
-    "CREATE TRIGGER refuse BEFORE UPDATE ON write_turn BEGIN SELECT RAISE(ABORT, 'no'); END"
+    "CREATE TRIGGER refuse BEFORE UPDATE ON row_locks BEGIN SELECT RAISE(ABORT, 'no'); END"
 )]
 // SQLite reports a table without free ids as a full disk.
 #[case::full_disk(
     Sqlite,
     "CREATE TABLE spent_ids (id INTEGER PRIMARY KEY AUTOINCREMENT);
      INSERT INTO spent_ids VALUES (9223372036854775807);
-     CREATE TRIGGER refuse BEFORE UPDATE ON write_turn BEGIN INSERT INTO spent_ids VALUES (NULL); END"
+     CREATE TRIGGER refuse BEFORE UPDATE ON row_locks BEGIN INSERT INTO spent_ids VALUES (NULL); END"
 )]
 #[case::postgres(
     Postgres,
     "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
-     CREATE TRIGGER refuse BEFORE UPDATE ON write_turn EXECUTE FUNCTION refuse()"
+     CREATE TRIGGER refuse BEFORE UPDATE ON row_locks EXECUTE FUNCTION refuse()"
 )]
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_takeover_is_not_blamed_on_the_holder(#[case] engine: Engine, #[case] fault: &str) {

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use quorate_flow::{Finality, LockTarget, StatesToRecord};
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{StateAndRef, StateRef};
+use quorate_runtime::Metrics;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{CommitError, Engine, LockError, LockRequest, RejectionError, UnitOfWork};
 use rstest::rstest;
 
+use crate::group_commit::commit_backlog;
 use crate::support::*;
 
 fn amounts(states: &[StateAndRef]) -> Vec<i64> {
@@ -144,7 +146,8 @@ async fn no_coin_is_locked_twice(#[values(Sqlite, Postgres)] engine: Engine) {
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_share_the_commit_of_a_step(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
-    let issued = transaction(&[], [5, 3, 4].map(|amount| coin(amount, "USD", &us())));
+    node.issue("USD", &[3, 4]).await;
+    let issued = transaction(&[], [coin(5, "USD", &us())]);
     let mut first = start(flow(1), Some("order"));
     first.recordings = recording(&issued, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
     first.locked.insert(output(&issued, 0), 0);
@@ -205,17 +208,16 @@ async fn step_cannot_lock_its_output_once_that_is_in_the_vault(
 async fn named_state_is_locked_before_an_earlier_request_can_select_it(
     #[values(Sqlite, Postgres)] engine: Engine,
 ) {
-    let node = new_node(engine).await;
-    let issued = transaction(&[], [coin(5, "USD", &us())]);
-    let mut issuer = start(flow(2), None);
-    issuer.recordings =
-        recording(&issued, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
+    let db = database(engine).await;
+    let issued = node(&db).await.issue("USD", &[5]).await;
     let named = LockTarget::References(vec![output(&issued, 0)]);
     let with_lock = |step, request| UnitOfWork { lock: Some(request), ..UnitOfWork::step(step) };
-    let (other, issuer) = tokio::join!(
-        node.commit(with_lock(start(flow(1), None), lock_request(1, 0, sum(5)))),
-        node.commit(with_lock(issuer, lock_request(2, 0, named))),
-    );
-    assert_eq!(other.locked, None);
-    assert_eq!(amounts(&issuer.locked.unwrap()), [5]);
+    let units = vec![
+        with_lock(start(flow(1), None), lock_request(1, 0, sum(5))),
+        with_lock(start(flow(2), None), lock_request(2, 0, named)),
+    ];
+    let results = commit_backlog(&db, &Metrics::new(), units).await;
+    let locked = Vec::from_iter(results.into_iter().map(|result| result.unwrap().locked));
+    assert_eq!(locked[0], None);
+    assert_eq!(amounts(locked[1].as_ref().unwrap()), [5]);
 }

@@ -15,9 +15,10 @@ async fn reject_writes(db: &Db) {
     let name = &db.name;
     let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
     db.run_sql(&read_only).await;
-    // Existing sessions keep their old settings.
+    // Existing sessions keep their old settings. Wait until they have ended, because a commit
+    // that races with the end of its session is in doubt.
     db.run_sql(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
          WHERE datname = current_database() AND pid <> pg_backend_pid()",
     )
     .await;

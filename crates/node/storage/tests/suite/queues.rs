@@ -1,11 +1,15 @@
 //! Tests exactly-once delivery through the inbox and outbox.
 
-use quorate_flow::{FlowStatus, PartitionSet};
+use quorate_flow::{Envelope, FlowStatus, InboxId, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::ReceiveOutcome::Duplicate;
-use quorate_storage::{Engine, InboxMessage, Operation, RejectionError, UnitOfWork};
+use quorate_storage::ReceiveOutcome::{Accepted, Duplicate};
+use quorate_storage::{
+    Engine, InboxHead, InboxMessage, Operation, OutboxHead, Received, RejectionError, StoredBy,
+    StreamEnd, UnitOfWork,
+};
 use rstest::rstest;
 
+use crate::shared_leases::{claiming, join};
 use crate::support::*;
 
 fn numbers(page: &[InboxMessage]) -> Vec<u64> {
@@ -14,7 +18,7 @@ fn numbers(page: &[InboxMessage]) -> Vec<u64> {
 
 /// A unit that deletes the messages that the peer has accepted.
 fn settling(up_to: u64) -> UnitOfWork {
-    UnitOfWork { settled: vec![(them().name, up_to)], ..UnitOfWork::default() }
+    UnitOfWork { settled: vec![(stream(), up_to)], ..UnitOfWork::default() }
 }
 
 /// A unit that sends `count` messages.
@@ -68,7 +72,7 @@ async fn a_message_is_received_once_and_consumed_once(#[values(Sqlite, Postgres)
     let mut again = UnitOfWork::step(start(flow(1), None));
     again.steps[0].consumed = vec![inbox(2)];
     let error = node.commit_error(again).await;
-    assert!(matches!(*rejection(error), RejectionError::AlreadyConsumed { count: 1 }));
+    assert!(matches!(*rejection(error), RejectionError::AlreadyConsumed));
     assert!(node.unfinished().await.is_empty());
     let results =
         tokio::join!(node.writer.commit(consume(&[1, 3])), node.writer.commit(consume(&[3])));
@@ -108,8 +112,7 @@ async fn new_epoch_keeps_messages_of_old_epoch(#[values(Sqlite, Postgres)] engin
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
-    let empty = node.store.outbox(&them().name, 0, 10).await.unwrap();
-    assert_eq!(empty.epoch, None);
+    assert_eq!(node.queued_after(0).await, 0);
     let units = (0..60).map(|number| {
         let mut unit = UnitOfWork::default();
         let recipients = [them(), notary(), them()];
@@ -123,7 +126,7 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
     let results = node.commit_concurrently(units.collect()).await;
     let mut seen = Vec::new();
     for mut committed in results.into_iter().flatten() {
-        committed.outgoing.retain(|queued| queued.peer == them().name);
+        committed.outgoing.retain(|queued| queued.stream == stream());
         let numbers: Vec<u64> = committed.outgoing.iter().map(|q| q.sequence).collect();
         assert_eq!(numbers[1], numbers[0] + 1);
         seen.extend(numbers);
@@ -133,8 +136,8 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
 
     node.commit(settling(30)).await;
     node.commit(settling(10)).await;
-    let page = node.store.outbox(&them().name, 0, 20).await.unwrap();
-    let numbers: Vec<u64> = page.messages.iter().map(|(number, _)| *number).collect();
+    let page = node.store.outbox(&stream(), 0, 20).await.unwrap();
+    let numbers: Vec<u64> = page.iter().map(|queued| queued.sequence).collect();
     assert_eq!(numbers, (31..=50).collect::<Vec<u64>>());
     assert_eq!(node.queued_after(79).await, 1);
     let peer_queue = async || {
@@ -143,8 +146,7 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
         peers.find(|peer| peer.peer == them().name).unwrap()
     };
     let before = peer_queue().await;
-    assert_eq!((before.last_sequence, before.waiting), (80, 50));
-    assert_eq!(Some(before.epoch), page.epoch);
+    assert_eq!((before.queued, before.waiting), (80, 50));
     assert!(before.oldest_at.is_some());
     // Numbering continues after all messages are acknowledged.
     node.commit(settling(u64::MAX)).await;
@@ -153,49 +155,43 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
     assert_eq!(node.commit(sending(1)).await.outgoing[0].sequence, 81);
 }
 
-/// After a restore, sequence numbers sent since the backup must not be reused, and the peer's next
-/// message may follow a gap.
+/// After a restore, new messages need a new epoch, because their numbers may have been used since
+/// the backup. The peer's next message may follow a gap.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn queues_continue_after_restore(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let send = async |count| node.commit(sending(count)).await.outgoing;
-    let page = async |after: u64| {
-        let page = node.store.outbox(&them().name, after, 10).await.unwrap();
-        let numbers = page.messages.iter().map(|(number, _)| *number);
-        (numbers.collect::<Vec<_>>(), page.epoch, page.truncated)
+    let queued = async || {
+        let page = node.store.outbox(&stream(), 0, 10).await.unwrap();
+        Vec::from_iter(page.iter().map(|queued| (queued.epoch, queued.sequence)))
     };
     node.start_flow(flow(1)).await;
-    let previous = Some(send(3).await[0].epoch);
+    let first = send(3).await[0].epoch;
     node.commit(settling(1)).await;
     node.receive(1, &[1]).await;
 
     node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
     let flows = node.unfinished().await;
     assert_eq!(flows[0].status, FlowStatus::Paused);
-    let new = send(1).await;
-    let current = Some(new[0].epoch);
-    assert_ne!(previous, current);
-    // Queued messages are sent first, with their old numbers, so that the peer can detect
+    let second = send(1).await[0].epoch;
+    assert_ne!(first, second);
+    // Queued messages are sent first, with their old epochs and numbers, so that the peer can detect
     // duplicates.
-    assert_eq!(page(0).await, (vec![2, 3], previous, true));
-    assert_eq!(page(3).await, (vec![], previous, true));
+    assert_eq!(queued().await, [(first, 2), (first, 3), (second, 4)]);
     // Restore again before those messages are acknowledged.
     node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
-    let last = send(1).await;
-    assert_eq!(page(0).await, (vec![2, 3], previous, true));
+    let third = send(1).await[0].epoch;
+    assert!(![first, second].contains(&third));
+    assert_eq!(queued().await, [(first, 2), (first, 3), (second, 4), (third, 5)]);
     node.commit(settling(3)).await;
-    assert_eq!(page(0).await, (vec![new[0].sequence], current, true));
-    node.commit(settling(new[0].sequence)).await;
-    let numbers = vec![last[0].sequence];
-    assert_eq!(page(0).await, (numbers, Some(last[0].epoch), false));
-    // One number is skipped between epochs, so that a new epoch's first message cannot be mistaken
-    // for a continuation of the old one.
-    assert_eq!((new[0].sequence, last[0].sequence), (5, 7));
+    assert_eq!(queued().await, [(second, 4), (third, 5)]);
+    node.commit(settling(4)).await;
+    assert_eq!(queued().await, [(third, 5)]);
 
     // Messages received before the backup are duplicates.
     assert_eq!(node.receive(1, &[1]).await, [Duplicate]);
-    assert_eq!(node.receive(1, &[9]).await, [accepted(9)]);
+    assert_eq!(node.receive(1, &[9]).await, [accepted(2)]);
     let gap = rejection(node.commit_error(receiving(1, &[11])).await);
     assert!(matches!(*gap, RejectionError::SequenceGap { last: 9, .. }));
 
@@ -213,8 +209,8 @@ async fn replaced_message_keeps_its_position(#[values(Sqlite, Postgres)] engine:
     let queued = node.commit(sending(3)).await.outgoing;
     let other = envelope(&them(), 9);
     node.commit(UnitOfWork { replaced: vec![(2, other.clone())], ..UnitOfWork::default() }).await;
-    let page = node.store.outbox(&them().name, 0, 10).await.unwrap();
-    let bodies: Vec<_> = page.messages.iter().map(|(_, body)| &**body).collect();
+    let page = node.store.outbox(&stream(), 0, 10).await.unwrap();
+    let bodies: Vec<_> = page.iter().map(|queued| &*queued.envelope).collect();
     let other = other.encode();
     let expected = [&*queued[0].envelope, &*other, &*queued[2].envelope];
     assert_eq!(bodies, expected);
@@ -222,31 +218,69 @@ async fn replaced_message_keeps_its_position(#[values(Sqlite, Postgres)] engine:
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn reset_is_consumed_partition_by_partition(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn streams_are_numbered_independently(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
-    node.receive(1, &[1]).await;
-    let consume = |partitions| UnitOfWork {
-        consumed_in: vec![(inbox(1), partitions)],
-        ..UnitOfWork::default()
-    };
-    // The highest partition is the column's sign bit.
+    node.receive(1, &[1, 2]).await;
+    node.commit(sending(2)).await;
+    // The highest partition is the sign bit of a query's mask.
     let high = PartitionSet::from_bits(1 << 63);
-    let rest = PartitionSet::ALL.difference(high);
-    node.commit(consume(high)).await;
-    let peer = them().name;
-    let page = node.store.inbox_page(&peer, 0, 1, PartitionSet::ALL).await;
-    assert_eq!(page.unwrap().messages[0].2, rest);
-    let page = node.store.inbox_page(&peer, 0, 1, high).await.unwrap();
-    assert_eq!((page.messages.len(), page.end), (0, 1));
-    let again = rejection(node.commit_error(consume(PartitionSet::ALL)).await);
-    assert!(matches!(*again, RejectionError::AlreadyConsumed { .. }));
-    node.commit(consume(rest)).await;
-    assert!(node.store.inbox(None, 10).await.unwrap().is_empty());
+    let mut unit = UnitOfWork::new();
+    let sender = us().name;
+    let resets = Envelope::resets(&sender, them().name);
+    unit.outgoing.extend(resets.filter(|reset| high.contains(reset.partition())));
+    let other = unit.outgoing[0].outbound_stream();
+    unit.received.push(Received { stream: other.clone(), ..received(1, 1) });
+    let committed = node.commit(unit).await;
+    let first = InboxId { stream: other.clone(), sequence: 1 };
+    assert_eq!(committed.received, [Accepted(first.clone())]);
+    assert_eq!(committed.outgoing[0].sequence, 1);
+
+    let settled = vec![(other.clone(), u64::MAX)];
+    node.commit(UnitOfWork { consumed: vec![first], settled, ..UnitOfWork::default() }).await;
+    let end = StreamEnd { number: 1, last: Some(([1; 16], 1)) };
+    let heads = node.store.inbox_heads(high, StoredBy::Anyone).await.unwrap();
+    assert_eq!(heads, [InboxHead { stream: other.clone(), end, is_empty: true }]);
+    let heads = node.store.outbox_heads(high, StoredBy::Anyone).await.unwrap();
+    assert_eq!(heads, [OutboxHead { stream: other, settled: 1, last_sequence: 1 }]);
+    assert_eq!(numbers(&node.store.inbox(None, 10).await.unwrap()), [1, 2]);
+    assert_eq!(node.queued_after(0).await, 2);
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn queues_are_followed_by_turn_and_page(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn unexpected_duplicate_is_rejected(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let fresh = |sequence| Received { is_repeat: false, ..received(1, sequence) };
+    let committed = node.commit(UnitOfWork::receive(vec![fresh(1)])).await;
+    assert_eq!(committed.received, [accepted(1)]);
+    let error = rejection(node.commit_error(UnitOfWork::receive(vec![fresh(1), fresh(2)])).await);
+    assert!(matches!(*error, RejectionError::UnexpectedDuplicate { found: 1, .. }), "{error}");
+    assert_eq!(node.receive(1, &[1, 2]).await, [Duplicate, accepted(2)]);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_finds_streams_that_others_have_written(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let owner = join(&store, "a").await;
+    let other = join(&store, "b").await;
+    owner.commit(claiming(PartitionSet::ALL)).await;
+    // From the third round on, the writer remembers an outdated row of each stream.
+    for (number, (node, expected)) in
+        (1..).zip([(&owner, 0), (&other, 1), (&owner, 0), (&other, 1)])
+    {
+        assert_eq!(node.receive(1, &[number]).await, [accepted(number)]);
+        assert_eq!(node.commit(sending(1)).await.outgoing[0].sequence, number);
+        let inbound = store.inbox_heads(PartitionSet::ALL, StoredBy::NonOwner).await.unwrap();
+        let outbound = store.outbox_heads(PartitionSet::ALL, StoredBy::NonOwner).await.unwrap();
+        assert_eq!((inbound.len(), outbound.len()), (expected, expected), "message {number}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_are_followed_by_head_and_page(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let mut messages: Vec<_> = (1..=300).map(|number| received(1, number)).collect();
     for message in &mut messages[..2] {
@@ -255,21 +289,20 @@ async fn queues_are_followed_by_turn_and_page(#[values(Sqlite, Postgres)] engine
     node.commit(UnitOfWork::receive(messages)).await;
     node.commit(sending(2)).await;
     let store = &node.store;
-    let peer = them().name;
-    let inbound = store.inbox_heads(0).await.unwrap().remove(0);
-    let outbound = store.outbox_heads(0).await.unwrap().remove(0);
-    assert_eq!((inbound.last_number, inbound.is_empty), (300, false));
-    assert_eq!(outbound.last_sequence, 2);
-    assert_eq!(store.inbox_heads(inbound.turn + 1).await.unwrap(), []);
-    assert_eq!(store.outbox_heads(outbound.turn + 1).await.unwrap(), []);
+    let ends = async || {
+        let inbound = store.inbox_heads(PartitionSet::ALL, StoredBy::Anyone).await.unwrap();
+        let outbound = store.outbox_heads(PartitionSet::ALL, StoredBy::Anyone).await.unwrap();
+        assert!(!inbound[0].is_empty);
+        assert_eq!(outbound[0].settled, 0);
+        (inbound[0].end.number, outbound[0].last_sequence)
+    };
+    assert_eq!(ends().await, (300, 2));
     node.receive(1, &[301]).await;
     node.commit(sending(1)).await;
-    assert_eq!(store.inbox_heads(inbound.turn + 1).await.unwrap().len(), 1);
-    assert_eq!(store.outbox_heads(outbound.turn + 1).await.unwrap().len(), 1);
+    assert_eq!(ends().await, (301, 3));
     // The first page is limited by size, the second by count, and the last by the range.
     for (after, count, end) in [(0, 2, 2), (2, 256, 258), (258, 42, 300)] {
-        let page = store.inbox_page(&peer, after, 300, PartitionSet::ALL).await;
-        let page = page.unwrap();
+        let page = store.inbox_page(&stream(), after, 300).await.unwrap();
         assert_eq!((page.messages.len(), page.end), (count, end));
     }
 }

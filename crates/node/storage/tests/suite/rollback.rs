@@ -19,18 +19,11 @@ use tokio::task::block_in_place;
 
 use crate::shared_leases::{SHARED, candidate};
 use crate::support::*;
-use crate::turns::join;
+use crate::writers::join;
 
 /// The tables that these tests write to.
-const TABLES: [&str; 7] = [
-    "leases",
-    "lease_history",
-    "commit_logs",
-    "write_turn",
-    "partitions",
-    "database_state",
-    "settings",
-];
+const TABLES: [&str; 6] =
+    ["leases", "lease_history", "commit_logs", "partitions", "database_state", "settings"];
 
 async fn back_up(db: &Db) {
     let copy = |table| format!("CREATE TABLE old_{table} AS SELECT * FROM {table};");

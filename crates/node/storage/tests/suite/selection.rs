@@ -247,7 +247,7 @@ async fn amounts_that_overflow_saturate(#[values(Sqlite, Postgres)] engine: Engi
 async fn release_on_another_instance_wakes_a_waiter(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = indexed_store(&db).await;
-    let other = crate::turns::join(store.clone(), "b").await;
+    let other = crate::writers::join(store.clone(), "b").await;
     let policy = Policy::Shared {
         update_interval: Duration::from_secs(200),
         wait_interval: Duration::from_secs(600),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_flow::{
     Checkpoint, ClientId, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId,
     LockTarget, Origin, Owner, PartitionSet, Recording, SessionId, SessionMessage, StatesToRecord,
-    StepCommit,
+    StepCommit, StreamId,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
@@ -190,7 +190,7 @@ impl Node {
         results
     }
 
-    /// Receives these messages of the queue with this epoch.
+    /// Receives these messages of [`stream`] with this epoch.
     pub(crate) async fn receive(&self, epoch: u8, numbers: &[u64]) -> Vec<ReceiveOutcome> {
         self.commit(receiving(epoch, numbers)).await.received
     }
@@ -219,10 +219,9 @@ impl Node {
         page.unwrap().flows
     }
 
-    /// Counts the messages queued for [`them`] after this sequence number.
+    /// Counts the messages queued in [`stream`] after this sequence number.
     pub(crate) async fn queued_after(&self, sequence: u64) -> usize {
-        let page = self.store.outbox(&them().name, sequence, MAX_ROWS).await;
-        page.unwrap().messages.len()
+        self.store.outbox(&stream(), sequence, MAX_ROWS).await.unwrap().len()
     }
 
     pub(crate) async fn count(&self, query: &VaultQuery) -> u64 {
@@ -437,14 +436,19 @@ pub(crate) fn envelope(to: &Party, number: u64) -> Envelope {
     Envelope::new(us().name, to.name.clone(), session, number, owner, body)
 }
 
+/// The stream to and from [`them`] that [`envelope`], [`received`] and [`inbox`] use.
+pub(crate) fn stream() -> StreamId {
+    envelope(&them(), 0).outbound_stream()
+}
+
 pub(crate) fn received(epoch: u8, sequence: u64) -> Received {
-    let envelope = format!("{epoch}/{sequence}").into_bytes().into();
     Received {
-        peer: them().name,
+        stream: stream(),
         epoch: [epoch; 16],
         sequence,
-        envelope,
-        partitions: quorate_flow::PartitionSet::ALL,
+        envelope: format!("{epoch}/{sequence}").into_bytes().into(),
+        witness: None,
+        is_repeat: true,
     }
 }
 
@@ -457,7 +461,7 @@ pub(crate) fn is_fenced(error: &CommitError) -> bool {
 }
 
 pub(crate) fn inbox(sequence: u64) -> InboxId {
-    InboxId { peer: them().name, sequence }
+    InboxId { stream: stream(), sequence }
 }
 
 pub(crate) fn rejection(error: CommitError) -> Arc<RejectionError> {

@@ -50,6 +50,19 @@ async fn all_updates(node: &Node) -> Vec<VaultUpdate> {
     updates.await.unwrap()
 }
 
+/// Commits `unit`, and returns the vault updates that it has added.
+async fn commit_updates(node: &Node, unit: UnitOfWork) -> Vec<VaultUpdate> {
+    let cursor = node.store.vault_cursor().await.unwrap();
+    node.commit(unit).await;
+    node.store.vault_updates_since(cursor, 100).await.unwrap()
+}
+
+/// Records a final transaction with its relevant states, and returns the added vault updates.
+async fn record_updates(node: &Node, transaction: &SignedTransaction) -> Vec<VaultUpdate> {
+    let unit = recording(transaction, StatesToRecord::OnlyRelevant, Finality::Final);
+    commit_updates(node, unit).await
+}
+
 /// A unit that records all transactions as final.
 fn recording_all(transactions: &[&SignedTransaction], states: StatesToRecord) -> UnitOfWork {
     let mut unit = UnitOfWork::default();
@@ -79,16 +92,16 @@ async fn state_is_consumed_by_unknown_transaction(#[values(Sqlite, Postgres)] en
     let hashed = quorate_ledger::HashedTxId::of(&spend.id()).placeholder();
     let consumed = || {
         let states = vec![(output(&issue, 0), hashed)];
-        node.commit(UnitOfWork::consumed_elsewhere(states))
+        commit_updates(&node, UnitOfWork::consumed_elsewhere(states))
     };
-    let updates = consumed().await.vault_updates;
+    let updates = consumed().await;
     assert_eq!((updates.len(), updates[0].tx), (1, hashed));
     assert_eq!(updates[0].consumed[0].reference, output(&issue, 0));
     assert_eq!(unconsumed(&node).await, [output(&issue, 1)].into());
-    assert_eq!(consumed().await.vault_updates, []);
+    assert_eq!(consumed().await, []);
     // The consuming transaction arrives later.
-    let updates = node.record(&spend).await;
-    assert_eq!(updates.vault_updates[0].consumed, []);
+    let updates = record_updates(&node, &spend).await;
+    assert_eq!(updates[0].consumed, []);
     let left = [output(&issue, 1), output(&spend, 0)];
     assert_eq!(unconsumed(&node).await, left.into());
     let all = node.store.vault_query(&VaultQuery::new(Criteria::All)).await;
@@ -111,7 +124,7 @@ async fn in_flight_transaction_that_returns_in_a_backchain_produces_its_states(
     // The payer's flow has ended without a result, and the payee now spends the payment.
     node.commit(recording(&payment, StatesToRecord::None, Finality::Final)).await;
     assert_eq!(unconsumed(&node).await, [output(&payment, 1)].into());
-    assert_eq!(node.record(&payment).await.vault_updates, []);
+    assert_eq!(record_updates(&node, &payment).await, []);
 
     // This node has never accepted this transaction.
     let unsolicited = transaction(&[], [coin(9, "USD", &us())]);
@@ -140,7 +153,7 @@ async fn accepted_outputs_enter_the_vault_in_either_order(
             }
             expected.extend((0..kept).map(|index| output(&issue, index)));
             assert_eq!(unconsumed(&node).await, expected);
-            assert_eq!(node.record(&issue).await.vault_updates, []);
+            assert_eq!(record_updates(&node, &issue).await, []);
         }
     }
 }
@@ -181,12 +194,12 @@ async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine
     node.commit(void()).await;
     assert_eq!(waiting().await, []);
     assert!(stored().await.is_none());
-    assert_eq!(node.commit(in_flight()).await.vault_updates, []);
+    assert_eq!(commit_updates(&node, in_flight()).await, []);
     assert_eq!(unconsumed(&node).await, [output(&issue, 0)].into());
     assert!(!stored().await.unwrap().is_final);
     assert_eq!(resolved().await, BTreeMap::new());
 
-    let updates = node.record(&theirs).await.vault_updates;
+    let updates = record_updates(&node, &theirs).await;
     let [update] = &updates[..] else { panic!("{updates:?}") };
     assert_eq!(update.tx, spend.id());
     assert_eq!(references(&update.produced), [output(&spend, 1)]);
@@ -199,12 +212,12 @@ async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine
     assert_eq!(resolved().await.len(), 1);
 
     // Recording the transaction again, as final or in flight, changes nothing.
-    assert_eq!(node.record(&theirs).await.vault_updates, []);
+    assert_eq!(record_updates(&node, &theirs).await, []);
     node.commit(in_flight()).await;
     assert!(stored().await.unwrap().is_final);
     // Recording with `AllVisible` adds only the missing states.
     let all_visible = recording(&spend, StatesToRecord::AllVisible, Finality::Final);
-    let updates = node.commit(all_visible).await.vault_updates;
+    let updates = commit_updates(&node, all_visible).await;
     assert_eq!(references(&updates[0].produced), [payment]);
     assert_eq!(unconsumed(&node).await, [payment, output(&spend, 1)].into());
     assert_eq!(all_updates(&node).await.len(), 3);
@@ -228,8 +241,8 @@ async fn unmappable_state_is_still_stored(#[values(Sqlite, Postgres)] engine: En
     let currencies = [&noise[..4_200], &noise.repeat(3), "U\0D", "USD"];
     let outputs = currencies.iter().map(|currency| coin(5, currency, &us()));
     let issue = transaction(&[], outputs);
-    let updates = node.record(&issue).await;
-    assert_eq!(updates.vault_updates[0].produced.len(), 4);
+    let updates = record_updates(&node, &issue).await;
+    assert_eq!(updates[0].produced.len(), 4);
     let all: BTreeSet<StateRef> = (0..4).map(|index| output(&issue, index)).collect();
     assert_eq!(unconsumed(&node).await, all);
     let mapped = Criteria::column("coin", "quantity", Cmp::Equal, 5);
@@ -250,8 +263,8 @@ async fn backchain_state_recorded_later_is_consumed(#[values(Sqlite, Postgres)] 
     // Record both transactions as backchain, without states, and then each with its relevant
     // states.
     let unit = recording_all(&[&issue, &spend], StatesToRecord::None);
-    assert_eq!(node.commit(unit).await.vault_updates, []);
-    let updates = node.record(&issue).await.vault_updates;
+    assert_eq!(commit_updates(&node, unit).await, []);
+    let updates = record_updates(&node, &issue).await;
     let expected = [(issue.id(), 1, 0), (spend.id(), 0, 1), (spend.id(), 1, 0)];
     let summary = |u: &VaultUpdate| (u.tx, u.produced.len(), u.consumed.len());
     assert_eq!(Vec::from_iter(updates.iter().map(summary)), expected[..2]);
@@ -309,14 +322,12 @@ async fn vault_is_independent_of_recording_order(#[values(Sqlite, Postgres)] eng
         order.sort_by_key(|t| t.id());
         let chunks = order.chunks(3);
         let units = chunks.map(|chunk| recording_all(chunk, StatesToRecord::OnlyRelevant));
-        let mut reported = Vec::new();
         for result in node.commit_concurrently(units.collect()).await {
-            reported.extend(result.unwrap().vault_updates);
+            result.unwrap();
         }
         assert_eq!(unconsumed(&node).await, expected, "seed {seed}");
 
-        // The update stream, read in small pages, matches the commit results and is causally
-        // ordered.
+        // The update stream, read in small pages, matches one large page and is causally ordered.
         let mut stream = Vec::new();
         let mut cursor = Cursor::START;
         loop {
@@ -337,11 +348,8 @@ async fn vault_is_independent_of_recording_order(#[values(Sqlite, Postgres)] eng
             }
         }
         assert_eq!(held, expected, "seed {seed}");
-        reported.sort_by_key(|update| update.cursor);
-        assert_eq!(
-            reported.iter().map(|u| u.cursor).collect::<Vec<_>>(),
-            stream.iter().map(|u| u.cursor).collect::<Vec<_>>()
-        );
+        let whole = node.store.vault_updates_since(Cursor::START, 1_000).await.unwrap();
+        assert_eq!(stream, whole, "seed {seed}");
     }
 }
 
@@ -356,20 +364,19 @@ async fn large_states_shorten_pages_and_split_updates(#[values(Sqlite, Postgres)
     };
     let issue = transaction(&[], [2, 2, 6, 0].map(state));
     let spend = transaction(&[0, 1, 3].map(|index| output(&issue, index)), [0, 2].map(state));
-    let mut committed = node.record(&issue).await.vault_updates;
-    committed.extend(node.record(&spend).await.vault_updates);
-    let shapes = committed.iter().map(|it| (it.consumed.len(), it.produced.len(), it.more));
-    let expected = [(0, 2, true), (0, 1, true), (0, 1, false), (3, 1, true), (0, 1, false)];
-    assert_eq!(Vec::from_iter(shapes), expected);
-
+    node.record(&issue).await;
+    node.record(&spend).await;
     let mut read: Vec<VaultUpdate> = Vec::new();
-    for length in [1, 1, 2, 1, 0] {
+    // A page ends before an update that does not fit, and splits one only if it is the first.
+    for length in [1, 1, 1, 1, 1, 0] {
         let cursor = read.last().map_or(Cursor::START, |last| last.cursor);
         let batch = node.store.vault_updates_since(cursor, 100).await.unwrap();
         assert_eq!(batch.len(), length);
         read.extend(batch);
     }
-    assert!(read == committed);
+    let shapes = read.iter().map(|it| (it.consumed.len(), it.produced.len(), it.more));
+    let expected = [(0, 2, true), (0, 1, true), (0, 1, false), (3, 1, true), (0, 1, false)];
+    assert_eq!(Vec::from_iter(shapes), expected);
     assert!(node.store.vault_updates_since(Cursor::START, 1).await.unwrap()[0].more);
 
     let mut all = VaultQuery::new(Criteria::All);
@@ -383,7 +390,7 @@ async fn large_states_shorten_pages_and_split_updates(#[values(Sqlite, Postgres)
         all.page.after = page.next;
     }
     assert_eq!(all.page.after, None);
-    assert!(states.iter().eq(committed.iter().flat_map(|it| &it.produced)));
+    assert!(states.iter().eq(read.iter().flat_map(|it| &it.produced)));
 }
 
 /// A reference model that evaluates queries by scanning all states.

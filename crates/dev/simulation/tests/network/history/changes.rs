@@ -8,8 +8,14 @@ use quorate_runtime::tasks::lock;
 use rusqlite::Connection;
 use rusqlite::functions::{Context, FunctionFlags};
 
-/// The epoch of a message queue, which is unique in the network, and a sequence number in it.
-pub(crate) type MessageId = ([u8; 16], i64);
+/// The partition of a message stream, and one of its epochs, which is unique in the network.
+pub(crate) type StreamEpoch = (i64, [u8; 16]);
+
+/// The epoch of a stream, and a sequence number in it.
+pub(crate) type MessageId = (StreamEpoch, i64);
+
+/// The id of a lease term.
+pub(crate) type Term = [u8; 16];
 
 /// The id of a commit log, and the number of a commit in it.
 pub(crate) type CommitId = ([u8; 16], u64);
@@ -17,10 +23,12 @@ pub(crate) type CommitId = ([u8; 16], u64);
 pub(crate) type Changes = Arc<Mutex<Vec<Change>>>;
 
 pub(crate) enum Change {
-    /// The transaction has taken the write turn with this number.
-    Turn(u64),
-    /// The transaction has this number in a commit log.
-    Logged(CommitId),
+    /// The transaction has passed the fence of a commit log, or has opened the log.
+    Logged {
+        commit: CommitId,
+        /// `None` if the log is closed.
+        term: Option<Term>,
+    },
     /// The partition with this number has a new owner.
     Granted(i64),
     /// A recovery has reset the queues.
@@ -54,15 +62,15 @@ pub(crate) struct FlowRow {
     pub(crate) outcome: Option<String>,
     pub(crate) is_finished: bool,
     pub(crate) partition: i64,
-    /// Whether the term that has the write turn owns the partition.
-    pub(crate) is_owned: bool,
+    /// The term that owned the partition when the row was written.
+    pub(crate) owner: Option<Term>,
     pub(crate) hospital_reason: Option<String>,
 }
 
 impl Change {
     /// Returns whether only a writer with a fencing token may make this change.
     pub(crate) fn is_fenced(&self) -> bool {
-        !matches!(self, Self::Turn(_) | Self::Logged(_) | Self::Granted(_))
+        !matches!(self, Self::Logged { .. } | Self::Granted(_))
     }
 }
 
@@ -71,31 +79,30 @@ const TRANSACTION: &str = "'transaction', NEW.bytes, NEW.status,
 
 const FLOW: &str = "'flow', NEW.flow_id, NEW.class, NEW.client_id, NEW.status, NEW.outcome,
     NEW.finished_at IS NOT NULL, NEW.partition_id,
-    EXISTS (SELECT 1 FROM partitions JOIN write_turn USING (term) WHERE id = NEW.partition_id),
+    (SELECT term FROM partitions WHERE id = NEW.partition_id),
     CASE NEW.status WHEN 'HOSPITALISED' THEN NEW.checkpoint END";
+
+const LOGGED: &str = "'logged', NEW.id, NEW.commits, NEW.term";
+
+const RECEIVED: &str = "'received', NEW.partition_id, NEW.epoch, NEW.sequence";
 
 /// The event of each trigger, and the arguments with which it calls `observe`.
 const TRIGGERS: [(&str, &str); 25] = [
-    ("UPDATE OF number ON write_turn", "'turn', NEW.number"),
-    ("INSERT ON commit_logs", "'logged', NEW.id, NEW.commits"),
-    ("UPDATE ON commit_logs WHEN NEW.commits > OLD.commits", "'logged', NEW.id, NEW.commits"),
+    // The copy of a closed log repeats an earlier commit.
+    ("INSERT ON commit_logs WHEN NEW.is_latest = 1", LOGGED),
+    ("UPDATE ON commit_logs WHEN NEW.commits > OLD.commits", LOGGED),
     ("UPDATE OF term ON partitions WHEN NEW.term IS NOT OLD.term", "'granted', NEW.id"),
     ("UPDATE OF incarnation ON database_state", "'reset'"),
     ("INSERT ON flows", FLOW),
     ("UPDATE ON flows", FLOW),
     ("INSERT ON transactions", TRANSACTION),
     ("UPDATE OF bytes, status, visibility, accepted ON transactions", TRANSACTION),
-    (
-        "INSERT ON outbox",
-        "'queued', (SELECT epoch FROM outbox_peers WHERE peer = NEW.peer), NEW.sequence",
-    ),
-    (
-        "DELETE ON outbox",
-        "'settled', COALESCE(OLD.epoch, (SELECT epoch FROM outbox_peers WHERE peer = OLD.peer),
-             zeroblob(16)), OLD.sequence",
-    ),
-    ("INSERT ON inbound_epochs", "'received', NEW.epoch, NEW.sequence"),
-    ("UPDATE ON inbound_epochs", "'received', NEW.epoch, NEW.sequence"),
+    ("INSERT ON outbox", "'queued', NEW.partition_id, NEW.epoch, NEW.sequence"),
+    ("DELETE ON outbox", "'settled', OLD.partition_id, OLD.epoch, OLD.sequence"),
+    ("INSERT ON inbound_streams", RECEIVED),
+    ("UPDATE OF sequence ON inbound_streams", RECEIVED),
+    // One transaction can receive the last messages of an epoch and the first of the next.
+    ("INSERT ON former_epochs", RECEIVED),
     ("INSERT ON inbox", "'stored', NEW.envelope"),
     ("DELETE ON inbox", "'other'"),
     ("INSERT ON vault_states", "'other'"),
@@ -103,7 +110,7 @@ const TRIGGERS: [(&str, &str); 25] = [
     ("INSERT ON notary_states", "'other'"),
     ("INSERT ON deposits", "'other'"),
     ("INSERT ON journal", "'other'"),
-    ("INSERT ON vault_consumptions", "'other'"),
+    ("UPDATE OF consumed_seq ON vault_states", "'other'"),
     ("INSERT ON notary_transactions", "'other'"),
     ("UPDATE ON notary_replica", "'other'"),
     ("DELETE ON flows", "'other'"),
@@ -136,8 +143,9 @@ pub(crate) fn record(connection: &Connection) -> Changes {
 
 fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
     Ok(match row.get::<String>(0)?.as_str() {
-        "turn" => Change::Turn(row.get::<i64>(1)? as u64),
-        "logged" => Change::Logged((row.get(1)?, row.get::<i64>(2)? as u64)),
+        "logged" => {
+            Change::Logged { commit: (row.get(1)?, row.get::<i64>(2)? as u64), term: row.get(3)? }
+        }
         "granted" => Change::Granted(row.get(1)?),
         "reset" => Change::Reset,
         "flow" => Change::Flow(FlowRow {
@@ -148,7 +156,7 @@ fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
             outcome: row.get(5)?,
             is_finished: row.get(6)?,
             partition: row.get(7)?,
-            is_owned: row.get(8)?,
+            owner: row.get(8)?,
             hospital_reason: row
                 .get::<Option<Vec<u8>>>(9)?
                 .and_then(|header| FlowView::stored_hospital_reason(&header)),
@@ -158,10 +166,14 @@ fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
             is_final: row.get(2)?,
             is_backchain: row.get(3)?,
         },
-        "queued" => Change::Queued((row.get(1)?, row.get(2)?)),
-        "settled" => Change::Settled((row.get(1)?, row.get(2)?)),
-        "received" => Change::Received((row.get(1)?, row.get(2)?)),
+        "queued" => Change::Queued(message_id(row)?),
+        "settled" => Change::Settled(message_id(row)?),
+        "received" => Change::Received(message_id(row)?),
         "stored" => Change::Stored(row.get(1)?),
         _ => Change::Other,
     })
+}
+
+fn message_id(row: &Context<'_>) -> rusqlite::Result<MessageId> {
+    Ok(((row.get(1)?, row.get(2)?), row.get(3)?))
 }

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::network::Network;
 use super::process::{Machine, Process};
-use crate::history::History;
 use crate::history::changes::{self, Changes};
+use crate::history::{History, LAST_COMMIT};
 use crate::random;
 use crate::trace::event;
 
@@ -60,8 +60,8 @@ pub(super) struct Session {
 /// A copy of a database.
 pub(crate) struct Snapshot {
     copy: rusqlite::Connection,
-    /// The write turn of its last commit.
-    pub(crate) turn: u64,
+    /// The number of its last commit.
+    pub(crate) last_commit: u64,
 }
 
 pub(crate) struct Database {
@@ -136,22 +136,17 @@ impl Database {
         self.query(sql, |row| row.get_unwrap(0))
     }
 
-    /// Returns the write turn of the last commit.
-    pub(crate) fn turn(&self) -> u64 {
-        self.column::<i64>("SELECT number FROM write_turn")[0] as u64
-    }
-
     pub(crate) fn snapshot(&self) -> Snapshot {
         let mut copy = rusqlite::Connection::open_in_memory().unwrap();
         copy_all(&lock(&self.observer), &mut copy);
-        Snapshot { copy, turn: self.turn() }
+        Snapshot { copy, last_commit: self.column::<i64>(LAST_COMMIT)[0] as u64 }
     }
 
     /// Ends all sessions, and loses every commit after the snapshot.
     pub(crate) fn restore(&self, snapshot: &Snapshot) {
         self.close_connections();
         copy_all(&snapshot.copy, &mut lock(&self.observer));
-        self.history.roll_back(self.node, snapshot.turn);
+        self.history.roll_back(self.node, snapshot.last_commit);
     }
 
     /// Ends all sessions, and refuses new ones for `outage`.

@@ -19,13 +19,14 @@ const COINS: usize = 3;
 const CORRUPTIONS: [(&str, &str, &str); 8] = [
     (
         "PartyB",
-        "DELETE FROM transactions WHERE tx_id = (SELECT MAX(tx_id) FROM vault_states)",
+        "DELETE FROM transactions WHERE tx_id =
+             (SELECT MAX(tx_id) FROM vault_states WHERE state IS NOT NULL)",
         "PartyB does not have",
     ),
     (
         "PartyA",
         "UPDATE vault_states SET status = 0, consumed_by = NULL WHERE tx_id =
-             (SELECT MAX(tx_id) FROM vault_states WHERE status = 1)",
+             (SELECT MAX(tx_id) FROM vault_states WHERE status = 1 AND state IS NOT NULL)",
         "as unconsumed",
     ),
     (
@@ -36,7 +37,8 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
     ),
     (
         "PartyB",
-        "DELETE FROM vault_states WHERE tx_id = (SELECT MAX(tx_id) FROM vault_states)",
+        "DELETE FROM vault_states WHERE tx_id =
+             (SELECT MAX(tx_id) FROM vault_states WHERE state IS NOT NULL)",
         "lacks",
     ),
     (

@@ -49,7 +49,7 @@ async fn check_fencing(engine: Engine) -> Result<()> {
     if tier::is_full() {
         node.wait_interval = SHORT_WAIT_INTERVAL;
     }
-    let mut network = Network::launch(engine, &with_peers(node)).await?;
+    let mut network = Network::launch_with_separate_commits(engine, &with_peers(node)).await?;
     let client = Client::new(failover_client_options(&network.rpc_ports("PartyB")))?;
     let payer = Payer::with_client(client, &network, "PartyB", "PartyA", coins).await?;
     let load = Load::closed(payer.clone(), in_flight, u64::MAX);

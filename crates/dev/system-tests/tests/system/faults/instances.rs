@@ -170,7 +170,8 @@ async fn payments_resume_promptly_after_freeze_in_hot_hot() -> Result<()> {
 /// Freezes the instance that serves the client, alternately between and inside transactions.
 async fn check_freezes(mode: Mode) -> Result<()> {
     let _machine = machine::exclusive();
-    let mut network = Network::launch(Engine::Postgres, &with_peers(party_b(mode))).await?;
+    let plan = with_peers(party_b(mode));
+    let mut network = Network::launch_with_separate_commits(Engine::Postgres, &plan).await?;
     let traffic = Traffic::start(&network).await?;
     let mut slowest = Vec::new();
     for in_transaction in [false, true, false, true] {
@@ -191,7 +192,7 @@ async fn check_freezes(mode: Mode) -> Result<()> {
     network.finish().await
 }
 
-/// Suspends an instance while it holds the write turn.
+/// Suspends an instance while it has uncommitted writes. On PostgreSQL, it needs separate commits.
 async fn freeze_in_transaction(node: &mut LocalNode) -> Result<()> {
     let mut database = NodeDatabase::open(&node.database).await?;
     for _ in 0..FREEZE_ATTEMPTS {
@@ -214,15 +215,15 @@ async fn freeze_in_transaction(node: &mut LocalNode) -> Result<()> {
     bail!("{} was never stopped inside a transaction", node.label)
 }
 
-/// A flow without sessions on a healthy instance waits only for the write turn, which a frozen
-/// instance may hold.
+/// A flow without sessions on a healthy instance waits only until a frozen instance is evicted.
+/// That one may hold SQLite's write lock, or hold the feeds back with its commit log.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn unaffected_flows_resume_promptly_in_hot_hot() -> Result<()> {
     let _machine = machine::exclusive();
     for engine in [Engine::Postgres, Engine::Sqlite] {
         let plan = [NodeSpec::single("Notary"), party_b(Mode::HotHot)];
-        let mut network = Network::launch(engine, &plan).await?;
+        let mut network = Network::launch_with_separate_commits(engine, &plan).await?;
         let bystander = network.node("PartyB-1").client().await?;
         let mut slowest = Vec::new();
         for victim in ["PartyB-2", "PartyB-3"] {

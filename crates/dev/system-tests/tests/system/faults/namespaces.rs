@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::faults::instances::{RESUME_LIMIT, Traffic, check_limit, party_b, recover};
 use crate::faults::support::TIMEOUT;
 use crate::faults::support::consistency::NodeDatabase;
-use crate::faults::support::network::{Network, with_peers};
+use crate::faults::support::network::{Network, separate_commits, with_peers};
 
 /// The number of faults in the chaos test, unless `TEST_FAULTS` is set.
 const FAULTS: usize = 500;
@@ -63,12 +63,19 @@ const RECORD_WRITERS: &str = "
         FOR EACH ROW EXECUTE FUNCTION test.record_writer()";
 
 /// Revokes the lease of the instance that runs the newest flow, and returns the instance's label.
+/// Like a real revocation, it closes the commit log, which waits for a commit in progress.
 const REVOKE_BUSY_LEASE: &str = "
-    UPDATE leases SET released = 1, wait_interval = 0, renewals = renewals + 1
-    WHERE released = 0 AND term = (
-        SELECT p.term FROM flows f JOIN partitions p ON p.id = f.partition_id
-        WHERE f.finished_at IS NULL ORDER BY f.started_at DESC LIMIT 1)
-    RETURNING machine";
+    WITH revoked AS (
+        UPDATE leases SET released = 1, wait_interval = 0, renewals = renewals + 1
+        WHERE released = 0 AND term = (
+            SELECT p.term FROM flows f JOIN partitions p ON p.id = f.partition_id
+            WHERE f.finished_at IS NULL ORDER BY f.started_at DESC LIMIT 1)
+        RETURNING machine, term
+    ), closed AS (
+        UPDATE commit_logs c SET term = NULL FROM revoked
+        WHERE c.is_latest = 1 AND c.term = revoked.term
+    )
+    SELECT machine FROM revoked";
 
 /// What surrounds one instance of PartyB.
 pub(super) struct Host {
@@ -163,7 +170,15 @@ async fn hot_hot_survives_chaos() -> Result<()> {
     let _machine = machine::shared();
     let faults = std::env::var("TEST_FAULTS").map_or(Ok(FAULTS), |text| text.parse())?;
     let node = NodeSpec::in_mode("PartyB", Mode::HotHot, 3).with_wait_interval(WAIT_INTERVAL);
-    let (hosts, network) = launch(node).await?;
+    let (hosts, mut network) = launch(node).await?;
+    // Two instances can be frozen inside a transaction. The third commits as in production.
+    for label in ["PartyB-2", "PartyB-3"] {
+        let node = network.node(label);
+        separate_commits(node);
+        node.kill()?;
+        node.start().await?;
+    }
+    network.wait_until_balanced("PartyB").await?;
     let mut chaos = Chaos { network, hosts, impaired: BTreeMap::new(), rng: tier::rng() };
     chaos.sql(RECORD_WRITERS)?;
     let traffic = Traffic::start(&chaos.network).await?;

@@ -251,7 +251,7 @@ async fn unprivileged_database_user_is_rejected() -> Result<()> {
     let grant = "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader";
     server.psql("partyb", grant)?;
     node.configure(&with("reader").replace("runMigration = true", "runMigration = false"))?;
-    expect_startup_failure(node, &["permission denied for table write_turn"]).await?;
+    expect_startup_failure(node, &["permission denied for table row_locks"]).await?;
     network.finish().await
 }
 

@@ -29,7 +29,7 @@ use crate::commit::{
 };
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
-use crate::ids::{FlowId, SessionId};
+use crate::ids::{FlowId, SessionId, StreamId};
 use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
 use crate::journal::{Entry, HostRequest, Reply, decode_journal};
 use crate::mailbox::{EnqueueResult, Mailboxes};
@@ -697,7 +697,7 @@ impl FlowInstance {
             && !self.commits.in_progress()
             && self.body.state().is_some_and(|state| state.awaits(session))
         {
-            let InboxId { sequence, peer } = inbox;
+            let InboxId { sequence, stream: StreamId { peer, .. } } = inbox;
             let reason =
                 format!("cannot read message {sequence} from {peer} in the inbox: {error}");
             return self.hospitalise(&reason, env);

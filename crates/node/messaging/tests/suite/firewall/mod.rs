@@ -45,7 +45,7 @@ async fn messages_pass_float_and_bridge_both_ways_in_order() {
             assert_eq!(message.body, format!("{word} {index}").into_bytes());
         }
         assert!(seen[COUNT].body == large);
-        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), 0);
+        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), [false; 0]);
     }
     // The float audits inbound connections. The bridge audits both directions.
     let peer = outside.name.to_string();
@@ -151,7 +151,7 @@ async fn delivery_survives_float_and_bridge_crashes() {
         }
         println!(
             "{} duplicates after {crashes} crashes",
-            receiver.inbox.duplicates.lock().unwrap()
+            receiver.inbox.duplicates.lock().unwrap().len()
         );
     }
 }

@@ -1,31 +1,30 @@
 //! Tests the cursors of two instances on one database, with every interleaving made explicit.
 
 use quorate_flow::{Owner, Partition, SessionId, SessionMessage};
+use quorate_identity::X500Name;
 use quorate_runtime::Tasks;
 use quorate_storage::lease::{Candidate, Holder, Policy};
-use quorate_storage::{Options, Received, Relevance, UnitOfWork, Writer, migrate};
+use quorate_storage::{Options, Relevance, UnitOfWork, migrate};
 
 use super::*;
 
 const LOW: PartitionSet = PartitionSet::from_bits(0xffff_ffff);
 const HIGH: PartitionSet = PartitionSet::from_bits(0xffff_ffff << 32);
 
-type Message = (InboxId, Envelope, PartitionSet);
-
-/// The inbox numbers and partitions that were dispatched.
+/// The partitions and inbox numbers that were dispatched.
 #[derive(Clone, Default)]
-struct Dispatched(Arc<Mutex<Vec<(u64, PartitionSet)>>>);
+struct Dispatched(Arc<Mutex<Vec<(u8, u64)>>>);
 
 impl InboxConsumer for Dispatched {
-    fn consume(&self, messages: Vec<Message>) -> BoxFuture<'_, ()> {
-        let numbers = messages.iter().map(|(id, _, set)| (id.sequence, *set));
+    fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()> {
+        let numbers = messages.iter().map(|(id, _)| (id.stream.partition.index(), id.sequence));
         lock(&self.0).extend(numbers);
         Box::pin(async {})
     }
 }
 
 impl Dispatched {
-    fn take(&self) -> Vec<(u64, PartitionSet)> {
+    fn take(&self) -> Vec<(u8, u64)> {
         std::mem::take(&mut lock(&self.0))
     }
 }
@@ -37,8 +36,26 @@ struct Database {
     _directory: tempfile::TempDir,
 }
 
-fn only(index: u8) -> PartitionSet {
-    Partition::new(index).unwrap().into()
+fn stream(partition: u8) -> StreamId {
+    let peer = X500Name::new("PartyB", "London", "GB").unwrap();
+    StreamId { peer, partition: Partition::new(partition).unwrap() }
+}
+
+fn arrived(partition: u8, sequence: u64) -> Arrived {
+    let stream = stream(partition);
+    let owner = Owner { instance: "test:/".to_owned(), generation: 1 };
+    let session = (SessionId::from_bytes([partition; 16]), true);
+    let peer = || stream.peer.clone();
+    let envelope = Envelope::new(peer(), peer(), session, 0, owner, SessionMessage::End);
+    let message = Received {
+        stream,
+        epoch: [1; 16],
+        sequence,
+        envelope: envelope.encode().into(),
+        witness: None,
+        is_repeat: true,
+    };
+    Arrived { messages: vec![message], envelopes: vec![envelope] }
 }
 
 impl Database {
@@ -67,27 +84,20 @@ impl Database {
     }
 
     /// Stores a message without dispatching it.
-    async fn store(&self, sequence: u64, partitions: PartitionSet) -> Message {
-        let peer = X500Name::new("PartyB", "London", "GB").unwrap();
-        let owner = Owner { instance: "test:/".to_owned(), generation: 1 };
-        let session = (SessionId::from_bytes([3; 16]), true);
-        let body = SessionMessage::End;
-        let envelope = Envelope::new(peer.clone(), peer.clone(), session, 0, owner, body);
-        let unit = UnitOfWork::receive(vec![Received {
-            peer: peer.clone(),
-            epoch: [1; 16],
-            sequence,
-            envelope: envelope.encode().into(),
-            partitions,
-        }]);
-        self.writer.commit(unit).await.unwrap();
-        (InboxId { peer, sequence }, envelope, partitions)
+    async fn store(&self, partition: u8, sequence: u64) -> Vec<ReceiveOutcome> {
+        let unit = UnitOfWork::receive(arrived(partition, sequence).messages);
+        self.writer.commit(unit).await.unwrap().received
     }
 
-    async fn consume(&self, (id, ..): &Message, partitions: PartitionSet) {
-        let mut unit = UnitOfWork::new();
-        unit.consumed_in.push((id.clone(), partitions));
-        self.writer.commit(unit).await.unwrap();
+    /// Passes a message to an instance, as the router does. Returns whether it was buffered.
+    async fn receive(&self, inbox: &InboxCursors, partition: u8, sequence: u64) -> bool {
+        let stream = stream(partition);
+        let mut cursors = inbox.lock(&BTreeMap::from([(stream.clone(), Arrived::default())])).await;
+        let buffered =
+            cursors.dispatch_buffered(&self.writer, &stream, arrived(partition, sequence));
+        let Err(arrived) = buffered.await else { return true };
+        cursors.dispatch_stored(arrived, self.store(partition, sequence).await).await.unwrap();
+        false
     }
 }
 
@@ -97,22 +107,22 @@ async fn owner_dispatches_each_message_once_and_in_order() {
     let (low, by_low) = database.instance(LOW).await;
     let (high, by_high) = database.instance(HIGH).await;
     // The peer's connection moves from one instance to the other.
-    let first = database.store(1, only(1)).await;
-    high.dispatch(vec![first]).await.unwrap();
-    let second = database.store(2, only(40)).await;
-    let reset = database.store(3, PartitionSet::ALL).await;
-    low.dispatch(vec![second, reset]).await.unwrap();
-    assert_eq!(by_low.take(), [(1, only(1)), (3, LOW)]);
-    assert_eq!(by_high.take(), []);
-    let turn = high.catch_up(0).await.unwrap();
-    assert_eq!(by_high.take(), [(2, only(40)), (3, HIGH)]);
+    assert!(!database.receive(&high, 1, 1).await);
+    assert!(!database.receive(&low, 1, 2).await);
+    assert!(!database.receive(&low, 40, 1).await);
+    assert_eq!((by_low.take(), by_high.take()), (vec![(1, 1), (1, 2)], vec![]));
+    high.catch_up(StoredBy::Anyone).await.unwrap();
+    assert_eq!(by_high.take(), [(40, 1)]);
 
-    // The read overtakes the instance's own batch.
-    let fourth = database.store(4, only(40)).await;
-    high.catch_up(turn).await.unwrap();
-    high.dispatch(vec![fourth]).await.unwrap();
-    low.catch_up(0).await.unwrap();
-    assert_eq!((by_low.take(), by_high.take()), (vec![], vec![(4, only(40))]));
+    // The owner buffers a message that the other instance has stored meanwhile.
+    assert!(!database.receive(&low, 40, 2).await);
+    assert!(database.receive(&high, 40, 2).await);
+    assert!(!database.receive(&high, 40, 2).await);
+    assert!(!database.receive(&low, 40, 3).await);
+    for instance in [&low, &high, &high] {
+        instance.catch_up(StoredBy::Anyone).await.unwrap();
+    }
+    assert_eq!((by_low.take(), by_high.take()), (vec![], vec![(40, 2), (40, 3)]));
 }
 
 #[tokio::test]
@@ -120,25 +130,21 @@ async fn adoption_replays_only_unconsumed_messages_of_new_partitions() {
     let database = Database::new().await;
     let (cursors, dispatched) = database.instance(LOW).await;
     // The peer's first number is arbitrary.
-    database.store(5, only(1)).await;
-    cursors.catch_up(0).await.unwrap();
-    database.store(6, only(40)).await;
-    let reset = database.store(7, PartitionSet::ALL).await;
-    let delayed = database.store(8, only(41)).await;
-    // The previous owner has processed these.
-    database.consume(&reset, only(40)).await;
-    database.consume(&delayed, only(41)).await;
+    database.store(1, 5).await;
+    cursors.catch_up(StoredBy::Anyone).await.unwrap();
+    database.store(40, 6).await;
+    database.store(40, 7).await;
+    // The previous owner has processed this message.
+    let consumed = vec![InboxId { stream: stream(40), sequence: 2 }];
+    database.writer.commit(UnitOfWork { consumed, ..UnitOfWork::default() }).await.unwrap();
 
-    assert_eq!(cursors.adopt(HIGH).await.unwrap(), 2);
-    cursors.dispatch(vec![delayed]).await.unwrap();
-    let rest = HIGH.difference(only(40));
-    let expected = [(5, only(1)), (7, LOW), (6, only(40)), (7, rest)];
-    assert_eq!(dispatched.take(), expected);
+    assert_eq!(cursors.adopt(HIGH).await.unwrap(), 1);
+    database.receive(&cursors, 40, 7).await;
+    assert_eq!(dispatched.take(), [(1, 1), (40, 1)]);
 
     cursors.release(HIGH).await;
-    let released = database.store(9, only(40)).await;
-    cursors.dispatch(vec![released]).await.unwrap();
+    database.receive(&cursors, 40, 8).await;
     assert_eq!(dispatched.take(), []);
-    cursors.adopt(only(40)).await.unwrap();
-    assert_eq!(dispatched.take(), [(6, only(40)), (9, only(40))]);
+    cursors.adopt(stream(40).partition.into()).await.unwrap();
+    assert_eq!(dispatched.take(), [(40, 1), (40, 3)]);
 }

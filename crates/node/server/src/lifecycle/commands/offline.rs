@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_identity::X500Name;
 use quorate_messaging::{
-    BindError, DeliveryError, Durable, Epoch, Inbound, Incoming, Messaging, OutboundQueue,
-    Outgoing, QueueError,
+    BindError, DeliveryError, Durable, Inbound, Incoming, MessageId, Messaging, OutboundQueue,
+    Outgoing, PerStream, QueueError, Stored,
 };
 use quorate_node_flow_runner::node_info_exchange::StoredNodeInfos;
 use quorate_node_flow_runner::notary_availability;
@@ -128,13 +128,12 @@ impl Inbound for NoQueues {
     fn deliver(
         &self,
         _: X500Name,
-        _: Epoch,
         _: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         Self::reject()
     }
 
-    fn stored_witness(&self, _: X500Name) -> BoxFuture<'_, Result<Option<Vec<u8>>, DeliveryError>> {
+    fn stored(&self, _: X500Name) -> BoxFuture<'_, Result<Stored, DeliveryError>> {
         Self::reject()
     }
 }
@@ -143,20 +142,18 @@ impl OutboundQueue for NoQueues {
     fn fetch(
         &self,
         _: &X500Name,
-        _: u64,
+        _: PerStream<u64>,
         _: usize,
-    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
-        Box::pin(async { Ok((Epoch::default(), Vec::new())) })
+    ) -> BoxFuture<'_, Result<Vec<Outgoing>, QueueError>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn settled(&self, _: &X500Name, _: u64) -> BoxFuture<'_, Result<(), QueueError>> {
-        Box::pin(async { Ok(()) })
-    }
+    fn settled(&self, _: &X500Name, _: MessageId) {}
 
     fn replace_oversized(
         &self,
         _: &X500Name,
-        _: u64,
+        _: MessageId,
         _: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
         Box::pin(async { Ok(()) })

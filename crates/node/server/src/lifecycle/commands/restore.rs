@@ -323,7 +323,7 @@ where
     unit.settings.push((RESET_SETTING.to_owned(), None));
     let own = &prepared.configuration.my_legal_name;
     let members = members_besides(prepared).into_iter();
-    let resets = members.map(|member| Envelope::reset(own.clone(), member));
+    let resets = members.flat_map(|member| Envelope::resets(own, member));
     unit.outgoing.extend(resets);
     fail::fail_point!("recovery::before_reset");
     writer.commit(unit).await?;

@@ -4,11 +4,11 @@
 //! for proof that nothing is spent. After a recovery, responses from before it must not be sent.
 //! The commands that bind and recover the database are in `quorate-node-admin`.
 
-use quorate_flow::{Envelope, SessionMessage};
+use quorate_flow::{Envelope, PartitionSet, SessionMessage};
 use quorate_identity::Identity;
 use quorate_ledger::{NotarisationResponse, NotaryError};
 use quorate_node_keys::describe_identity;
-use quorate_storage::{Store, UnitOfWork, Writer};
+use quorate_storage::{Store, StoredBy, UnitOfWork, Writer};
 
 use crate::error::NodeError;
 use crate::lifecycle::notary::NOTARY_SETTING;
@@ -144,10 +144,10 @@ impl SpentStates<'_> {
 async fn withdraw_responses(store: &Store, writer: &Writer) -> Result<(), NodeError> {
     let retry = NotaryError::Overloaded { retry_after_millis: 0 };
     let retry = NotarisationResponse::Refused(retry).encode();
-    for queue in store.outbox_peers().await? {
-        let mut after = 0;
-        loop {
-            let page = store.queued_messages(&queue.peer, after, MAX_RESPONSE_BYTES, PAGE_SIZE);
+    for head in store.outbox_heads(PartitionSet::ALL, StoredBy::Anyone).await? {
+        let mut after = head.settled;
+        while after < head.last_sequence {
+            let page = store.queued_messages(&head.stream, after, MAX_RESPONSE_BYTES, PAGE_SIZE);
             let page = page.await?;
             let Some((last, _)) = page.last() else { break };
             after = *last;

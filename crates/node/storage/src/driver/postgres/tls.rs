@@ -14,9 +14,9 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::cork::CorkedSocket;
 use super::{Stream, closed};
 use crate::error::{DriverError, SqlResult};
 use crate::options::{ClientCertificate, Tls};
@@ -57,7 +57,7 @@ impl TlsSettings {
     /// Returns the stream on which to log in to `host`.
     pub(super) async fn negotiate(
         &self,
-        mut tcp: TcpStream,
+        mut tcp: CorkedSocket,
         host: &str,
     ) -> SqlResult<Box<dyn Stream>> {
         if self.mode == Tls::Off {

@@ -108,7 +108,8 @@ impl NodeDatabase {
 
     /// Returns whether the vault has a consumed output of one of `transactions`.
     pub(crate) async fn has_consumed_output(&mut self, transactions: &[TxId]) -> Result<bool> {
-        for row in self.rows("SELECT tx_id FROM vault_states WHERE status <> 0").await? {
+        let sql = "SELECT tx_id FROM vault_states WHERE status <> 0 AND state IS NOT NULL";
+        for row in self.rows(sql).await? {
             if transactions.contains(&TxId::from(hash(&row, 0)?)) {
                 return Ok(true);
             }
@@ -206,8 +207,8 @@ impl NodeDatabase {
     }
 
     /// Checks that no two processes wrote concurrently: generations are ordered in time, and every
-    /// row was written while its generation was current. The timestamps come from the database and
-    /// were taken while the lease row was locked.
+    /// row was written while its generation was current. The timestamps come from the database. A
+    /// generation begins only after the commit log of the one that it replaces is closed.
     pub(crate) async fn check_single_writer(&mut self) -> Result<Vec<Term>> {
         self.check_writers(Mode::HotCold).await
     }
@@ -284,7 +285,8 @@ impl NodeDatabase {
         }
         let mut unconsumed = BTreeSet::new();
         let mut consumed = BTreeMap::new();
-        let sql = "SELECT tx_id, idx, status, COALESCE(consumed_by, tx_id) FROM vault_states";
+        let sql = "SELECT tx_id, idx, status, COALESCE(consumed_by, tx_id) FROM vault_states
+                   WHERE state IS NOT NULL";
         for row in self.rows(sql).await? {
             if row.try_get::<i64>(2)? == 0 {
                 unconsumed.insert(reference(&row)?);

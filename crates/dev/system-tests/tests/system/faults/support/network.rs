@@ -31,6 +31,12 @@ pub(crate) fn with_peers(party_b: NodeSpec) -> [NodeSpec; 3] {
     [NodeSpec::single("Notary"), NodeSpec::single("PartyA"), party_b]
 }
 
+/// Makes an instance send each `COMMIT` in a round trip of its own, from its next start. It can then
+/// be suspended inside a PostgreSQL transaction, as if its batch had exceeded the socket's buffer.
+pub(crate) fn separate_commits(node: &mut LocalNode) {
+    node.launcher.extend(["env".to_owned(), "TEST_SEPARATE_COMMIT=1".to_owned()]);
+}
+
 /// A [`LocalNetwork`] in a test directory.
 #[derive(Debug)]
 pub(crate) struct Network {
@@ -77,6 +83,18 @@ impl Network {
     /// Creates a network and starts all its instances.
     pub(crate) async fn launch(engine: Engine, nodes: &[NodeSpec]) -> Result<Self> {
         let mut network = Self::new(engine, nodes)?;
+        network.start().await?;
+        Ok(network)
+    }
+
+    /// Like [`Self::launch`], with [`separate_commits`] on PartyB.
+    pub(crate) async fn launch_with_separate_commits(
+        engine: Engine,
+        nodes: &[NodeSpec],
+    ) -> Result<Self> {
+        let mut network = Self::new(engine, nodes)?;
+        let instances = network.nodes.iter_mut().filter(|node| node.organisation == "PartyB");
+        instances.for_each(separate_commits);
         network.start().await?;
         Ok(network)
     }

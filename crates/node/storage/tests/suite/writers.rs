@@ -1,11 +1,10 @@
-//! Tests several writers on one database: the write turn, ownership and change topics.
+//! Tests several writers on one database: locks, ownership and change topics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_flow::{FlowId, Partition, PartitionSet};
-use quorate_runtime::Metrics;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
@@ -45,20 +44,21 @@ fn claiming(index: u8) -> UnitOfWork {
     UnitOfWork::of(Operation::ClaimPartitions(partition(index).into()))
 }
 
-/// Opens a session that holds the turn and sends nothing more. Its application name decides whether
-/// it looks like a frozen instance.
-async fn hold_turn(db: &Db, application: &str) -> Client {
+const CONTROL_ROW: &str = "UPDATE row_locks SET name = name WHERE name = 'control'";
+const COMMIT_LOGS: &str = "UPDATE commit_logs SET commits = commits WHERE is_latest = 1";
+
+/// Opens a session that runs `lock` in a transaction and sends nothing more. Its application name
+/// decides whether it looks like a frozen instance.
+async fn hold(db: &Db, lock: &str, application: &str) -> Client {
     let url = db.server.as_ref().unwrap().url(&db.name);
     let (session, socket) = tokio_postgres::connect(&url, NoTls).await.unwrap();
     tokio::spawn(socket);
-    let sql = format!(
-        "SET application_name = '{application}'; BEGIN; UPDATE write_turn SET number = number + 1"
-    );
+    let sql = format!("SET application_name = '{application}'; BEGIN; {lock}");
     session.batch_execute(&sql).await.unwrap();
     session
 }
 
-/// Returns once a writer has waited for the turn long enough to check for a stalled holder.
+/// Returns once a writer has waited for a lock long enough to check for a stalled holder.
 async fn until_writer_waits(db: &Db) {
     let waiting = "SELECT COUNT(*) FROM pg_stat_activity
                    WHERE datname = current_database() AND wait_event_type = 'Lock'
@@ -69,7 +69,9 @@ async fn until_writer_waits(db: &Db) {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_writers_are_serialised(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn concurrent_writers_share_a_stream_and_spend_once(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
     const ROUNDS: u64 = 20;
     let db = database(engine).await;
     let mut nodes = Vec::new();
@@ -258,7 +260,8 @@ async fn commit_after_a_lost_one_opens_a_new_log(#[values(false, true)] is_share
     a.commit(claiming(1)).await;
     a.set("name", "value").await;
     assert!(a.writer.partitions().contains(partition(1)));
-    assert_eq!(a.position().commit, before.commit + 2);
+    // Each of the two replacements of the log counts as a commit.
+    assert_eq!(a.position().commit, before.commit + 4);
     a.store.verify_frontier(&before.clone().into(), "a reader").await.unwrap();
 
     let lost = Position { commit: before.commit + 1, ..before };
@@ -270,7 +273,7 @@ async fn commit_after_a_lost_one_opens_a_new_log(#[values(false, true)] is_share
 async fn waiting_writer_renews_lease_and_sees_quarantine() {
     let db = database(Postgres).await;
     let node = join(db.store().await, "a").await;
-    let holder = hold_turn(&db, "another program").await;
+    let holder = hold(&db, COMMIT_LOGS, "another program").await;
     let meanwhile = async {
         until_writer_waits(&db).await;
         let renewed = lease::renew(&node.store, node.writer.fence()).await;
@@ -283,17 +286,20 @@ async fn waiting_writer_renews_lease_and_sees_quarantine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unit_joins_transaction_that_waits_for_turn() {
+async fn commit_waits_neither_for_another_log_nor_for_the_control_row() {
     let db = database(Postgres).await;
-    let node = join(db.store().await, "a").await;
-    let before = node.position().commit;
-    let holder = hold_turn(&db, "another program").await;
-    let late = async {
-        until_writer_waits(&db).await;
-        tokio::join!(node.set("late", "1"), holder.batch_execute("ROLLBACK")).1.unwrap();
+    let stalled = join(db.store().await, "a").await;
+    let node = join(db.store().await, "b").await;
+    node.commit(claiming(1)).await;
+    let locks = format!("{CONTROL_ROW}; {COMMIT_LOGS} AND slot = {}", stalled.position().slot);
+    let holder = hold(&db, &locks, "another program").await;
+    let work = async {
+        node.start_flow(flow_in(1, 1)).await;
+        node.issue("USD", &[1]).await;
     };
-    tokio::join!(node.set("early", "1"), late);
-    assert_eq!(node.position().commit, before + 1);
+    let committed = tokio::time::timeout(Duration::from_secs(30), work).await;
+    committed.expect("the commits are not blocked");
+    holder.check_connection().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,7 +313,7 @@ async fn takeover_needs_no_new_connection() {
     let checked = "SELECT COUNT(*) FROM pg_stat_activity
                    WHERE datname = current_database() AND query = 'SELECT 1'";
     until("the spares are open", async || server.psql(&db.name, checked).unwrap() == "3").await;
-    let frozen = hold_turn(&db, "quorate").await;
+    let frozen = hold(&db, CONTROL_ROW, "quorate").await;
     let refuse = format!("ALTER DATABASE {} ALLOW_CONNECTIONS false", db.name);
     server.psql("postgres", &refuse).unwrap();
     take_lease(&store, "a").await;
@@ -323,32 +329,20 @@ async fn takeover_needs_no_new_connection() {
 async fn frozen_candidate_is_evicted() {
     let db = database(Postgres).await;
     let node = join(db.store().await, "a").await;
-    let frozen = hold_turn(&db, "candidate for a quorate lease").await;
-    let commit = tokio::time::timeout(Duration::from_secs(30), node.commit(UnitOfWork::new()));
-    commit.await.expect("the writer gets the turn");
+    let frozen = hold(&db, CONTROL_ROW, "candidate for a quorate lease").await;
+    let commit = tokio::time::timeout(Duration::from_secs(30), node.commit(claiming(1)));
+    commit.await.expect("the writer gets the control row");
     assert!(frozen.check_connection().await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_holder_is_evicted_and_wait_is_measured() {
+async fn frozen_holder_of_the_log_is_evicted() {
     let db = database(Postgres).await;
-    let store = db.store().await;
-    let metrics = Metrics::new();
-    let fence = shared_fence(&store, "a").await;
-    let (writer, service) = store.writer(fence, Relevance::default());
-    tokio::spawn(service.with_metrics(&metrics).run());
-    let frozen = hold_turn(&db, "quorate").await;
-    let started = Instant::now();
-    writer.commit(UnitOfWork::new()).await.unwrap();
+    let node = join(db.store().await, "a").await;
+    let frozen = hold(&db, COMMIT_LOGS, "quorate").await;
+    let commit = tokio::time::timeout(Duration::from_secs(30), node.commit(UnitOfWork::new()));
+    commit.await.expect("the writer gets its log");
     assert!(frozen.check_connection().await.is_err());
-    let seconds = |kind| {
-        let name = format!("quorate_database_turn_{kind}_seconds_total");
-        metrics.seconds_counter(&name, "").get()
-    };
-    let waited = seconds("wait");
-    let held = seconds("held");
-    assert!(waited > 0.25 && held > 0.0, "{waited} {held}");
-    assert!(waited + held <= started.elapsed().as_secs_f64());
 }
 
 #[rstest]
@@ -365,7 +359,8 @@ async fn operation_gets_its_own_transaction_in_order(#[values(Sqlite, Postgres)]
         node.commit(claiming(1)),
         node.commit(starting()),
     );
-    assert_eq!(node.position().commit, before + 2);
+    // An empty commit precedes the report of the rejection.
+    assert_eq!(node.position().commit, before + 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -376,7 +371,7 @@ async fn overloaded_instance_is_slower_to_evict() {
     for _ in 0..5 {
         lease::record_renewal(&overloaded, Duration::from_secs(9), Duration::from_secs(9));
     }
-    let frozen = hold_turn(&db, "quorate").await;
+    let frozen = hold(&db, CONTROL_ROW, "quorate").await;
     // The holder counts as stalled after one second, or after sixteen under this overload.
     let idle_since = Instant::now();
     frozen.batch_execute("SELECT 1").await.unwrap();

@@ -1,0 +1,122 @@
+//! The order in which feeds show the commits of concurrent writers (decision 0064).
+//!
+//! Each commit draws a *block* from one sequence after it has locked its log's row. Commits can end
+//! in another order, so a feed reads only up to the *watermark*, below which none is in progress.
+
+use std::time::Duration;
+
+use quorate_runtime::Backoff;
+use tokio::time::Instant;
+use tracing::debug;
+
+use crate::Store;
+use crate::error::{DriverError, Error, ErrorContext};
+use crate::lease;
+use crate::options::Engine;
+use crate::sql::{Connection, values};
+
+const READING: &str = "reading the end of a feed";
+
+/// The number of vault positions in a block. The upper half is for late consumptions.
+pub(crate) const POSITIONS_PER_BLOCK: i64 = 1 << 22;
+
+/// The delays between the reads of a feed that a commit in progress is holding back.
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
+
+/// How long a reader waits for commits in progress. A stalled one is evicted much sooner.
+const MAX_WAIT: Duration = Duration::from_secs(10);
+
+/// A row's `xmax` is the last transaction that has locked this version of it. It has only 32 bits,
+/// so it is widened by its distance from the oldest running transaction. `$1` is 1 if the server may
+/// be a replica, whose snapshots do not list the running transactions.
+const POSTGRES_END: &str = "SELECT MAX(block), MIN(CASE
+        WHEN locker = 0 OR distance >= 2147483648 THEN NULL
+        WHEN $1 = 1 OR NOT txid_visible_in_snapshot(oldest + distance, snapshot) THEN block END)
+    FROM (SELECT block, CAST(CAST(xmax AS TEXT) AS BIGINT) AS locker
+          FROM commit_logs WHERE is_latest = 1) AS logs,
+        txid_current_snapshot() AS snapshot, txid_snapshot_xmin(snapshot) AS oldest,
+        LATERAL (SELECT (locker - oldest) & 4294967295 AS distance) AS widened";
+
+/// How far one snapshot shows the feeds.
+#[derive(Clone, Copy)]
+pub(crate) struct FeedEnd {
+    /// Every commit with this or a lower block has ended.
+    pub(crate) watermark: i64,
+    /// The highest block of a commit that has succeeded.
+    pub(crate) highest: i64,
+}
+
+impl FeedEnd {
+    /// Call this in the snapshot that reads the feed.
+    pub(crate) async fn read(connection: &mut Connection, store: &Store) -> Result<Self, Error> {
+        let (sql, parameters) = match connection.engine() {
+            Engine::Postgres => (POSTGRES_END, values![store.database().options().read_only]),
+            Engine::Sqlite => {
+                ("SELECT MAX(block), NULL FROM commit_logs WHERE is_latest = 1", values![])
+            }
+        };
+        let row = connection.fetch_one(READING, sql, parameters).await?;
+        let row = row.ok_or_else(DriverError::no_row).context(READING)?;
+        let highest = row.opt_int(0)?.unwrap_or(0);
+        Ok(Self { watermark: row.opt_int(1)?.unwrap_or(highest), highest })
+    }
+}
+
+/// Returns the last vault position of `block`.
+pub(crate) fn last_position(block: i64) -> i64 {
+    block.saturating_mul(POSITIONS_PER_BLOCK) | (POSITIONS_PER_BLOCK - 1)
+}
+
+/// Paces the reads of a feed until it shows the commits that had ended before the first of them.
+pub(crate) struct FeedWait<'a> {
+    store: &'a Store,
+    started: Instant,
+    evicted: Instant,
+    polls: u32,
+    /// The highest block at the first read.
+    target: Option<i64>,
+}
+
+impl<'a> FeedWait<'a> {
+    pub(crate) fn new(store: &'a Store) -> Self {
+        let started = Instant::now();
+        Self { store, started, evicted: started, polls: 0, target: None }
+    }
+
+    /// Returns `true` if a read that has found `end` shows those commits. Otherwise it returns
+    /// `false` when the next read is due.
+    ///
+    /// # Errors
+    /// Returns a transient error if another commit has not ended within [`MAX_WAIT`].
+    pub(crate) async fn is_complete(&mut self, end: FeedEnd) -> Result<bool, Error> {
+        if end.watermark >= *self.target.get_or_insert(end.highest) {
+            return Ok(true);
+        }
+        if self.started.elapsed() >= MAX_WAIT {
+            return Err(DriverError::StalledCommit).context(READING);
+        }
+        let may_evict = !self.store.database().options().read_only;
+        if may_evict && self.evicted.elapsed() >= lease::EVICTION_INTERVAL {
+            if let Err(error) = Box::pin(lease::evict_stalled_writer(self.store)).await {
+                debug!("cannot evict a writer that holds a feed back: {error}");
+            }
+            self.evicted = Instant::now();
+        }
+        tokio::time::sleep(POLL_BACKOFF.delay(self.polls)).await;
+        self.polls += 1;
+        Ok(false)
+    }
+}
+
+/// Makes the next block exceed those in a dump that the open transaction has loaded. Changing the
+/// sequence itself would need a privilege that the node's user does not have.
+pub(crate) async fn continue_after_dump(connection: &mut Connection) -> Result<(), Error> {
+    let sql = match connection.engine() {
+        Engine::Postgres => {
+            "UPDATE database_state SET block_offset =
+                 (SELECT COALESCE(MAX(block), 0) FROM commit_logs) - nextval('quorate_blocks')"
+        }
+        Engine::Sqlite => return Ok(()),
+    };
+    connection.execute("continuing the feeds of a backup", sql, values![]).await.map(drop)
+}

@@ -1,0 +1,583 @@
+//! Tests two writers whose transactions overlap, and counts the round trips of a commit.
+//!
+//! SQLite never overlaps two transactions, so only these tests can find a missing lock.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use quorate_flow::{
+    Envelope, Finality, FlowId, FlowStart, LockTarget, Partition, ScheduledAttempt, SessionId,
+    StatesToRecord, StepCommit, StreamId,
+};
+use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
+use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
+use quorate_ledger::vault::Cursor;
+use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, sign_transaction};
+use quorate_storage::Engine::Postgres;
+use quorate_storage::lease::{Candidate, Policy};
+use quorate_storage::{
+    DatabaseUrl, FlowChangePage, LockError, LockRequest, MAX_ROWS, NewAttachment, NotaryEntry,
+    NotaryResult, Operation, ReceiveOutcome, Received, RejectionError, ResponseBuilder, Store,
+    UnitOfWork, migrate,
+};
+use quorate_testkit::poll::until;
+use rstest::rstest;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_postgres::{Client, NoTls};
+
+use crate::support::*;
+
+/// The partitions of the two writers.
+const A: Partition = Partition::new(1).unwrap();
+const B: Partition = Partition::new(2).unwrap();
+
+/// Two writers on one database. The commits of `a` can be paused after their last statement.
+struct Pair {
+    a: Node,
+    b: Node,
+    /// Pauses `a` by holding an advisory lock.
+    session: Client,
+    _db: Db,
+}
+
+impl Pair {
+    async fn new() -> Self {
+        Self::on(database(Postgres).await, coins()).await
+    }
+
+    async fn on(db: Db, schema: MappedSchema) -> Self {
+        let store = db.store_with(vec![schema.clone()]).await;
+        migrate::execute(&store).await.unwrap();
+        let a = start_owner(store, "a", A).await;
+        let b = start_owner(db.store_with(vec![schema]).await, "b", B).await;
+        let url = db.server.as_ref().unwrap().url(&db.name);
+        let (session, socket) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+        tokio::spawn(socket);
+        // A session that waits for a lock is not evicted, unlike one that waits for its client.
+        let trigger = format!(
+            "CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
+                 AS $$ BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$;
+             CREATE CONSTRAINT TRIGGER pause AFTER UPDATE ON commit_logs INITIALLY DEFERRED
+                 FOR EACH ROW WHEN (NEW.slot = {}) EXECUTE FUNCTION pause()",
+            a.position().slot
+        );
+        session.batch_execute(&trigger).await.unwrap();
+        Self { a, b, session, _db: db }
+    }
+
+    /// Runs `meanwhile` once `first` is paused in a commit of `a`. `meanwhile` must call `resume`.
+    async fn while_paused<T, U>(
+        &self,
+        first: impl Future<Output = T>,
+        meanwhile: impl Future<Output = U>,
+    ) -> (T, U) {
+        self.session.batch_execute("SELECT pg_advisory_lock(1)").await.unwrap();
+        let later = async {
+            self.until_waiting_for("advisory").await;
+            meanwhile.await
+        };
+        tokio::join!(first, later)
+    }
+
+    async fn resume(&self) {
+        self.session.batch_execute("SELECT pg_advisory_unlock(1)").await.unwrap();
+    }
+
+    /// Pauses the commit of `first` until `second` waits for it or has finished.
+    async fn overlap<T, U>(
+        &self,
+        first: impl Future<Output = T>,
+        second: impl Future<Output = U>,
+    ) -> (T, U) {
+        let meanwhile = async {
+            let mut second = pin!(second);
+            let finished = tokio::select! {
+                result = &mut second => Some(result),
+                () = self.until_waiting_for("transactionid") => None,
+            };
+            self.resume().await;
+            match finished {
+                Some(result) => result,
+                None => second.await,
+            }
+        };
+        self.while_paused(first, meanwhile).await
+    }
+
+    async fn until_waiting_for(&self, event: &str) {
+        let waiting = format!(
+            "pg_stat_activity WHERE datname = current_database() AND wait_event = '{event}'"
+        );
+        until("a writer waits for a lock", async || self.count(&waiting).await > 0).await;
+    }
+
+    async fn count(&self, rows: &str) -> i64 {
+        let sql = format!("SELECT COUNT(*) FROM {rows}");
+        self.session.query_one(sql.as_str(), &[]).await.unwrap().get(0)
+    }
+
+    /// Returns the changes in the vault feed, in order.
+    async fn feed(&self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for update in self.b.store.vault_updates_since(Cursor(0), 100).await.unwrap() {
+            changes.extend(update.consumed.iter().map(|it| Change::Consumed(it.reference)));
+            changes.extend(update.produced.iter().map(|it| Change::Produced(it.reference)));
+        }
+        changes
+    }
+}
+
+#[derive(Debug, PartialEq)]
+enum Change {
+    Produced(StateRef),
+    Consumed(StateRef),
+}
+
+/// Starts a writer under a shared lease. It owns `partition`, and has started flow 0 in it.
+async fn start_owner(store: Store, machine: &str, partition: Partition) -> Node {
+    let policy = Policy::Shared {
+        update_interval: Duration::from_secs(20),
+        wait_interval: Duration::from_secs(60),
+    };
+    let fence =
+        acquired(Candidate::new(&store, "node", holder(machine), policy).try_acquire().await);
+    let node = with_fence(store, fence);
+    node.commit(UnitOfWork::of(Operation::ClaimPartitions(partition.into()))).await;
+    node.start_flow(flow_in(partition, 0)).await;
+    node
+}
+
+fn flow_in(partition: Partition, number: u64) -> FlowId {
+    flow(number).in_partition(partition)
+}
+
+fn stream_in(partition: Partition) -> StreamId {
+    StreamId { peer: them().name, partition }
+}
+
+fn envelope_in(partition: Partition, number: u64) -> Envelope {
+    let session = SessionId::from_bytes([partition.index(); 16]);
+    let envelope = Envelope { session, ..envelope(&them(), number) };
+    assert_eq!(envelope.partition(), partition);
+    envelope
+}
+
+fn receiving_in(partition: Partition, sequence: u64) -> UnitOfWork {
+    let stream = stream_in(partition);
+    UnitOfWork::receive(vec![Received { stream, ..received(1, sequence) }])
+}
+
+/// A request of flow 0 in `partition`.
+fn request_in(partition: Partition, seq: u32, target: LockTarget) -> LockRequest {
+    LockRequest { flow: flow_in(partition, 0), ..lock_request(0, seq, target) }
+}
+
+fn new_coin() -> SignedTransaction {
+    transaction(&[], [coin(1, "USD", &us())])
+}
+
+fn recording_as(transaction: &SignedTransaction, finality: Finality) -> UnitOfWork {
+    recording(transaction, StatesToRecord::OnlyRelevant, finality)
+}
+
+#[track_caller]
+fn assert_insufficient(error: &LockError) {
+    assert!(matches!(error, LockError::Insufficient { .. }), "{error}");
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn producer_and_consumer_find_each_other(#[values(true, false)] is_producer_first: bool) {
+    let pair = Pair::new().await;
+    let producer = new_coin();
+    let state = output(&producer, 0);
+    let consumer = transaction(&[state], []);
+    let (first, second) =
+        if is_producer_first { (&producer, &consumer) } else { (&consumer, &producer) };
+    pair.overlap(pair.a.record(first), pair.b.record(second)).await;
+    assert_eq!(pair.feed().await, [Change::Produced(state), Change::Consumed(state)]);
+    assert_insufficient(&pair.b.lock_error(request_in(B, 0, sum(1))).await);
+}
+
+/// The consumer draws its block first, but reaches the state's row after the producer has committed.
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_with_lower_block_follows_producer() {
+    let pair = Pair::new().await;
+    let producer = new_coin();
+    let state = output(&producer, 0);
+    let consumer = transaction(&[state], []);
+    pair.a.commit(recording_as(&consumer, Finality::InFlight)).await;
+    pair.session.batch_execute("BEGIN; SELECT 1 FROM transactions FOR UPDATE").await.unwrap();
+    let producing = async {
+        // Unlike `pg_stat_activity`, this view changes within a transaction.
+        let blocked =
+            "pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        until("the consumer waits", async || pair.count(blocked).await > 0).await;
+        pair.b.record(&producer).await;
+        pair.session.batch_execute("ROLLBACK").await.unwrap();
+    };
+    tokio::join!(pair.a.record(&consumer), producing);
+    assert_eq!(pair.feed().await, [Change::Produced(state), Change::Consumed(state)]);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn both_recordings_keep_their_signatures(#[values(false, true)] is_stored: bool) {
+    let pair = Pair::new().await;
+    let issue = new_coin();
+    if is_stored {
+        pair.b.commit(recording_as(&issue, Finality::InFlight)).await;
+    }
+    let [ours, theirs] = ["PartyA", "Notary"].map(|signer| {
+        let signature = sign_transaction(&key(signer), &issue.id());
+        issue.with_signatures([signature]).unwrap()
+    });
+    pair.overlap(pair.a.record(&ours), pair.b.record(&theirs)).await;
+    let stored = pair.a.store.transactions(&[issue.id()]).await.unwrap();
+    assert_eq!(stored[&issue.id()].transaction.signatures().len(), 2);
+    assert_eq!(pair.feed().await, [Change::Produced(output(&issue, 0))]);
+}
+
+#[rstest]
+#[case::final_then_void(Finality::Final, Finality::Void, true)]
+#[case::void_then_final(Finality::Void, Finality::Final, true)]
+#[case::void_then_in_flight(Finality::Void, Finality::InFlight, false)]
+#[tokio::test(flavor = "multi_thread")]
+async fn voiding_does_not_lose_a_recording(
+    #[case] first: Finality,
+    #[case] second: Finality,
+    #[case] is_final: bool,
+) {
+    let pair = Pair::new().await;
+    let issue = new_coin();
+    pair.b.commit(recording_as(&issue, Finality::InFlight)).await;
+    let first = pair.a.commit(recording_as(&issue, first));
+    pair.overlap(first, pair.b.commit(recording_as(&issue, second))).await;
+    let stored = pair.a.store.transactions(&[issue.id()]).await.unwrap();
+    assert_eq!(stored.get(&issue.id()).map(|it| it.is_final), Some(is_final));
+    assert_eq!(pair.feed().await.len(), usize::from(is_final));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn state_is_locked_by_one_flow(#[values(false, true)] by_reference: bool) {
+    let pair = Pair::new().await;
+    let issue = pair.a.issue("USD", &[1, 1, 1]).await;
+    let two_from = |index| match by_reference {
+        true => LockTarget::References(vec![output(&issue, index), output(&issue, index + 1)]),
+        false => sum(2),
+    };
+    let first = pair.a.lock(request_in(A, 0, two_from(0)));
+    let second = pair.b.lock_error(request_in(B, 0, two_from(1)));
+    let (granted, refused) = pair.overlap(first, second).await;
+    assert_eq!(granted.len(), 2);
+    assert_insufficient(&refused);
+    assert_eq!(pair.count("vault_locks").await, 2, "a refused request keeps no lock");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_consumed_after_its_selection_is_not_locked() {
+    let pair = Pair::new().await;
+    let issue = pair.a.issue("USD", &[1]).await;
+    // The settings make the second commit wait between its selection and its grant.
+    let mut consuming = recording_as(&transaction(&[output(&issue, 0)], []), Finality::Final);
+    consuming.settings.push(("a".into(), None));
+    let mut locking = UnitOfWork::setting("b", None);
+    locking.lock = Some(request_in(B, 0, sum(1)));
+    let (_, committed) = pair.overlap(pair.a.commit(consuming), pair.b.commit(locking)).await;
+    assert_eq!(committed.locked, None);
+    assert_eq!(pair.count("vault_locks").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_is_consumed_while_it_is_being_locked() {
+    let pair = Pair::new().await;
+    let state = output(&pair.a.issue("USD", &[1]).await, 0);
+    let consumer = transaction(&[state], []);
+    let request = |seq| request_in(A, seq, LockTarget::References(vec![state]));
+    pair.overlap(pair.a.lock(request(0)), pair.b.record(&consumer)).await;
+    assert_eq!(pair.feed().await, [Change::Produced(state), Change::Consumed(state)]);
+    assert_insufficient(&pair.a.lock_error(request(1)).await);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_signs_one_use_of_a_spent_state(#[values(false, true)] is_reference: bool) {
+    let pair = Pair::new().await;
+    let state = output(&new_coin(), 0);
+    // Each writer responds on its own stream, so that only the notary's lock orders them.
+    let request = |partition: Partition, inputs: Vec<StateRef>, references: Vec<StateRef>| {
+        let entry = NotaryEntry {
+            tx: new_coin().id(),
+            inputs,
+            references,
+            requester: them().name,
+            request_signature: Vec::new(),
+            within_time_window: true,
+        };
+        let sign: ResponseBuilder = Arc::new(move |results| {
+            let signed = results.iter().filter(|it| **it == NotaryResult::Committed);
+            Ok(signed.map(|_| envelope_in(partition, 1)).collect())
+        });
+        notarising(vec![entry], sign)
+    };
+    let first = request(A, vec![state], Vec::new());
+    let second = match is_reference {
+        true => request(B, vec![output(&new_coin(), 0)], vec![state]),
+        false => request(B, vec![state], Vec::new()),
+    };
+    let (first, second) = pair.overlap(pair.a.commit(first), pair.b.commit(second)).await;
+    assert_eq!(first.notary, [NotaryResult::Committed]);
+    assert!(matches!(second.notary[..], [NotaryResult::Conflict(_)]), "{second:?}");
+    for table in ["outbox", "notary_transactions", "notary_states"] {
+        assert_eq!(pair.count(table).await, 1, "{table}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn one_writer_finds_the_expected_setting(#[values(None, Some("old"))] before: Option<&str>) {
+    let pair = Pair::new().await;
+    let before = before.map(str::to_owned);
+    pair.a.commit(UnitOfWork::setting("name", before.clone())).await;
+    let replacing = |value: &str| UnitOfWork {
+        expected_settings: vec![("name".into(), before.clone())],
+        ..UnitOfWork::setting("name", Some(value.into()))
+    };
+    let first = pair.a.commit(replacing("a"));
+    let (_, error) = pair.overlap(first, pair.b.commit_error(replacing("b"))).await;
+    assert!(matches!(*rejection(error), RejectionError::SettingChanged(_)));
+    assert_eq!(pair.b.store.setting("name").await.unwrap().as_deref(), Some("a"));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn started_or_consumed_state_starts_no_flow(#[values(false, true)] is_consumed: bool) {
+    const FLOW: &str = "coin.Expire";
+    let columns = vec![
+        Column::required(DUE_AT_COLUMN, ColumnKind::BigInt),
+        Column::required(FLOW_COLUMN, ColumnKind::Text),
+    ];
+    let schema = MappedSchema {
+        name: "coin_due",
+        table: "coin_due",
+        versions: vec![SchemaChange::AddTable { columns }],
+        map: Mapper::new(|state| Some(vec![amount(state).into(), FLOW.into()])),
+        ..coins()
+    };
+    let pair = Pair::on(database(Postgres).await, schema).await;
+    let state = output(&pair.a.issue("USD", &[1]).await, 0);
+    assert_eq!(pair.b.store.scheduled_states(FLOW, 10).await.unwrap().len(), 1);
+    let firing = |partition| {
+        let start =
+            FlowStart::scheduled(state, FLOW, ScheduledAttempt::default(), Timestamp::EPOCH);
+        UnitOfWork::step(StepCommit { start: Some(start), ..step(flow_in(partition, 1)) })
+    };
+    let first = match is_consumed {
+        true => recording_as(&transaction(&[state], []), Finality::Final),
+        false => firing(A),
+    };
+    let (_, error) = pair.overlap(pair.a.commit(first), pair.b.commit_error(firing(B))).await;
+    assert!(matches!(*rejection(error), RejectionError::NotScheduled(_)));
+    assert!(pair.b.store.flow(flow_in(B, 1)).await.unwrap().is_none());
+}
+
+/// The first round inserts the stream's row, and the second updates it.
+#[tokio::test(flavor = "multi_thread")]
+async fn message_received_by_both_writers_is_stored_once() {
+    let pair = Pair::new().await;
+    for sequence in 1..=2 {
+        let first = pair.a.commit(receiving_in(A, sequence));
+        let (first, second) = pair.overlap(first, pair.b.commit(receiving_in(A, sequence))).await;
+        assert!(
+            matches!(&first.received[..], [ReceiveOutcome::Accepted(id)] if id.sequence == sequence)
+        );
+        assert_eq!(second.received, [ReceiveOutcome::Duplicate]);
+    }
+    assert_eq!(pair.count("inbox").await, 2);
+}
+
+/// The first round inserts the stream's row, and the second updates it.
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_sent_by_both_writers_have_gapless_numbers() {
+    let pair = Pair::new().await;
+    let sending =
+        |number| UnitOfWork { outgoing: vec![envelope_in(A, number)], ..UnitOfWork::new() };
+    let mut reported = Vec::new();
+    for number in [1, 3] {
+        let first = pair.a.commit(sending(number));
+        let (first, second) = pair.overlap(first, pair.b.commit(sending(number + 1))).await;
+        reported.extend(first.outgoing.into_iter().chain(second.outgoing));
+    }
+    let queued = pair.a.store.outbox(&stream_in(A), 0, MAX_ROWS).await.unwrap();
+    assert_eq!(Vec::from_iter(queued.iter().map(|it| it.sequence)), [1, 2, 3, 4]);
+    assert!(queued.iter().all(|it| it.epoch == queued[0].epoch));
+    assert_eq!(queued, reported);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn feeds_wait_for_a_commit_with_a_lower_block() {
+    let pair = Pair::new().await;
+    let store = &pair.b.store;
+    let issues = [new_coin(), new_coin(), new_coin()];
+    let unit = |number: u8| UnitOfWork {
+        flow_changes: vec![vec![number]],
+        ..recording_as(&issues[usize::from(number)], Finality::Final)
+    };
+    let changes = |page: FlowChangePage| -> Vec<u8> {
+        page.commits.into_iter().flat_map(|(_, changes)| changes.concat()).collect()
+    };
+    pair.a.commit(unit(0)).await;
+    let meanwhile = async {
+        pair.b.commit(unit(2)).await;
+        let updates = store.vault_updates_since(Cursor(0), 10).await.unwrap();
+        assert_eq!(Vec::from_iter(updates.iter().map(|it| it.tx)), [issues[0].id()]);
+        let page = store.flow_changes(0).await.unwrap();
+        let end = page.end;
+        assert_eq!(changes(page), [0]);
+
+        // An empty result would wrongly report that nothing more was committed.
+        let resuming = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            pair.resume().await;
+        };
+        let updates = store.vault_updates_since(updates[0].cursor, 10);
+        tokio::join!(updates, store.flow_changes(end), store.vault_cursor(), resuming)
+    };
+    let (_, (updates, page, now, ())) = pair.while_paused(pair.a.commit(unit(1)), meanwhile).await;
+    let updates = updates.unwrap();
+    assert_eq!(Vec::from_iter(updates.iter().map(|it| it.tx)), [issues[1].id(), issues[2].id()]);
+    assert_eq!(changes(page.unwrap()), [1, 2]);
+    assert_eq!(now.unwrap(), updates[1].cursor);
+}
+
+/// Makes the four commits of a payment, and calls `measure` after each. The second selects a coin.
+async fn pay(node: &Node, partition: Partition, number: u64, mut measure: impl FnMut()) {
+    let flow = flow_in(partition, number);
+    let received = node.commit(receiving_in(partition, number)).await.received;
+    let [ReceiveOutcome::Accepted(message)] = &received[..] else { panic!("{received:?}") };
+    measure();
+
+    let mut selecting = UnitOfWork::step(start(flow, None));
+    selecting.lock = Some(LockRequest { flow, ..lock_request(0, 0, sum(1)) });
+    let locked = node.commit(selecting).await.locked.unwrap();
+    measure();
+
+    let payment = transaction(&[locked[0].reference], [coin(1, "USD", &us())]);
+    let consuming = StepCommit { consumed: vec![message.clone()], ..step(flow) };
+    for (mut step, finality) in [(consuming, Finality::InFlight), (end(flow, "1"), Finality::Final)]
+    {
+        step.recordings = recording_as(&payment, finality).recordings;
+        step.outgoing.push(envelope_in(partition, number));
+        node.commit(UnitOfWork { flow_changes: vec![vec![1]], ..UnitOfWork::step(step) }).await;
+        measure();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_commit_does_not_delay_an_unrelated_payment() {
+    let pair = Pair::new().await;
+    pair.b.issue("USD", &[1]).await;
+    let paused = UnitOfWork {
+        steps: vec![start(flow_in(A, 1), None)],
+        received: receiving_in(A, 1).received,
+        outgoing: vec![envelope_in(A, 1)],
+        flow_changes: vec![vec![1]],
+        ..recording_as(&new_coin(), Finality::Final)
+    };
+    let meanwhile = async {
+        let paid = timeout(Duration::from_secs(20), pay(&pair.b, B, 1, || ())).await;
+        pair.resume().await;
+        paid.is_ok()
+    };
+    let (_, is_paid) = pair.while_paused(pair.a.commit(paused), meanwhile).await;
+    assert!(is_paid, "the payment has waited for the paused commit");
+}
+
+/// Forwards a connection, and counts each time that the client sends after the server has. It
+/// pauses for `pause` after each full buffer from the client.
+async fn count_round_trips(
+    mut client: TcpStream,
+    port: u16,
+    count: Arc<AtomicUsize>,
+    pause: Duration,
+) -> Option<()> {
+    let mut server = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+    client.set_nodelay(true).ok()?;
+    server.set_nodelay(true).ok()?;
+    let mut request = vec![0; 1 << 16];
+    let mut response = vec![0; 1 << 16];
+    let mut has_responded = true;
+    loop {
+        tokio::select! {
+            biased;
+            length = client.read(&mut request) => {
+                let length = length.ok().filter(|length| *length > 0)?;
+                count.fetch_add(usize::from(has_responded), Ordering::SeqCst);
+                has_responded = false;
+                server.write_all(&request[..length]).await.ok()?;
+                if length == request.len() {
+                    tokio::time::sleep(pause).await;
+                }
+            }
+            length = server.read(&mut response) => {
+                let length = length.ok().filter(|length| *length > 0)?;
+                has_responded = true;
+                client.write_all(&response[..length]).await.ok()?;
+            }
+        }
+    }
+}
+
+/// Returns a database behind [`count_round_trips`], and the count.
+async fn proxied_database(pause: Duration) -> (Db, Arc<AtomicUsize>) {
+    let mut db = database(Postgres).await;
+    let server = db.server.clone().unwrap();
+    let port = server.port();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = listener.local_addr().unwrap().port();
+    let url = server.url(&db.name).replace(&format!(":{port}/"), &format!(":{proxy}/"));
+    db.options.url = url.parse::<DatabaseUrl>().unwrap();
+    let count = Arc::new(AtomicUsize::new(0));
+    let counter = count.clone();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(count_round_trips(client, port, counter.clone(), pause));
+        }
+    });
+    (db, count)
+}
+
+/// The server waits for the client in the middle of a transaction, as it does for a frozen one.
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_does_not_evict_its_own_slow_upload() {
+    let (db, _) = proxied_database(Duration::from_millis(50)).await;
+    let node = start_owner(db.store().await, "a", A).await;
+    let bytes = vec![7; 3 << 20];
+    let id = AttachmentId::of(&bytes);
+    let attachment = NewAttachment { id, bytes: bytes.into(), uploader: "user me".into() };
+    let log = node.position().log;
+    node.commit(UnitOfWork::attachment(attachment)).await;
+    assert_eq!(node.position().log, log, "the commit was interrupted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_takes_one_round_trip_and_two_with_a_selection() {
+    let (db, count) = proxied_database(Duration::ZERO).await;
+    let node = start_owner(db.store().await, "a", A).await;
+    node.issue("USD", &[1]).await;
+
+    let mut payments = Vec::new();
+    for number in 1..=12 {
+        let mut trips = Vec::new();
+        pay(&node, A, number, || trips.push(count.swap(0, Ordering::SeqCst))).await;
+        payments.push(trips);
+    }
+    // The first two payments prepare statements. A slow commit also checks for a stalled writer.
+    let expected = payments[2..].iter().filter(|trips| matches!(trips[..], [1, 1 | 2, 1, 1]));
+    assert!(expected.count() >= 7, "{payments:?}");
+}
