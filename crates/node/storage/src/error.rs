@@ -403,6 +403,14 @@ impl DriverError {
         }
     }
 
+    /// Returns whether PostgreSQL itself has reported the end of the session, which then runs no
+    /// further statement. A pooler's errors have other codes, and say nothing about the server.
+    pub(crate) fn is_session_terminated(&self) -> bool {
+        // A shutdown or `pg_terminate_backend`, and the three session timeouts.
+        let codes = ["57P01", "57P05", "25P03", "25P04"];
+        matches!(self, Self::Postgres { code, .. } if codes.contains(&code.as_str()))
+    }
+
     /// Returns whether a failure to connect may end without a change to any configuration, because
     /// the server is down, starting or overloaded.
     pub(crate) fn is_unavailable(&self) -> bool {

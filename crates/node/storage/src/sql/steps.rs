@@ -195,9 +195,9 @@ impl Connection {
 
     async fn run_pipeline(&mut self, steps: Vec<Step>) -> Result<Vec<Vec<Row>>, StepError> {
         let operations = Vec::from_iter(steps.iter().map(|step| step.operation));
-        let failed = |index: usize, error: DriverError, was_sent: bool| StepError {
+        let failed = |index: usize, error: DriverError, may_run_on: bool| StepError {
             index,
-            may_have_continued: was_sent && error.class() == ErrorClass::Connection,
+            may_have_continued: may_run_on && error.class() == ErrorClass::Connection,
             error: Error::Database { operation: operations[index], source: error.into() },
         };
         let mut prepared = Vec::with_capacity(steps.len());
@@ -224,7 +224,11 @@ impl Connection {
         let responses = self.finish_request(responses).map_err(|it| failed(last, it, true))?;
         let mut results = Vec::with_capacity(responses.len());
         for (index, response) in responses.into_iter().enumerate() {
-            let rows = self.finish_request(response).map_err(|it| failed(index, it, true))?;
+            let rows = self.finish_request(response).map_err(|error| {
+                // Responses arrive in order, so a session that ends here never ran the last step.
+                let has_stopped = index < last && error.is_session_terminated();
+                failed(index, error, !has_stopped)
+            })?;
             let row = |row| Row::new(DriverRow::Postgres(row), operations[index]);
             results.push(rows.into_iter().map(row).collect());
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_storage::{CommitError, DatabaseUrl, Engine, ServerAddress, UnitOfWork, lease};
 use quorate_testkit::poll::until;
+use rstest::rstest;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -15,10 +16,9 @@ async fn reject_writes(db: &Db) {
     let name = &db.name;
     let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
     db.run_sql(&read_only).await;
-    // Existing sessions keep their old settings. Wait until they have ended, because a commit
-    // that races with the end of its session is in doubt.
+    // Existing sessions keep their old settings.
     db.run_sql(
-        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
          WHERE datname = current_database() AND pid <> pg_backend_pid()",
     )
     .await;
@@ -59,6 +59,36 @@ async fn write_outage_is_reported_until_recovery() {
     accept_writes(&db).await;
     node.set("a", "3").await;
     assert_eq!(node.writer.health().outage(), None);
+}
+
+/// A read-only database cannot settle a commit in doubt, so only the server's error shows the outcome.
+#[rstest]
+#[case::before_commit("IMMEDIATE", false)]
+#[case::during_commit("DEFERRED", true)]
+#[tokio::test(flavor = "multi_thread")]
+async fn terminated_session_leaves_only_its_commit_in_doubt(
+    #[case] timing: &str,
+    #[case] is_in_doubt: bool,
+) {
+    let mut db = database(Engine::Postgres).await;
+    db.options.group_commit.retry_timeout = Duration::from_millis(200);
+    db.options.group_commit.reconnect_timeout = Duration::from_millis(200);
+    let node = node(&db).await;
+    node.set("a", "1").await;
+    db.run_sql(&format!(
+        "CREATE FUNCTION terminate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60); RETURN NULL; END $$;
+         CREATE CONSTRAINT TRIGGER terminate AFTER UPDATE ON settings INITIALLY {timing}
+             FOR EACH ROW EXECUTE FUNCTION terminate();
+         ALTER DATABASE {} SET default_transaction_read_only = on",
+        db.name
+    ))
+    .await;
+    match node.commit_error(UnitOfWork::setting("a", Some("2".into()))).await {
+        CommitError::Unknown(_) if is_in_doubt => {}
+        CommitError::Transient(_) if !is_in_doubt => {}
+        error => panic!("{error:?}"),
+    }
 }
 
 /// Connections opened during a write outage stay read-only, also on SQLite, and must be replaced.
