@@ -1,13 +1,17 @@
 //! The flow journal: the requests that a flow makes and the replies that it receives.
 //!
 //! Each entry stores the kind and a fingerprint of the request, to detect non-determinism during
-//! replay, and the complete reply, to return it again. Entries are versioned JSON, so operators can
-//! read them in the shell.
+//! replay, and the complete reply, to return it again.
+//!
+//! An entry is the Borsh encoding of the format version, the kind, the fingerprint and a
+//! `StoredReply`. [`describe_entry`] shows it to operators.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
-use std::num::ParseIntError;
+use std::io;
 use std::time::Duration;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::canonical::{self, base64_bytes};
 use quorate_ledger::network::NotaryInfo;
@@ -627,12 +631,15 @@ pub(crate) struct Entry {
     pub(crate) reply: Reply,
 }
 
-#[derive(Serialize, Deserialize)]
-struct StoredEntry<R> {
-    version: u32,
-    op: String,
-    tag: String,
-    reply: R,
+/// The stored form of a [`Reply`]. Variants may only be appended.
+#[derive(BorshSerialize, BorshDeserialize)]
+enum StoredReply<'a> {
+    /// Any other reply. JSON lets its type gain fields, but the most frequent and the largest
+    /// replies would take too much space in it.
+    Json(Vec<u8>),
+    Done,
+    Payload(Cow<'a, [u8]>),
+    Transactions(Cow<'a, [SignedTransaction]>),
 }
 
 /// The reason why a part of a flow's stored checkpoint (its journal or header) cannot be read.
@@ -641,7 +648,7 @@ pub(crate) enum FormatError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
-    Fingerprint(#[from] ParseIntError),
+    Borsh(#[from] io::Error),
     #[error("unsupported format version {0}; this release reads version {ENTRY_VERSION}")]
     Version(u32),
     #[error(
@@ -655,20 +662,32 @@ pub(crate) enum FormatError {
     Entry(usize, #[source] Box<FormatError>),
 }
 
-/// Encodes one flow operation and its result as a versioned JSON entry of the replay journal.
+/// Encodes one flow operation and its result as an entry of the replay journal.
 pub(crate) fn encode_entry(kind: &str, tag: u64, reply: &Reply) -> Vec<u8> {
-    serde_json::to_vec(&StoredEntry {
-        version: ENTRY_VERSION,
-        op: kind.to_owned(),
-        tag: format!("{tag:016x}"),
-        reply,
-    })
-    .expect("a reply always serialises to JSON")
+    let stored = match reply {
+        Reply::Done => StoredReply::Done,
+        Reply::Payload(bytes) => StoredReply::Payload(Cow::Borrowed(bytes.as_slice())),
+        Reply::Transactions(all) => StoredReply::Transactions(Cow::Borrowed(all.as_slice())),
+        other => {
+            StoredReply::Json(serde_json::to_vec(other).expect("a reply always serialises to JSON"))
+        }
+    };
+    canonical::encode(&(ENTRY_VERSION, kind, tag, stored))
 }
 
-fn decode_entry(bytes: &[u8]) -> Result<Entry, FormatError> {
-    let stored = decode_versioned(bytes, |stored: &StoredEntry<Reply>| stored.version)?;
-    Ok(Entry { kind: stored.op, tag: u64::from_str_radix(&stored.tag, 16)?, reply: stored.reply })
+fn decode_entry(mut bytes: &[u8]) -> Result<Entry, FormatError> {
+    let version = u32::deserialize_reader(&mut bytes)?;
+    if version != ENTRY_VERSION {
+        return Err(FormatError::Version(version));
+    }
+    let (kind, tag, stored): (String, u64, StoredReply<'_>) = borsh::from_slice(bytes)?;
+    let reply = match stored {
+        StoredReply::Json(json) => serde_json::from_slice(&json)?,
+        StoredReply::Done => Reply::Done,
+        StoredReply::Payload(payload) => Reply::Payload(payload.into_owned()),
+        StoredReply::Transactions(all) => Reply::Transactions(all.into_owned()),
+    };
+    Ok(Entry { kind, tag, reply })
 }
 
 /// Decodes a flow's journal. Returns an error if an entry is missing or unreadable.

@@ -137,7 +137,7 @@ fn run(harness: &mut Harness, ops: &[Op], replies: Vec<Reply>) -> (FlowId, Vec<V
 fn lines(entries: &[Vec<u8>]) -> String {
     let texts = entries.iter().map(|entry| {
         assert!(!describe_entry(entry).contains_key("unreadable"));
-        String::from_utf8(entry.clone()).expect("JSON")
+        entry.escape_ascii().to_string()
     });
     texts.fold(String::new(), |all, line| all + &line + "\n")
 }
@@ -148,7 +148,25 @@ fn reply_encoding_is_stable() {
     let mut harness = Harness::new();
     // The journal stores the host's replies unchanged, whatever their type.
     let (_, entries) = run(&mut harness, &vec![Op::Query; replies.len()], replies);
-    golden("replies-v1.jsonl", &lines(&entries));
+    golden("replies-v1.txt", &lines(&entries));
+}
+
+#[test]
+fn entries_hold_payloads_and_transactions_as_raw_bytes() {
+    let payload = vec![0xfe; 1_000];
+    let contents = [Vec::new(), payload.clone(), signed().encode()];
+    let replies = vec![Reply::Done, Reply::Payload(payload), Reply::Transactions(vec![signed()])];
+    let (_, entries) = run(&mut Harness::new(), &vec![Op::Query; replies.len()], replies);
+    assert_eq!(entries.len(), contents.len());
+    for (entry, content) in entries.iter().zip(contents) {
+        assert!(entry.ends_with(&content));
+        assert!(entry.len() <= content.len() + 32, "{}", entry.len());
+    }
+}
+
+#[test]
+fn entry_of_an_unknown_version_is_refused() {
+    assert_contains(&describe_entry(&[2, 0, 0, 0])["unreadable"], "format version 2");
 }
 
 #[test]
@@ -197,7 +215,7 @@ fn operation_fingerprints_are_stable() {
     let (_, entries) = run(&mut harness, first, Vec::new());
     let mut harness = Harness::new();
     let (_, more) = run(&mut harness, rest, replies);
-    golden("operations-v1.jsonl", &lines(&[entries, more].concat()));
+    golden("operations-v1.txt", &lines(&[entries, more].concat()));
 }
 
 #[test]
@@ -287,12 +305,11 @@ fn checkpoint_format_is_stable_and_resumes() {
     let flow = harness.run_flow(1, &wait_and_listen());
     harness.run_delivery("You", session(flow), false, 0, text("one"));
     let row = &harness.stored[&flow];
-    let utf8 = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("JSON");
     let stored = StoredFlow {
         class: row.start.class.clone(),
         arguments: row.start.arguments.clone(),
-        header: utf8(&row.header),
-        entries: row.entries.iter().map(|(_, entry)| utf8(entry)).collect(),
+        header: String::from_utf8(row.header.clone()).expect("JSON"),
+        entries: row.entries.iter().map(|(_, entry)| hex::encode(entry)).collect(),
     };
     let mut file = serde_json::to_string_pretty(&stored).expect("plain data");
     file.push('\n');
@@ -305,7 +322,7 @@ fn assert_resumes(file: &str, flow: FlowId, id: SessionId) {
     let mut harness = Harness::new();
     let file = std::fs::read_to_string(golden_path(file)).expect("the golden file is there");
     let stored: StoredFlow = serde_json::from_str(&file).expect("a stored flow");
-    let entries = stored.entries.into_iter().map(String::into_bytes);
+    let entries = stored.entries.into_iter().map(|it| hex::decode(it).expect("hexadecimal digits"));
     let checkpoint = Checkpoint {
         flow,
         start: FlowStart {
