@@ -9,7 +9,7 @@
 //!
 //! A validating notary also has an exchange with each owner of an output that it has notarised.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -68,7 +68,7 @@ impl PeerQuery for ListExchanges {
 /// What the serving node has recorded about one transaction that it exchanged with the caller.
 #[derive(Debug, Clone, BorshSerialize, BorshDeserialize)]
 pub struct Exchange {
-    /// Orders the exchanges by time.
+    /// Orders the exchanges, oldest first.
     pub position: i64,
     /// The ID of the transaction.
     pub tx: TxId,
@@ -263,12 +263,9 @@ impl LedgerServer {
         peer: X500Name,
         query: ListExchanges,
     ) -> Result<Vec<Exchange>, QueryFailure> {
-        let mut merged = BTreeMap::new();
-        for audience in self.audiences(&peer) {
-            let page = self.store.distributions(&audience, query.after, MAX_EXCHANGES).await?;
-            merged.extend(page.into_iter().map(|it| ((it.position, it.distribution.tx), it)));
-        }
-        let exchanges = merged.into_values().take(MAX_EXCHANGES as usize).map(|stored| Exchange {
+        let audiences = self.audiences(&peer);
+        let page = self.store.distributions(&audiences, query.after, MAX_EXCHANGES).await?;
+        let exchanges = page.into_iter().map(|stored| Exchange {
             position: stored.position,
             tx: stored.distribution.tx,
             direction: stored.distribution.direction,

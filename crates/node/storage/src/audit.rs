@@ -52,6 +52,8 @@ pub struct RpcAuditRecord {
 impl Store {
     /// Returns up to `limit` RPC audit records that follow the time and id in `after`, oldest
     /// first. A page with fewer than `limit` (or [`MAX_ROWS`]) records is the last one.
+    ///
+    /// It waits for commits in progress, so that none adds an older record than the page's last.
     pub async fn rpc_audit(
         &self,
         filter: &RpcAuditFilter,
@@ -59,6 +61,8 @@ impl Store {
         limit: u32,
     ) -> Result<Vec<RpcAuditRecord>, Error> {
         let operation = "reading the RPC audit log";
+        let end = self.now().await?.as_micros().saturating_add(1);
+        self.wait_for_commits().await?;
         let sql = "SELECT recorded_at, invocation_id, username, interface, action, parameters,
                        allowed FROM rpc_audit
                    WHERE (recorded_at, invocation_id) > ($1, $2) AND recorded_at >= $3
@@ -70,7 +74,7 @@ impl Store {
             after.0,
             after.1,
             filter.from.map_or(i64::MIN, Timestamp::as_micros),
-            filter.until.map_or(i64::MAX, Timestamp::as_micros),
+            filter.until.map_or(end, |until| until.as_micros().min(end)),
             filter.username.clone(),
             filter.action.clone(),
             limit.min(MAX_ROWS),

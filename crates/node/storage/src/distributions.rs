@@ -15,6 +15,10 @@ use crate::sql::{Row, batch, values};
 
 const OPERATION: &str = "reading distribution records";
 
+/// A record's position is its commit's number multiplied by this, plus its place in that commit. The
+/// number is that of the commit's flow changes, which continues upwards after a restore.
+pub(crate) const POSITIONS_PER_COMMIT: i64 = 1_024;
+
 batch!(READ_HOLDINGS, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility,
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
@@ -31,7 +35,7 @@ batch!(READ_CONSUMED, 0, [tx: Bytes, number: Int],
 /// A distribution record whose transaction is stored or archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredDistribution {
-    /// Orders the records of one peer by the time of the first exchange. It need not be unique.
+    /// Orders the records by the commit of the first exchange. It need not be unique.
     pub position: i64,
     /// The record.
     pub distribution: Distribution,
@@ -53,13 +57,33 @@ pub struct Holding {
 }
 
 impl Store {
-    /// Returns up to `limit` of the distribution records of `peer`, ordered by position and
+    /// Returns up to `limit` of the distribution records of `peers`, ordered by position and
     /// transaction id and starting after `after`. Omits records whose transaction is neither
     /// stored nor archived.
+    ///
+    /// No later commit adds a record before the end of the result, so a caller can continue from
+    /// there. The call may therefore wait for commits in progress.
     pub async fn distributions(
+        &self,
+        peers: &[Audience],
+        after: Option<(i64, TxId)>,
+        limit: u32,
+    ) -> Result<Vec<StoredDistribution>, Error> {
+        let limit = limit.min(MAX_ROWS);
+        let last_block = self.wait_for_commits().await?;
+        let mut merged = BTreeMap::new();
+        for peer in peers {
+            let page = self.distributions_up_to(peer, after, last_block, limit).await?;
+            merged.extend(page.into_iter().map(|it| ((it.position, it.distribution.tx), it)));
+        }
+        Ok(merged.into_values().take(limit as usize).collect())
+    }
+
+    async fn distributions_up_to(
         &self,
         peer: &Audience,
         after: Option<(i64, TxId)>,
+        last_block: i64,
         limit: u32,
     ) -> Result<Vec<StoredDistribution>, Error> {
         let sql = "SELECT r.seq, r.tx_id, r.sent, r.visibility, r.client_tag,
@@ -67,10 +91,12 @@ impl Store {
                    FROM distributions r LEFT JOIN transactions t ON t.tx_id = {key r.tx_id}
                    LEFT JOIN archived_transactions a ON a.tx_id = {key r.tx_id}
                    WHERE r.peer = $1 AND (r.seq, r.tx_id) > ($2, $3) AND r.sent >= 0
+                       AND r.seq < (SELECT (s.flow_change_offset + $5 + 1) * $6
+                                    FROM database_state s WHERE s.singleton = 1)
                        AND COALESCE(t.visibility, a.visibility) IS NOT NULL
                    ORDER BY r.seq, r.tx_id LIMIT $4";
         let (position, tx) = position_values(after);
-        let parameters = values![peer, position, tx, limit.min(MAX_ROWS)];
+        let parameters = values![peer, position, tx, limit, last_block, POSITIONS_PER_COMMIT];
         let rows = self.fetch_rows(OPERATION, sql, parameters).await?;
         let tag = |row: &Row, column| row.array(column, "client tag").map(ClientTag::from_bytes);
         let decode = |row: &Row| {

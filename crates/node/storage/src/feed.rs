@@ -44,6 +44,8 @@ pub(crate) struct FeedEnd {
     pub(crate) watermark: i64,
     /// The highest block of a commit that has succeeded.
     pub(crate) highest: i64,
+    /// Whether no commit is in progress.
+    is_idle: bool,
 }
 
 impl FeedEnd {
@@ -58,7 +60,26 @@ impl FeedEnd {
         let row = connection.fetch_one(READING, sql, parameters).await?;
         let row = row.ok_or_else(DriverError::no_row).context(READING)?;
         let highest = row.opt_int(0)?.unwrap_or(0);
-        Ok(Self { watermark: row.opt_int(1)?.unwrap_or(highest), highest })
+        let held_at = row.opt_int(1)?;
+        Ok(Self { watermark: held_at.unwrap_or(highest), highest, is_idle: held_at.is_none() })
+    }
+}
+
+impl Store {
+    /// Waits for all commits that have locked their logs. Returns the highest block that was
+    /// committed before the call. Every commit with this or a lower block has then ended.
+    ///
+    /// # Errors
+    /// Returns a transient error if a commit has not ended within [`MAX_WAIT`].
+    pub(crate) async fn wait_for_commits(&self) -> Result<i64, Error> {
+        let mut end = FeedEnd::read(&mut self.reader().await?, self).await?;
+        let highest = end.highest;
+        // A log that has reached a higher block has ended the commit that was in progress.
+        let mut wait = FeedWait { target: Some(highest.saturating_add(1)), ..FeedWait::new(self) };
+        while !end.is_idle && !wait.is_complete(end).await? {
+            end = FeedEnd::read(&mut self.reader().await?, self).await?;
+        }
+        Ok(highest)
     }
 }
 
@@ -73,7 +94,7 @@ pub(crate) struct FeedWait<'a> {
     started: Instant,
     evicted: Instant,
     polls: u32,
-    /// The highest block at the first read.
+    /// The block that the watermark must reach. By default, it is the highest at the first read.
     target: Option<i64>,
 }
 

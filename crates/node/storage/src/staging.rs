@@ -84,15 +84,18 @@ impl Store {
     }
 
     /// Returns the staged bytes of the transfers with `peer`, and the number of those transfers
-    /// that are ahead of `transfer`. A transfer that another instance is still committing is missed.
+    /// that are ahead of `transfer`. It waits for commits in progress, which may start more of them.
     pub async fn staging_usage(
         &self,
         peer: &X500Name,
         transfer: Option<TransferId>,
     ) -> Result<StagingUsage, Error> {
+        if transfer.is_some() {
+            self.wait_for_commits().await?;
+        }
         let sql = "SELECT CAST(COALESCE(SUM(t.staged_bytes), 0) AS BIGINT), COUNT(
                        CASE WHEN t.status = 1
-                           AND (t.started_at, t.transfer_id) < (o.started_at, o.transfer_id)
+                           AND (t.block, t.transfer_id) < (o.block, o.transfer_id)
                            AND (SELECT COALESCE(f.finished_at, 0) FROM flows f
                                 WHERE f.flow_id = t.flow_id) = 0
                        THEN 1 END)

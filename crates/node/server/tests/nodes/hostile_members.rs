@@ -43,8 +43,8 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
         "{attachments};
          INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
              SELECT id, bytes, 1, 0, 0, 1 FROM attachments;
-         INSERT INTO distributions (tx_id, peer, seq, sent, visibility)
-             SELECT id, '{}', 1, 0, 0 FROM attachments",
+         INSERT INTO distributions (tx_id, peer, seq, exchanged_at, sent, visibility)
+             SELECT id, '{}', 1, 0, 0, 0 FROM attachments",
         name("Attacker")
     );
     world.sql("Victim", &plant).await;

@@ -77,9 +77,14 @@ pub(super) async fn forget_after_restore(control: &mut Control<'_>) -> Result<()
         "DELETE FROM flow_changes",
         "DELETE FROM instance_requests",
         // The numbers start at a time in microseconds, and rise by less than one per microsecond.
-        // They are therefore below `valid_from`, the time of the restore.
-        "UPDATE database_state SET flow_changes_deleted = valid_from, flow_change_offset =
-             valid_from - (SELECT MAX(block) FROM commit_logs WHERE is_latest = 1)",
+        // They are therefore below `valid_from`, the time of the restore, unless the clock has gone
+        // back. A lower offset would then hide the newest distribution records.
+        "UPDATE database_state SET flow_changes_deleted = valid_from, flow_change_offset = (
+             SELECT MAX(candidate) FROM (
+                 SELECT flow_change_offset AS candidate FROM database_state
+                 UNION ALL SELECT valid_from - (
+                     SELECT MAX(block) FROM commit_logs WHERE is_latest = 1) FROM database_state
+             ) AS bounds)",
     ] {
         let operation = "recording the restore from a backup";
         control.connection.execute(operation, sql, values![]).await?;

@@ -34,7 +34,6 @@ mod schedules;
 mod staging;
 mod states;
 
-pub(crate) use distributions::POSITIONS_PER_MICROSECOND;
 pub(crate) use flows::{classify_error, unpack};
 pub(crate) use predictions::Predictions;
 
@@ -223,9 +222,10 @@ batch!(STORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text],
 
 batch!(RECORD_RPC, 0,
     [id: Bytes, username: Text, interface: Text, action: Text, parameters: Text, allowed: Int],
+    // A reader waits only for commits that have passed the fence, and `{start}` precedes that.
     "INSERT INTO rpc_audit
          (recorded_at, invocation_id, username, interface, action, parameters, allowed)
-     SELECT {start}, d.id, d.username, d.interface, d.action, d.parameters, d.allowed
+     SELECT (SELECT {now}), d.id, d.username, d.interface, d.action, d.parameters, d.allowed
      FROM {rows} WHERE true");
 
 /// The results of a batch's units of work and of its soft lock requests, each in input order.

@@ -11,9 +11,11 @@ use crate::sql::{Step, batch, int, values};
 
 const WRITING: &str = "staging a backchain";
 
-batch!(WRITE_TRANSFERS, 0, [id: Bytes, flow: Bytes, party: Text, state: Int, added: Int],
-    "INSERT INTO backchain_transfers (transfer_id, flow_id, peer, status, staged_bytes, started_at)
-     SELECT d.id, d.flow, d.party, d.state, d.added, {start} FROM {rows} WHERE true
+batch!(WRITE_TRANSFERS, 1, [id: Bytes, flow: Bytes, party: Text, state: Int, added: Int],
+    "INSERT INTO backchain_transfers (transfer_id, flow_id, peer, status, staged_bytes, block)
+     SELECT d.id, d.flow, d.party, d.state, d.added,
+         (SELECT l.block FROM commit_logs l WHERE l.id = $1)
+     FROM {rows} WHERE true
      ON CONFLICT (transfer_id) DO UPDATE SET status = excluded.status,
         staged_bytes = backchain_transfers.staged_bytes + excluded.staged_bytes");
 batch!(WRITE_STAGED, 0, [id: Bytes, name: Bytes, content: Bytes],
@@ -41,7 +43,8 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
             entries.extend(values![id, key.as_slice(), value.as_slice()]);
         }
     }
-    batch.write(Step::batch(WRITING, &WRITE_TRANSFERS, Vec::new(), transfers));
+    let log = values![&batch.position.log];
+    batch.write(Step::batch(WRITING, &WRITE_TRANSFERS, log, transfers));
     batch.write(Step::batch(WRITING, &WRITE_STAGED, Vec::new(), entries));
     Ok(())
 }

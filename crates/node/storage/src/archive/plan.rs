@@ -13,7 +13,6 @@ use quorate_flow::standard::dependencies_of;
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
 
 use crate::Store;
-use crate::apply::POSITIONS_PER_MICROSECOND;
 use crate::error::{Error, ErrorContext};
 use crate::sql::{Connection, Row, Value, batch, int, values};
 
@@ -235,7 +234,7 @@ impl ArchivePlan {
                      (SELECT 1 FROM transactions c WHERE c.tx_id = v.consumed_by AND c.status > 0),
                      0) > 0),
                 t.status, t.recorded_at,
-                (SELECT MAX(r.seq) FROM distributions r WHERE r.tx_id = t.tx_id),
+                (SELECT MAX(r.exchanged_at) FROM distributions r WHERE r.tx_id = t.tx_id),
                 (SELECT COUNT(*) FROM deliveries o WHERE o.tx_id = t.tx_id)
             FROM transactions t WHERE t.tx_id > $1 ORDER BY t.tx_id LIMIT $2";
         let cutoff = self.cutoff.as_micros();
@@ -243,7 +242,7 @@ impl ArchivePlan {
         let decode = |row: &Row| {
             let states = row.int(2)?;
             let archivable_states = row.int(3)?;
-            let exchanged_at = row.opt_int(6)?.map(|seq| seq / POSITIONS_PER_MICROSECOND);
+            let exchanged_at = row.opt_int(6)?;
             let is_recent = row.int(5)? >= cutoff || exchanged_at >= Some(cutoff);
             let is_owed = row.int(7)? > 0;
             Ok(ListedTransaction {

@@ -143,8 +143,9 @@ CREATE TABLE instance_requests (
 -- quarantine: why no instance may use the database, or NULL.
 -- timeline, synchronous: how a notary last saw the PostgreSQL server replicate.
 -- block_offset: what a commit adds to the sequence's value to get its block.
--- flow_change_offset: what a commit adds to its block to number its flow changes. It starts at the
---     current time, so that a cursor from another database is not mistaken for one of this database.
+-- flow_change_offset: what a commit adds to its block to number its flow changes and distribution
+--     records. It starts at the current time, so that a cursor from another database is not
+--     mistaken for one of this database. It never decreases.
 -- flow_changes_deleted: the number up to which flow changes may have been deleted.
 CREATE TABLE database_state (
     singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
@@ -219,12 +220,14 @@ CREATE TABLE deposits (
 CREATE INDEX deposits_stored ON deposits (stored_at);
 
 -- Distribution records: the transactions that were exchanged with each peer.
--- seq: orders a peer's records. sent: 1 if this node sent the transaction, 0 if it received it.
+-- seq: orders a peer's records by the blocks of their commits. exchanged_at: the first exchange.
+-- sent: 1 if this node sent the transaction, 0 if it received it.
 -- visibility: which outputs the peer's vault keeps, coded as in transactions.
 CREATE TABLE distributions (
     tx_id {bytes} NOT NULL,
     peer {text} NOT NULL,
     seq BIGINT NOT NULL,
+    exchanged_at BIGINT NOT NULL,
     sent BIGINT NOT NULL,
     visibility BIGINT NOT NULL,
     client_tag {bytes},
@@ -243,13 +246,14 @@ CREATE TABLE attachments (
 CREATE INDEX attachments_stored ON attachments (stored_at);
 
 -- status: 0 sending, 1 receiving, 2 finished. staged_bytes: what counts against the peer's limit.
+-- block: that of the transfer's first commit. It orders the transfers that wait for admission.
 CREATE TABLE backchain_transfers (
     transfer_id {bytes} NOT NULL PRIMARY KEY,
     flow_id {bytes} NOT NULL,
     peer {text} NOT NULL,
     status BIGINT NOT NULL,
     staged_bytes BIGINT NOT NULL,
-    started_at BIGINT NOT NULL
+    block BIGINT NOT NULL
 );
 CREATE INDEX backchain_transfers_peer ON backchain_transfers (peer);
 

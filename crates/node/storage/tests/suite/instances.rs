@@ -71,6 +71,20 @@ async fn restore_skips_the_numbers_of_lost_changes(#[values(Sqlite, Postgres)] e
     assert_eq!(node.store.flow_changes(page.after).await.unwrap().commits.len(), 1);
 }
 
+/// Distribution records have the same numbers, and those above the latest would not be listed.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_never_lowers_the_numbers(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = node(&db).await;
+    // The former server's clock was an hour ahead.
+    db.run_sql("UPDATE database_state SET flow_change_offset = flow_change_offset + 3600000000")
+        .await;
+    let before = node.store.flow_changes(0).await.unwrap().latest;
+    node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
+    assert!(node.store.flow_changes(0).await.unwrap().latest > before);
+}
+
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn request_is_pending_until_answered_or_expired(#[values(Sqlite, Postgres)] engine: Engine) {
