@@ -5,6 +5,9 @@
 //! comparisons with null. `Not` is the exact complement of the criterion that it wraps. Table and
 //! column names are inserted into SQL only after they have been found in the installed schemas.
 
+use std::collections::BTreeSet;
+
+use quorate_ledger::StateRef;
 use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN, is_external_id};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
@@ -328,6 +331,22 @@ impl Filter {
         )
     }
 
+    /// Builds the `states` of a [`scan`](Self::scan) that looks up each of `refs`, which must not be
+    /// empty. For a list of conditions, PostgreSQL would scan a table that it expects to be small.
+    pub(crate) fn named_states(&mut self, schemas: &Schemas, refs: &[StateRef]) -> String {
+        let mut rows = Vec::new();
+        for state in BTreeSet::from_iter(refs) {
+            let tx = self.bind(state.tx.as_bytes());
+            let index = self.bind(state.index);
+            rows.push(format!("({tx}, {index})"));
+        }
+        schemas.engine.expand(&format!(
+            "(SELECT s.* FROM (VALUES {}) AS r LEFT JOIN vault_states s
+              ON s.tx_id = {{key r.column1}} AND s.idx = r.column2 {{postgres OFFSET 0}})",
+            rows.join(", ")
+        ))
+    }
+
     pub(crate) fn into_values(self) -> Vec<Value> {
         self.values
     }
@@ -352,10 +371,11 @@ impl Filter {
         let limit = self.bind(limit);
         let position = self.bind(after.0);
         let index = self.bind(after.1);
+        // With `state_type = …`, PostgreSQL could filter the index of all types instead.
         let states = format!(
-            "(SELECT * FROM vault_states WHERE status = 0 AND state_type = {state_type}
-              AND (produced_seq, idx) > ({position}, {index})
-              ORDER BY produced_seq, idx LIMIT {limit})"
+            "(SELECT * FROM vault_states WHERE status = 0 AND state_type <= {state_type}
+              AND (state_type, produced_seq, idx) > ({state_type}, {position}, {index})
+              ORDER BY state_type, produced_seq, idx LIMIT {limit})"
         );
         let sql = format!(
             "SELECT v.tx_id, v.idx, CASE WHEN {matches} THEN v.state END, v.produced_seq, l.flow_id,

@@ -20,7 +20,7 @@ use quorate_flow::{FlowId, LockTarget, Partition, PartitionSet};
 use quorate_ledger::{StateAndRef, StateRef};
 
 use self::by_amount::CandidatesByAmount;
-use self::grants::{Grants, RequestKey};
+use self::grants::{Grants, RequestKey, request_key};
 use super::{Batch, BatchError, ReadHandle, flows};
 use crate::columns::decode_state;
 use crate::error::Error;
@@ -44,7 +44,7 @@ const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 
 batch!(READ_LOCKS, 0, [flow: Bytes, number: Int],
-    "SELECT l.flow_id, l.seq, v.produced_seq, v.tx_id, v.idx, v.state FROM {rows}
+    "SELECT v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, l.seq FROM {rows}
      JOIN vault_locks l ON l.flow_id = {key d.flow} AND l.seq = d.number
      JOIN vault_states v ON v.tx_id = {key l.tx_id} AND v.idx = l.idx");
 batch!(WRITE_LOCKS, 0, [tx: Bytes, number: Int, flow: Bytes, request: Int],
@@ -67,6 +67,15 @@ struct LockableState {
     state: Vec<u8>,
     /// Whether the flow that requests a soft lock on this state already holds that lock.
     is_held: bool,
+}
+
+impl LockableState {
+    /// Decodes a row that starts with `tx_id`, `idx`, `state` and `produced_seq`.
+    fn decode(row: &Row, amount: i64, is_held: bool) -> Result<Self, Error> {
+        let reference = row.state_ref(0)?;
+        let order = (row.int(3)?, reference.index);
+        Ok(Self { order, amount, reference, state: row.bytes(2)?, is_held })
+    }
 }
 
 /// Divides the states among concurrent writers, which would otherwise all choose the same best ones.
@@ -300,10 +309,7 @@ impl PendingLocks {
     }
 
     /// Returns the result of each request, in request order.
-    pub(super) fn confirm(
-        self,
-        granted: &[Row],
-    ) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, Error> {
+    pub(super) fn confirm(self, granted: &[Row]) -> Result<Vec<LockResult>, Error> {
         let lost = self.grants.lost(granted)?;
         let results = self.results.into_iter().map(|(request, result)| {
             match lost.contains(&(request.flow, request.seq)) {
@@ -321,18 +327,8 @@ impl PendingLocks {
 fn existing_locks(rows: Vec<Row>) -> Result<BTreeMap<RequestKey, Choice>, Error> {
     let mut found: BTreeMap<RequestKey, Vec<LockableState>> = BTreeMap::new();
     for row in rows {
-        let flow = row.flow_id(0)?;
-        let seq = row.count(1)?.try_into().unwrap_or(u32::MAX);
-        let reference = row.state_ref(3)?;
-        let order = (row.int(2)?, reference.index);
-        let state = row.bytes(5)?;
-        found.entry((flow, seq)).or_default().push(LockableState {
-            order,
-            amount: 0,
-            reference,
-            state,
-            is_held: true,
-        });
+        let state = LockableState::decode(&row, 0, true)?;
+        found.entry(request_key(&row, 4)?).or_default().push(state);
     }
     for candidates in found.values_mut() {
         candidates.sort_by_key(|candidate| candidate.order);
@@ -348,16 +344,9 @@ type Referenced = BTreeMap<StateRef, (LockableState, Option<FlowId>)>;
 fn referenced_states(rows: Vec<Row>) -> Result<Referenced, Error> {
     let mut found = BTreeMap::new();
     for row in rows {
-        let reference = row.state_ref(0)?;
         let holder = row.optional(4, Row::flow_id)?;
-        let candidate = LockableState {
-            order: (row.int(3)?, reference.index),
-            amount: 1,
-            reference,
-            state: row.bytes(2)?,
-            is_held: holder.is_some(),
-        };
-        found.insert(reference, (candidate, holder));
+        let candidate = LockableState::decode(&row, 1, holder.is_some())?;
+        found.insert(candidate.reference, (candidate, holder));
     }
     Ok(found)
 }
@@ -415,19 +404,21 @@ impl<'a> CandidatesByAge<'a> {
     /// Queues the read of the next page, unless one is queued or there is none.
     fn queue_page(&mut self, batch: &mut Batch<'_>) {
         let mut filter = self.template.filter.clone();
-        let step = match self.types.last() {
+        let step = match (&self.template.target, self.types.last()) {
             _ if self.queued.is_some() => return,
+            (LockTarget::References(refs), _) if refs.is_empty() => return,
             // The states that the request names and that also match its other criteria.
-            _ if is_by_reference(self.template) => {
+            (LockTarget::References(refs), _) => {
                 let own_flow = filter.bind(self.template.flow.as_bytes());
-                let rest =
-                    format!("AND v.status < 1 AND (l.flow_id IS NULL OR l.flow_id = {own_flow})");
+                let is_free =
+                    format!("v.status < 1 AND (l.flow_id IS NULL OR l.flow_id = {own_flow})");
                 let columns =
                     "v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST(1 AS BIGINT)";
-                let (sql, values) = filter.select(batch.schemas, columns, &rest);
-                Step::dynamic(READING_NAMED, sql, values)
+                let states = filter.named_states(batch.schemas, refs);
+                let sql = filter.scan(batch.schemas, columns, &states, &is_free);
+                Step::dynamic(READING_NAMED, sql, filter.into_values())
             }
-            Some(state_type) if self.walked < MAX_WALKED => {
+            (_, Some(state_type)) if self.walked < MAX_WALKED => {
                 let amount = self.template.amount.as_deref().unwrap_or("1");
                 let limit = self.page_size as i64;
                 let (sql, values) =
@@ -450,7 +441,9 @@ impl<'a> CandidatesByAge<'a> {
             self.after = (row.int(3)?, row.int(1)?);
             let matches_condition = is_named || row.int(6)? == 1;
             if matches_condition {
-                self.add_row(row)?;
+                let amount = row.opt_int(5)?.unwrap_or(0);
+                let is_held = row.opt_bytes(4)?.is_some();
+                self.candidates.push(LockableState::decode(row, amount, is_held)?);
             }
         }
         let preference = self.preference;
@@ -461,18 +454,6 @@ impl<'a> CandidatesByAge<'a> {
             self.after = (0, -1);
         }
         self.page_size = (self.page_size * 2).min(*PAGE_SIZE_RANGE.end());
-        Ok(())
-    }
-
-    fn add_row(&mut self, row: &Row) -> Result<(), BatchError> {
-        let reference = row.state_ref(0)?;
-        self.candidates.push(LockableState {
-            order: (row.int(3)?, reference.index),
-            amount: row.opt_int(5)?.unwrap_or(0),
-            is_held: row.opt_bytes(4)?.is_some(),
-            state: row.bytes(2)?,
-            reference,
-        });
         Ok(())
     }
 

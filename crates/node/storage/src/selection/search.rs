@@ -17,7 +17,7 @@ const OPERATION: &str = "searching for states to lock";
 
 /// The states that have a soft lock. The outer join makes the database start from the locks.
 const LOCKED_STATES: &str = "(SELECT s.* FROM vault_locks k
-    LEFT JOIN vault_states s ON s.tx_id = k.tx_id AND s.idx = k.idx)";
+    LEFT JOIN vault_states s ON s.tx_id = {key k.tx_id} AND s.idx = k.idx)";
 
 /// The search for the states that match one set of criteria.
 pub(super) struct Search {
@@ -73,10 +73,7 @@ impl Search {
                 }
                 supply.set_total(total);
             }
-            let columns = format!("{sum}, l.flow_id");
-            let is_locked = format!("l.flow_id IS NOT NULL AND {} > 0", self.amount);
-            let scan = self.filter.scan(schemas, &columns, LOCKED_STATES, &is_locked);
-            let sql = scan + " GROUP BY l.flow_id";
+            let sql = self.locked_amounts_sql(schemas);
             let values = self.filter.clone().into_values();
             for row in connection.fetch_dynamic(OPERATION, sql, values).await? {
                 supply.add_locked(row.flow_id(2)?, row.wide_sum(0)?.unwrap_or(0));
@@ -84,6 +81,16 @@ impl Search {
             Ok(supply)
         });
         supply.await
+    }
+
+    /// Returns the query for the amount that each flow has locked. Its parameters are the filter's.
+    fn locked_amounts_sql(&self, schemas: &Schemas) -> String {
+        // For the order of the plain column, PostgreSQL could scan its index once for each state.
+        let flow = "SUBSTR(l.flow_id, 1)";
+        let columns = format!("{}, {flow}", wide_sum_columns(&self.amount).join(", "));
+        let is_locked = format!("l.flow_id IS NOT NULL AND {} > 0", self.amount);
+        let states = schemas.engine.expand(LOCKED_STATES);
+        format!("{} GROUP BY {flow}", self.filter.scan(schemas, &columns, &states, &is_locked))
     }
 
     /// Selects `columns` from the unlocked states, once for each index range. With a `limit`, the
@@ -159,5 +166,71 @@ impl Search {
         let rows = rows.await?;
         let state = |row: &Row| Ok(FreeState::new(row.state_ref(0)?, row.int(2)?));
         rows.iter().map(state).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_identity::SecureHash;
+    use quorate_ledger::TxId;
+    use quorate_testkit::postgres::Postgres;
+    use rstest::rstest;
+
+    use super::*;
+    use crate::database::{ConnectionPurpose, Database};
+    use crate::migrate::core_sql;
+    use crate::options::Engine;
+    use crate::sql::Value;
+
+    /// Returns the queries for locked amounts, for the oldest states, and for named states.
+    fn queries() -> [(String, Vec<Value>); 3] {
+        let schemas = Schemas::new(Engine::Postgres, Vec::new()).unwrap();
+        let search = Search::new(&schemas, &Criteria::of_type("a"), &LockTarget::Count(1)).unwrap();
+        let refs = [0, 1].map(|index| StateRef::new(TxId::new(SecureHash::ZERO), index));
+        let mut filter = search.filter.clone();
+        let named = filter.named_states(&schemas, &refs);
+        let named = filter.scan(&schemas, "v.state, l.flow_id", &named, "v.status < 1");
+        [
+            (search.locked_amounts_sql(&schemas), search.filter.clone().into_values()),
+            search.filter.walk(&schemas, "a", (0, -1), 1, "1"),
+            (named, filter.into_values()),
+        ]
+    }
+
+    /// A session keeps these plans while the vault grows.
+    #[rstest]
+    #[case::new("selection_plans_new", "SELECT")]
+    #[case::vacuumed("selection_plans_vacuumed", "VACUUM ANALYZE")]
+    #[tokio::test]
+    async fn selection_plans_use_keys_on_empty_tables(#[case] name: &str, #[case] setup: &str) {
+        let server = Postgres::shared().unwrap();
+        let url = server.create_database(name).unwrap();
+        let database = Database::open(url.parse().unwrap()).await.unwrap();
+        let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
+        connection.script(&core_sql()).await.unwrap();
+        connection.script(setup).await.unwrap();
+        for (number, (sql, parameters)) in queries().into_iter().enumerate() {
+            let types = parameters.iter().map(|value| match value {
+                Value::Int(_) => "BIGINT",
+                Value::Text(_) => "TEXT",
+                Value::Bytes(_) => "BYTEA",
+            });
+            let types = Vec::from_iter(types).join(", ");
+            connection.script(&format!("PREPARE plan{number} ({types}) AS {sql}")).await.unwrap();
+            let nulls = vec!["NULL"; parameters.len()].join(", ");
+            let explain = format!("EXPLAIN EXECUTE plan{number}({nulls})");
+            let rows = connection.fetch_dynamic("planning", explain, values![]).await.unwrap();
+            let lines = Vec::from_iter(rows.iter().map(|row| row.text(0).unwrap()));
+            let plan = lines.join("\n");
+            assert!(!plan.contains("Seq Scan") && !plan.contains("unconsumed_order"), "{plan}");
+            for (index, line) in lines.iter().enumerate() {
+                // The locked amounts need one scan of all locks.
+                if line.contains("Scan using") && !line.contains("vault_locks k") {
+                    let is_seek = lines.get(index + 1).is_some_and(|it| it.contains("Index Cond"));
+                    assert!(is_seek, "{plan}");
+                }
+            }
+        }
+        connection.close().await;
     }
 }

@@ -173,15 +173,8 @@ impl<'a> CandidatesByAmount<'a> {
         for scan in std::mem::take(&mut self.queued) {
             let mut covering = 0;
             for row in batch.rows(scan.rows).await? {
-                let reference = row.state_ref(0)?;
-                let state = LockableState {
-                    order: (row.int(3)?, reference.index),
-                    amount: row.int(4)?,
-                    reference,
-                    state: row.bytes(2)?,
-                    is_held: false,
-                };
-                self.candidates.insert(reference, state);
+                let state = LockableState::decode(&row, row.int(4)?, false)?;
+                self.candidates.insert(state.reference, state);
                 covering += usize::from(row.int(5)? == 1);
             }
             if covering < scan.limit {

@@ -35,6 +35,11 @@ batch!(READ_GRANTED, 0, [flow: Bytes, request: Int],
 /// A flow, and the number of its soft lock request.
 pub(in crate::apply) type RequestKey = (FlowId, u32);
 
+/// Decodes the two columns from `first` on.
+pub(super) fn request_key(row: &Row, first: usize) -> Result<RequestKey, Error> {
+    Ok((row.flow_id(first)?, row.count(first + 1)?.try_into().unwrap_or(u32::MAX)))
+}
+
 /// The requests for which a batch inserts locks.
 #[derive(Default)]
 pub(in crate::apply) struct Grants(BTreeSet<RequestKey>);
@@ -62,7 +67,7 @@ impl Grants {
     pub(in crate::apply) fn lost(&self, granted: &[Row]) -> Result<BTreeSet<RequestKey>, Error> {
         let mut lost = self.0.clone();
         for row in granted {
-            lost.remove(&(row.flow_id(0)?, row.count(1)?.try_into().unwrap_or(u32::MAX)));
+            lost.remove(&request_key(row, 0)?);
         }
         Ok(lost)
     }
