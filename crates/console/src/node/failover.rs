@@ -147,6 +147,7 @@ fn describe(reason: &str) -> (&'static str, &'static str) {
         "reloaded" => ("Apps changed", "A package was installed or retired."),
         "rebalanced" => ("Rebalanced", "The instance had more than its share."),
         "isolated" => ("Isolated", "Another instance could reach more peers."),
+        "slow" => ("Slow", "The other instances reached the database far faster."),
         "maintenance" => ("Maintenance", "A recovery or a command held the lease."),
         "failed" => ("Stepped down", "The instance could no longer serve."),
         "expired" => ("Lease expired", "The instance stopped sending heartbeats."),

@@ -47,7 +47,7 @@ use self::processes::{MachineTime, ProcessMonitor};
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
 use self::simulation::{Simulation, SimulationOptions};
 use crate::holdings;
-use crate::local_network::{LocalNetwork, Mode, NodeSpec, Program};
+use crate::local_network::{Engine, LocalNetwork, Mode, NodeSpec, Program};
 use crate::process::{self, run_until_signal};
 
 /// How long the nodes stay idle before their idle memory usage is read.
@@ -102,6 +102,9 @@ struct NodeArguments {
     /// several instances, and hot-cold for one
     #[arg(long)]
     mode: Option<Mode>,
+    /// Number of writers of each instance of PartyA (`database.writers`). The default is the node's
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=16))]
+    writers: Option<u16>,
     /// Pin the instances of PartyA to these CPUs with `taskset`, one CPU for each instance
     #[arg(long, value_delimiter = ',', value_name = "CPUS")]
     pin: Vec<u16>,
@@ -124,7 +127,10 @@ impl NodeArguments {
     fn payer(&self) -> NodeSpec {
         let default_mode = if self.instances > 1 { Mode::HotHot } else { Mode::HotCold };
         let mode = self.mode.unwrap_or(default_mode);
-        let payer = NodeSpec::in_mode("PartyA", mode, usize::from(self.instances));
+        let mut payer = NodeSpec::in_mode("PartyA", mode, usize::from(self.instances));
+        if let Some(writers) = self.writers {
+            payer.extra_config += &format!("database.writers = {writers}\n");
+        }
         if self.simulation.is_enabled() {
             // A slow commit can outlast the default lease, so keep the long one of `NodeSpec`.
             NodeSpec { update_interval: SIMULATION_UPDATE_INTERVAL, ..payer }
@@ -180,6 +186,10 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         arguments.pin.is_empty() || arguments.pin.len() == instances,
         "--pin needs one CPU for each of the {instances} instance(s)"
     );
+    ensure!(
+        arguments.writers.is_none() || arguments.network.database == Engine::Postgres,
+        "--writers needs --database postgres"
+    );
     // Declared before the network, so that it is dropped after the nodes have exited.
     let mut simulation =
         Simulation::new(arguments.simulation, arguments.network.database, instances)?;
@@ -212,6 +222,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         connections: arguments.connections,
         instances: arguments.instances,
         mode: mode.name(),
+        writers: arguments.writers,
         pinned: !arguments.pin.is_empty(),
         slow_contract: arguments.slow_contract,
         warmup_seconds: arguments.warmup,

@@ -382,6 +382,10 @@ fn ports(configuration: &NodeConfiguration) -> impl Iterator<Item = Port> + '_ {
         ("rpcSettings.address", configuration.rpc.address.as_ref()),
         ("webAddress", configuration.web_address.as_ref()),
         ("operations.address", operations),
+        (
+            "highAvailability.forwardingAddress",
+            configuration.mutual_exclusion.forwarding_address.as_ref(),
+        ),
     ];
     let listening = listening.into_iter().filter_map(|(option, address)| Some((option, address?)));
     advertised.chain(listening).map(move |(option, address): (_, &NetworkHostAndPort)| {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_ledger::network::NetworkHostAndPort;
 use quorate_runtime::config::Section;
 use quorate_runtime::host::host_name;
 use quorate_storage::lease::Policy;
@@ -94,6 +95,9 @@ pub struct MutualExclusion {
     /// How long the preferred instance must have been a healthy standby before the active instance
     /// hands over to it.
     pub failback_delay: Duration,
+    /// The address on which a hot-hot instance listens for the messages that other instances forward.
+    /// The default is a free port on the host on which it listens for peers.
+    pub forwarding_address: Option<NetworkHostAndPort>,
     /// What a node instance does when another instance holds the lease and is therefore active.
     pub when_held: WhenHeld,
     /// What a node instance does after it has lost the lease that made it the active instance.
@@ -294,6 +298,12 @@ fn mutual_exclusion(
         own.warn_ignored("failbackDelay", "only hot-warm has a preferred instance");
         DEFAULT_FAILBACK_DELAY
     };
+    let forwarding_address = if mode == Mode::HotHot {
+        own.parsed("forwardingAddress")
+    } else {
+        own.warn_ignored("forwardingAddress", "only hot-hot instances forward messages");
+        None
+    };
     let (when_held, when_lost) = if mode == Mode::HotCold {
         let when_held = corda.parsed_or("whenHeld", WhenHeld::Wait);
         (when_held, corda.parsed_or("whenLost", WhenLost::Exit))
@@ -345,6 +355,7 @@ fn mutual_exclusion(
         update_interval,
         wait_interval,
         failback_delay,
+        forwarding_address,
         when_held,
         when_lost,
     })

@@ -33,6 +33,8 @@ pub struct DatabaseConfiguration {
     pub run_migration: bool,
     /// The number of database connections for read queries, from `maximumPoolSize`.
     pub readers: Option<u32>,
+    /// The value of `database.writers`. See [`NodeConfiguration::writers`](crate::NodeConfiguration::writers).
+    pub writers: Option<usize>,
     /// The timeout for opening a database connection, from `connectionTimeout`.
     pub connect_timeout: Option<Duration>,
     /// Whether the node only reads from the database, so that it may use a standby.
@@ -317,6 +319,13 @@ fn decode_sections(
             section.report_warning("schema", "has no effect: a SQLite file has no schemas");
         }
     }
+    let writers = match used_by {
+        Use::Node { .. } => section.integer("writers", 1..=quorate_storage::MAX_WRITERS as _),
+        Use::OtherServer => None,
+    };
+    if is_sqlite && writers.is_some() {
+        section.report_warning("writers", "has no effect: a SQLite file has one writer");
+    }
     if let Some(level) = section.raw_text("transactionIsolationLevel") {
         const LEVELS: [&str; 5] =
             ["NONE", "READ_UNCOMMITTED", "READ_COMMITTED", "REPEATABLE_READ", "SERIALIZABLE"];
@@ -364,6 +373,7 @@ fn decode_sections(
         schema,
         run_migration,
         readers,
+        writers: writers.map(|count| count as usize),
         connect_timeout,
         read_only: false,
         lease_intervals: (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL),

@@ -257,6 +257,12 @@ impl From<hocon::Error> for ConfigurationError {
 }
 
 impl NodeConfiguration {
+    /// Returns the number of writers that commit in parallel on PostgreSQL. A notary has one, because
+    /// its decisions share a lock.
+    pub fn writers(&self) -> usize {
+        self.database.writers.filter(|_| self.notary.is_none()).unwrap_or(1)
+    }
+
     /// Returns how the node's instances share its work. A single instance counts as hot-cold.
     pub fn mode(&self) -> Mode {
         self.mutual_exclusion.mode
@@ -506,15 +512,6 @@ fn decode(
     ];
     let rpc_users = rpc::users(root, is_exposed.contains(&true));
     operations.finish();
-    check_distinct_ports(
-        root,
-        &[
-            (listen_key, p2p_listen.as_ref().filter(|_| !has_broker)),
-            ("rpcSettings", rpc.address.as_ref()),
-            ("webAddress", web_address.as_ref()),
-            ("operations", operations_address.as_ref()),
-        ],
-    );
 
     let password = |key, development| password(root, key, dev_mode, development);
     let key_store_password = password("keyStorePassword", DEVELOPMENT_KEY_STORE_PASSWORD);
@@ -538,6 +535,21 @@ fn decode(
              would run as a second node with the same keys; set \
              dataSourceProperties.dataSource.url to a database that all instances share",
         );
+    }
+    let forwarding_address =
+        mutual_exclusion.as_ref().and_then(|it| it.forwarding_address.as_ref());
+    check_distinct_ports(
+        root,
+        &[
+            (listen_key, p2p_listen.as_ref().filter(|_| !has_broker)),
+            ("rpcSettings", rpc.address.as_ref()),
+            ("webAddress", web_address.as_ref()),
+            ("operations", operations_address.as_ref()),
+            ("highAvailability", forwarding_address),
+        ],
+    );
+    if notary.is_some() && database.as_ref().is_some_and(|it| it.writers.is_some()) {
+        root.report_warning("database", "`writers` has no effect: a notary has one writer");
     }
     let read_only = enterprise.boolean_or("readOnlyMode", false);
     let shared = notary.as_mut().and_then(|notary| notary.shared_database.as_mut());

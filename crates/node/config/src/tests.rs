@@ -696,6 +696,7 @@ fn all_settings_are_decoded() {
             enabled: true,
             mode: Mode::HotCold,
             failback_delay: Duration::from_secs(30),
+            forwarding_address: None,
             machine_name: "m".to_owned(),
             update_interval: Duration::from_millis(500),
             wait_interval: Duration::from_millis(1500),

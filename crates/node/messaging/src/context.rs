@@ -8,6 +8,7 @@ use quorate_runtime::Entropy;
 use quorate_runtime::listener::Slots;
 use tokio::sync::Semaphore;
 
+use crate::instances::Instances;
 use crate::options::Options;
 use crate::peers::Peers;
 use crate::queues::{Inbound, OutboundQueue};
@@ -24,6 +25,7 @@ pub(crate) struct Context {
     pub(crate) entropy: Entropy,
     pub(crate) address: SocketAddr,
     pub(crate) peers: Peers,
+    pub(crate) instances: Instances,
     /// Limits concurrent outbound connection attempts, across all peers.
     pub(crate) dialing: Semaphore,
     /// The inbound connections whose TLS handshake is in progress.

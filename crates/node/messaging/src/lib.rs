@@ -27,6 +27,7 @@
 //! |---|---|
 //! | `service`, `firewall` | The two entry points: a node's messaging, and a firewall process |
 //! | `inbound` | One receiving task per connection |
+//! | `forwarding` | Passes messages to the instance that owns their stream |
 //! | `query` | Requests and responses that bypass the queues |
 //! | `outbound` | One sending task per peer |
 //! | `context`, `peers` | The state that those tasks share |
@@ -35,16 +36,18 @@
 //! | `security` | TLS credentials, and the way in which peers reach the node |
 //! | `broker` | An external broker as the tunnel's transport between bridge and node |
 //! | `amqp` | The message format, and the guard between untrusted peers and the AMQP library |
-//! | `options`, `queues`, `status` | The types of the public API |
+//! | `options`, `instances`, `queues`, `status` | The types of the public API |
 //! | `transport` | Addresses, TCP, TLS handshakes and connection limits |
 
 mod amqp;
 mod broker;
 mod context;
 pub mod firewall;
+mod forwarding;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod inbound;
+mod instances;
 mod options;
 mod outbound;
 mod peers;
@@ -58,6 +61,7 @@ mod transport;
 mod tunnel;
 
 pub use broker::{Broker, BrokerConfig, BrokerConnector, BrokerTlsError, BrokerUnreachable};
+pub use instances::{ForwardingOptions, OtherInstance, TermId};
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 pub use query::{QueryClient, QueryError, QueryHandler, probe_directly};
 pub use queues::{

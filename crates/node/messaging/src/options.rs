@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 
+use crate::instances::ForwardingOptions;
+
 /// Maximum size in bytes of the parts of an encoded AMQP message other than its body: the header,
 /// properties, and annotations that a broker may add.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 16 * 1024;
@@ -69,6 +71,8 @@ pub struct Options {
     pub idle_close: Duration,
     /// Maximum number of concurrent outbound connection attempts across all peers.
     pub max_dialing: usize,
+    /// Set if other instances of this node are active at the same time.
+    pub forwarding: Option<ForwardingOptions>,
 }
 
 impl Options {
@@ -91,6 +95,7 @@ impl Options {
             idle_timeout: DEFAULT_IDLE_TIMEOUT,
             idle_close: Duration::from_secs(300),
             max_dialing: 16,
+            forwarding: None,
         }
     }
 

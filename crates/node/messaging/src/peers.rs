@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_identity::X500Name;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::lock;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::{Notify, Semaphore, broadcast};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +21,10 @@ const EVENT_BUFFER: usize = 256;
 
 /// Maximum number of one peer's open inbound links. Each of its instances has one.
 const MAX_LINKS_PER_PEER: usize = 16;
+
+/// The size in bytes of one peer's messages that may wait for other instances. One batch may exceed
+/// it.
+pub(crate) const MAX_FORWARDED_BYTES: usize = 4 * 1024 * 1024;
 
 /// The peers that this node sends to or has received messages from. Their number grows with the
 /// size of the network.
@@ -107,6 +111,8 @@ pub(crate) struct Peer {
     state: Mutex<PeerState>,
     /// Held by the inbound link of this peer that is delivering a batch.
     pub(crate) delivery_lock: tokio::sync::Mutex<()>,
+    /// What remains of [`MAX_FORWARDED_BYTES`].
+    pub(crate) forwarding_budget: Arc<Semaphore>,
     /// The signals that close the peer's inbound links, oldest first.
     links: Mutex<VecDeque<Arc<CancellationToken>>>,
 }
@@ -150,6 +156,7 @@ impl Peer {
             unbatched_remaining: AtomicU64::new(0),
             state: Mutex::default(),
             delivery_lock: tokio::sync::Mutex::default(),
+            forwarding_budget: Arc::new(Semaphore::new(MAX_FORWARDED_BYTES)),
             links: Mutex::default(),
         }
     }

@@ -8,6 +8,7 @@
 use std::error::Error;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_identity::X500Name;
@@ -140,6 +141,12 @@ pub trait Inbound: Send + Sync + 'static {
         from: X500Name,
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>>;
+
+    /// Estimates how long storing a batch takes at present. Another instance gets a multiple of
+    /// that for a forwarded batch.
+    fn commit_latency(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Returns what is stored for a peer that is opening a link. The witnesses are returned to that
     /// peer. An error closes the connection, and the peer retries.

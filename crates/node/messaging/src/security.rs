@@ -100,7 +100,7 @@ impl Security {
         self.party.client_config(Some(expected), self.clock.clone())
     }
 
-    /// Returns the TLS configuration for a peer that a bridge has forwarded.
+    /// Returns the TLS configuration for a peer that a bridge has forwarded, or for another instance.
     pub(crate) fn peer_server_config(&self) -> Arc<ServerConfig> {
         self.party.server_config(self.clock.clone())
     }

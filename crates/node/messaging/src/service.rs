@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, broadcast};
 
 use crate::context::Context;
 use crate::inbound::{self, Port};
+use crate::instances::{Instances, OtherInstance};
 use crate::options::{MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 use crate::outbound::PeerSender;
 use crate::peers::Peers;
@@ -51,7 +52,18 @@ pub enum BindError {
 pub struct Messaging {
     context: Arc<Context>,
     port: Port,
+    forwarding: Option<(SocketAddr, Port)>,
     queries: Option<Arc<QueryServer>>,
+}
+
+/// Opens a port, and returns its actual address.
+fn bind(endpoint: &'static str, address: SocketAddr) -> Result<(SocketAddr, Port), BindError> {
+    let failed = |source| BindError::Listen { address, source };
+    if let Some(system) = simulation::current() {
+        return Ok((address, Port::Simulated(system.listen(address.port()).map_err(failed)?)));
+    }
+    let listener = Listener::bind_resolved(endpoint, address).map_err(failed)?;
+    Ok((listener.address(), Port::Tcp(listener)))
 }
 
 impl Messaging {
@@ -69,18 +81,12 @@ impl Messaging {
     ) -> Result<Self, BindError> {
         options.validate()?;
         let address = options.listen;
-        let failed = |source| BindError::Listen { address, source };
-        let (address, port) = match (security.broker.clone(), simulation::current()) {
-            (Some(broker), _) => (SocketAddr::new(address.ip(), 0), Port::Broker(broker)),
-            (None, None) => {
-                let listener =
-                    Listener::bind_resolved("messaging port", address).map_err(failed)?;
-                (listener.address(), Port::Tcp(listener))
-            }
-            (None, Some(system)) => {
-                (address, Port::Simulated(system.listen(address.port()).map_err(failed)?))
-            }
+        let (address, port) = match security.broker.clone() {
+            Some(broker) => (SocketAddr::new(address.ip(), 0), Port::Broker(broker)),
+            None => bind("messaging port", address)?,
         };
+        let forwarding = options.forwarding.as_ref().map(|it| bind("forwarding port", it.listen));
+        let forwarding = forwarding.transpose()?;
         let context = Context {
             address,
             dialing: Semaphore::new(options.max_dialing),
@@ -89,6 +95,7 @@ impl Messaging {
             connections: ConnectionLimiter::new(options.max_connections),
             bridges: tunnel::node::hub(&security),
             peers: Peers::new(),
+            instances: Instances::default(),
             open: OpenConnections::default(),
             options,
             security,
@@ -96,7 +103,7 @@ impl Messaging {
             queue,
             entropy,
         };
-        Ok(Self { context: Arc::new(context), port, queries: None })
+        Ok(Self { context: Arc::new(context), port, forwarding, queries: None })
     }
 
     /// Serves the queries of peers with `handler`. Without one, query connections are closed.
@@ -120,13 +127,18 @@ impl Messaging {
         let tasks = tasks.child("messaging");
         let listening = inbound::listen(context.clone(), self.port, self.queries, tasks.clone());
         tasks.spawn_essential("listener", listening);
+        let (forwarding_address, port) = self.forwarding.unzip();
+        if let Some(port) = port {
+            let listening = inbound::listen_for_instances(context.clone(), port, tasks.clone());
+            tasks.spawn_essential("forwarding listener", listening);
+        }
         let checked = context.clone();
         let shutdown = tasks.shutdown().clone();
         tasks.spawn_essential("CRL checks", async move {
             shutdown.run(checked.open.enforce(&checked.security)).await;
         });
         let queries = QueryClient::start(&context, &tasks);
-        Handle { context, queries, tasks }
+        Handle { context, forwarding_address, queries, tasks }
     }
 }
 
@@ -134,6 +146,7 @@ impl Messaging {
 #[derive(Debug, Clone)]
 pub struct Handle {
     context: Arc<Context>,
+    forwarding_address: Option<SocketAddr>,
     queries: QueryClient,
     tasks: Tasks,
 }
@@ -188,6 +201,17 @@ impl Handle {
         if previous != addresses {
             peer.addresses_changed.notify_one();
         }
+    }
+
+    /// Returns the address of the forwarding port, if [`Options::forwarding`] is set.
+    pub fn forwarding_address(&self) -> Option<SocketAddr> {
+        self.forwarding_address
+    }
+
+    /// Replaces the node's other active instances. Only they may forward messages to this one, and
+    /// the messages of their streams are forwarded to them. An outdated list only adds latency.
+    pub fn set_instances(&self, instances: Vec<OtherInstance>) {
+        self.context.instances.replace(instances);
     }
 
     /// Returns the client that sends queries to peers.

@@ -2,13 +2,17 @@
 //! back. A member reaches only its own parcels. Their content is left to `deposits` in
 //! `quorate-node-flow-runner`.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_storage::{CoveredStore, DatabaseIncarnation, Operation, UnitOfWork, Writer};
+use quorate_runtime::tasks::lock;
+use quorate_storage::{
+    CoveredStore, DatabaseIncarnation, DepositAccount, Operation, UnitOfWork, Writer,
+};
 use tokio::sync::watch;
 
 use crate::deposit_space::DepositSpace;
@@ -39,7 +43,7 @@ impl PeerQuery for StoreParcels {
     type Response = Receipt;
 }
 
-/// The state of the caller's deposits before a request.
+/// The state of the caller's deposits without the parcels of this request.
 #[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
 pub struct Receipt {
     /// Changes when the worker's database is replaced or restored.
@@ -101,6 +105,21 @@ pub struct DepositServer {
     pub retention: Duration,
     /// Gives the number of bytes from which a member's further parcels are refused.
     pub space: Arc<DepositSpace>,
+    /// Starts empty.
+    pub known_use: KnownUse,
+}
+
+/// The bytes that each member used at its last deposit on this instance. Clones share them.
+#[derive(Clone, Default)]
+pub struct KnownUse(Arc<Mutex<BTreeMap<X500Name, u64>>>);
+
+impl KnownUse {
+    /// Returns whether `member` was so far below `quota` that its next request needs no check. If
+    /// other instances have filled the quota since, it is exceeded by that request.
+    fn has_room(&self, member: &X500Name, quota: u64) -> bool {
+        let reserve = (MAX_PARCELS * MAX_PARCEL_BYTES) as u64;
+        lock(&self.0).get(member).is_some_and(|used| used.saturating_add(reserve) < quota / 2)
+    }
 }
 
 impl DepositServer {
@@ -133,31 +152,43 @@ impl DepositServer {
                 "a request may have at most {MAX_PARCELS} parcels of {MAX_PARCEL_BYTES} bytes"
             )));
         }
+        let quota = self.space.quota();
         let account = match parcels.is_empty() {
             true => self.store.deposit_account(&member).await?,
-            // The commit below raises the high-water mark.
-            false => self.store.uncovered().deposit_account(&member).await?,
+            false => self.append(member, parcels, quota).await?,
         };
-        let used = account.end.saturating_sub(account.start);
-        let quota = self.space.quota();
-        if !parcels.is_empty() {
+        Ok(Receipt {
+            database: account.database,
+            end: account.end,
+            retention_seconds: self.retention.as_secs(),
+            used: account.used(),
+            quota,
+        })
+    }
+
+    /// Commits `parcels`. Each payment waits for this several times, so it usually reads nothing first.
+    async fn append(
+        &self,
+        member: X500Name,
+        parcels: Vec<Vec<u8>>,
+        quota: u64,
+    ) -> Result<DepositAccount, QueryFailure> {
+        if !self.known_use.has_room(&member, quota) {
+            // The commit below raises the high-water mark.
+            let used = self.store.uncovered().deposit_account(&member).await?.used();
             if used >= quota {
                 return Err(QueryFailure::refused(format!(
                     "the quota is used up ({used} of {quota} bytes), and it shrinks when members \
                      join; its operator can raise notary.maxDepositSize"
                 )));
             }
-            let mut unit = UnitOfWork::new();
-            unit.parcels.extend(parcels.into_iter().map(|parcel| (member.clone(), parcel)));
-            self.writer.commit(unit).await.map_err(QueryFailure::internal)?;
         }
-        Ok(Receipt {
-            database: account.database,
-            end: account.end,
-            retention_seconds: self.retention.as_secs(),
-            used,
-            quota,
-        })
+        let mut unit = UnitOfWork::new();
+        unit.parcels.extend(parcels.into_iter().map(|parcel| (member.clone(), parcel)));
+        let committed = self.writer.commit(unit).await.map_err(QueryFailure::internal)?;
+        let account = committed.deposit_account.expect("a unit with parcels reads their account");
+        lock(&self.known_use.0).insert(member, account.used());
+        Ok(account)
     }
 
     async fn list(

@@ -1,8 +1,9 @@
 //! Routes messages between the durable queues, peer connections, flows and the notary.
 //!
 //! Messages travel in streams, one for each peer and partition. The partition's owner sends a stream
-//! (`outbox`), and dispatches its messages to the flows or the notary service (`inbox`). Any instance
-//! receives any stream. It writes a batch to the inbox in one commit, and then acknowledges it.
+//! (`outbox`), and dispatches its messages to the flows or the notary service (`inbox`). Messaging
+//! forwards a stream to its owner if it can, but any instance may receive any stream. It writes a batch
+//! to the inbox, and then acknowledges it.
 //! Messages from the node to itself (loopback) take the same path without a connection.
 //!
 //! The owner usually bypasses the inbox. The writer [buffers](Writer::buffer) the messages in memory,
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::join_all;
 use quorate_flow::{Envelope, MessageError, Partition, PartitionSet, SessionMessage, StreamId};
 use quorate_identity::X500Name;
 use quorate_messaging::{
@@ -41,7 +43,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 pub use self::inbox::InboxConsumer;
-use self::inbox::{Arrived, InboxCursors};
+use self::inbox::{Arrived, InboxCursors, LockedCursors};
 use self::outbox::Outboxes;
 use self::spans::MessageSpans;
 use crate::map::NetworkSnapshot;
@@ -267,37 +269,67 @@ impl MessageRouter {
         self.gap_found.notified().await;
     }
 
+    /// Implements [`quorate_messaging::Inbound::commit_latency`].
+    pub(crate) fn commit_latency(&self) -> Duration {
+        self.writer.commit_latency()
+    }
+
     /// Returns the status of the connection to `peer`.
     pub fn peer_status(&self, peer: &X500Name) -> Option<PeerStatus> {
         self.outboxes.peer_status(peer)
     }
 
     /// Passes one peer's messages that belong to this instance to the flows or the notary. Those that
-    /// cannot be buffered are first written to the inbox, together with `unit`.
+    /// cannot be buffered are first written to the inbox. After an error, some may be stored.
     async fn receive(
         &self,
         batch: BTreeMap<StreamId, Arrived>,
-        mut unit: UnitOfWork,
     ) -> Result<Vec<BufferedBatch>, CommitError> {
         let mut cursors = self.inbox.lock(&batch).await;
         let mut buffered = Vec::new();
-        let mut stored = Vec::new();
+        let mut by_writer: BTreeMap<usize, Vec<Arrived>> = BTreeMap::new();
         for (stream, arrived) in batch {
-            // A loopback message must enter the inbox in the commit that deletes it from the outbox.
-            if self.own_names.contains(&stream.peer) {
-                stored.push(arrived);
-                continue;
-            }
-            match cursors.dispatch_buffered(&self.writer, &stream, arrived).await {
+            let dispatched = match self.own_names.contains(&stream.peer) {
+                true => Err(arrived),
+                false => cursors.dispatch_buffered(&self.writer, &stream, arrived).await,
+            };
+            let writer = self.writer.fence().writer_of(stream.partition);
+            match dispatched {
                 Ok(batch) => buffered.push(batch),
-                Err(arrived) => stored.push(arrived),
+                Err(arrived) => by_writer.entry(writer).or_default().push(arrived),
             }
         }
-        if stored.is_empty() {
-            return Ok(buffered);
+        let commits = join_all(by_writer.values().map(|streams| self.store(streams))).await;
+        let mut result = Ok(buffered);
+        for (streams, commit) in by_writer.into_values().zip(commits) {
+            // A stored message is a duplicate when it is resent, so it must be dispatched now.
+            match commit {
+                Ok(committed) => self.dispatch(&mut cursors, streams, committed.received).await,
+                Err(error) => result = Err(error),
+            }
         }
-        unit.received.extend(stored.iter().flat_map(|arrived| arrived.messages.iter().cloned()));
-        let mut outcomes = self.commit(unit).await?.received.into_iter();
+        result
+    }
+
+    /// Writes the messages of some streams of one writer to the inbox.
+    async fn store(&self, streams: &[Arrived]) -> Result<Committed, CommitError> {
+        let messages = streams.iter().flat_map(|arrived| arrived.messages.iter().cloned());
+        let mut unit = UnitOfWork::receive(messages.collect());
+        // A loopback message must enter the inbox in the commit that deletes it from the outbox.
+        let last = streams.iter().filter_map(|arrived| arrived.messages.last());
+        let loopback = last.filter(|message| self.own_names.contains(&message.stream.peer));
+        unit.settled.extend(loopback.map(|message| (message.stream.clone(), message.sequence)));
+        self.commit(unit).await
+    }
+
+    /// Dispatches the messages that [`Self::store`] has committed with these `outcomes`.
+    async fn dispatch(
+        &self,
+        cursors: &mut LockedCursors<'_>,
+        stored: Vec<Arrived>,
+        outcomes: Vec<ReceiveOutcome>,
+    ) {
+        let mut outcomes = outcomes.into_iter();
         for arrived in stored {
             let outcomes = Vec::from_iter(outcomes.by_ref().take(arrived.messages.len()));
             let is_first = matches!(&outcomes[0], ReceiveOutcome::Accepted(id) if id.sequence == 1);
@@ -312,7 +344,6 @@ impl MessageRouter {
                 self.dispatch_failed.notify_one();
             }
         }
-        Ok(buffered)
     }
 
     async fn run_loopback(&self) {
@@ -347,8 +378,7 @@ impl MessageRouter {
                     Received { stream, epoch, sequence, envelope, witness: None, is_repeat: true };
                 arrived.messages.push(message);
             }
-            let settled = last.clone().into_iter().collect();
-            self.receive(batch, UnitOfWork { settled, ..UnitOfWork::default() }).await?;
+            self.receive(batch).await?;
             for (stream, up_to) in last {
                 self.acknowledge(&stream, up_to);
             }
@@ -410,8 +440,13 @@ impl MessageRouter {
     /// Stops the instance if a commit of buffered messages was rejected or has an unknown outcome.
     /// Flows already have these messages, and the peer resends them.
     fn stop_on_loss(&self, outcome: Result<(), CommitError>) -> Result<(), CommitError> {
-        if let Err(error @ (CommitError::Unknown(_) | CommitError::Rejected(_))) = &outcome {
-            self.shutdown.fail(Arc::new(error.clone()));
+        match &outcome {
+            Err(CommitError::Rejected(rejection))
+                if matches!(**rejection, RejectionError::UnexpectedDuplicate { .. }) => {}
+            Err(error @ (CommitError::Unknown(_) | CommitError::Rejected(_))) => {
+                self.shutdown.fail(Arc::new(error.clone()));
+            }
+            _ => {}
         }
         outcome
     }
@@ -502,7 +537,7 @@ impl MessageRouter {
         let receive_spans =
             self.spans.start_receive_spans(batch.values().flat_map(|it| &it.envelopes));
         let deadline = Instant::now() + MAX_BUFFER_TIME;
-        let buffered = self.receive(batch, UnitOfWork::new()).await;
+        let buffered = self.receive(batch).await;
         let buffered = buffered.map_err(|error| self.delivery_error(&from, &error))?;
         let durable = async move {
             for batch in buffered {
@@ -615,6 +650,9 @@ fn check_addresses(
 }
 
 #[cfg(test)]
+mod stream_tests;
+
+#[cfg(test)]
 mod tests {
     use quorate_flow::{Owner, SessionId};
     use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime};
@@ -627,13 +665,13 @@ mod tests {
         ADDITIONAL_NODE_INFOS_DIRECTORY, LocalNodeInfo, NETWORK_PARAMETERS_FILE, NetworkMap,
     };
 
-    fn name(organisation: &str) -> X500Name {
+    pub(super) fn name(organisation: &str) -> X500Name {
         X500Name::new(organisation, "London", "GB").unwrap()
     }
 
     /// Builds PartyA's network map, which contains PartyB and Worker. Worker provides the service
     /// Notary.
-    fn network() -> Arc<NetworkSnapshot> {
+    pub(super) fn network() -> Arc<NetworkSnapshot> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let scheme = SignatureScheme::Ed25519;

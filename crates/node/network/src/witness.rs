@@ -649,6 +649,15 @@ async fn wait_for_bridge(messaging: &Handle) {
     }
 }
 
+/// Decodes the list of witnesses that `peer` has returned. An invalid list counts as empty, because
+/// the peer could as well have withheld it.
+fn decode_returned(peer: &X500Name, bytes: &[u8]) -> Vec<Vec<u8>> {
+    borsh::from_slice(bytes).unwrap_or_else(|error| {
+        tracing::warn!(%peer, %error, "ignoring a list of witnesses that cannot be decoded");
+        Vec::new()
+    })
+}
+
 fn log_invalid(peer: &X500Name, witness: &[u8]) {
     // A closed worker expects retirement witnesses.
     if !matches!(borsh::from_slice(witness), Ok(Witness::Retirement(_))) {
@@ -708,7 +717,7 @@ impl OutboundQueue for Witnesses {
         witnesses: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
         Box::pin(async move {
-            let decoded = witnesses.and_then(|bytes| borsh::from_slice(&bytes).ok());
+            let decoded = witnesses.map(|bytes| decode_returned(&peer, &bytes));
             self.check_returned(&peer, decoded.unwrap_or_default()).await
         })
     }
@@ -726,6 +735,10 @@ impl Inbound for Witnesses {
             }
             self.context.router.deliver(from, batch).await
         })
+    }
+
+    fn commit_latency(&self) -> Duration {
+        self.context.router.commit_latency()
     }
 
     fn stored(&self, peer: X500Name) -> BoxFuture<'_, Result<Stored, DeliveryError>> {
@@ -771,6 +784,7 @@ async fn read_stored(
 mod tests {
     use quorate_ledger::Timestamp;
     use quorate_storage::{Position, SLOTS};
+    use quorate_testkit::log_capture::LogCapture;
 
     use super::*;
 
@@ -808,6 +822,19 @@ mod tests {
         let size = encode(&[], &expected).len();
         assert_eq!(highest_per_term(stored.clone(), size), expected);
         assert_eq!(highest_per_term(stored, size - 1), expected[..1]);
+    }
+
+    #[test]
+    fn undecodable_list_of_witnesses_is_logged() {
+        let logs = LogCapture::start(|_| true);
+        let peer = X500Name::new("PartyB", "London", "GB").unwrap();
+        let witnesses = vec![vec![1_u8, 2]];
+        let bytes = encode(&[], &witnesses);
+        assert_eq!(decode_returned(&peer, &bytes), witnesses);
+        assert!(logs.take().is_empty());
+        assert!(decode_returned(&peer, &bytes[..5]).is_empty());
+        let lines = logs.take();
+        assert!(matches!(&lines[..], [line] if line.contains("PartyB")), "{lines:?}");
     }
 
     #[test]

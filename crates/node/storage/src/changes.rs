@@ -2,7 +2,7 @@
 //!
 //! A write transaction records its number in its commit log, in the column of
 //! each [`Topic`] that it may change. Every instance with a shared lease polls the logs of the other
-//! slots. `LISTEN` is not used, because SQLite has no equivalent and a notification can be lost in
+//! terms. `LISTEN` is not used, because SQLite has no equivalent and a notification can be lost in
 //! a failover.
 
 use std::sync::{Arc, Mutex};
@@ -90,11 +90,11 @@ impl Topics {
     }
 }
 
-/// The channels of all topics for one writer.
+/// The channels of all topics for one instance.
 #[derive(Default)]
 pub(crate) struct Changes {
     topics: [watch::Sender<u64>; Topic::ALL.len()],
-    /// Fires when the writer itself has committed a change to [`Topic::Vault`].
+    /// Fires when the instance itself has committed a change to [`Topic::Vault`].
     own_vault: watch::Sender<()>,
     /// How long the writer's last transaction took.
     transaction_time: Mutex<Duration>,
@@ -160,12 +160,12 @@ impl Changes {
     ) -> Result<std::convert::Infallible, Error> {
         let operation = "polling for the commits of other instances";
         let sql = "SELECT inbox, outbox, vault, flow_changes, requests, settings FROM commit_logs
-                   WHERE is_latest = 1 AND slot <> $1";
+                   WHERE is_latest = 1 AND term IS DISTINCT FROM $1";
         let mut connection = store.database().connect(ConnectionPurpose::Read).await?;
         let mut interval = MIN_POLL_INTERVAL;
         loop {
             interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
-            let logs = connection.fetch(operation, sql, values![fence.slot_parameter()]).await?;
+            let logs = connection.fetch(operation, sql, values![&fence.term]).await?;
             for (column, topic) in self.topics.iter().enumerate() {
                 // On one server the numbers only increase, so each change alters their sum.
                 let mut sum = 0_u64;

@@ -152,16 +152,16 @@ fn read_slot(row: &Row, column: usize) -> Result<u8, Error> {
     slot.ok_or_else(|| Error::corrupt("commit log", "its slot is invalid"))
 }
 
-/// Returns the lowest slot that has no open log.
-pub(crate) async fn free_slot(connection: &mut Connection) -> Result<Option<u8>, Error> {
+/// Returns the slots that have no open log, in ascending order.
+pub(crate) async fn free_slots(connection: &mut Connection) -> Result<Vec<u8>, Error> {
     let sql = "SELECT c.slot FROM commit_logs c JOIN leases l ON l.term = c.term
                WHERE c.is_latest = 1 AND l.released = 0";
     let rows = connection.fetch(OPENING, sql, values![]).await?;
     let used: BTreeSet<u8> = rows.iter().map(|row| read_slot(row, 0)).collect::<Result<_, _>>()?;
-    Ok((0..SLOTS).find(|slot| !used.contains(slot)))
+    Ok((0..SLOTS).filter(|slot| !used.contains(slot)).collect())
 }
 
-/// Opens a log for a new lease term in a [free slot](free_slot), and returns the position of the
+/// Opens a log for a new lease term in a [free slot](free_slots), and returns the position of the
 /// open transaction. That transaction must hold the control row.
 pub(crate) async fn open(
     connection: &mut Connection,

@@ -566,6 +566,7 @@ fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
     if purpose == ConnectionPurpose::Write {
         // A writer that waits keeps its commit log locked, which delays the feeds and the release of
         // its lease. This is longer than PostgreSQL's default delay before it finds a deadlock.
+        // The fence shortens it for the rest of each commit.
         settings.push(("lock_timeout", "1500".into()));
     }
     if let Some(schema) = options.postgres_schema() {

@@ -15,7 +15,7 @@ const OPERATION: &str = "reading deposits";
 pub type DatabaseIncarnation = ([u8; 16], i64);
 
 /// What a notary worker holds for one member. A position counts the bytes deposited before it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DepositAccount {
     /// The worker's database.
     pub database: DatabaseIncarnation,
@@ -23,6 +23,25 @@ pub struct DepositAccount {
     pub start: u64,
     /// The position of the next parcel.
     pub end: u64,
+}
+
+/// Selects the [`DepositAccount`] of the member `$1`.
+pub(crate) const READ_ACCOUNT: &str = "SELECT database_id, incarnation,
+        COALESCE((SELECT starts_at FROM deposits WHERE member = $1 ORDER BY starts_at LIMIT 1), 0),
+        COALESCE((SELECT ends_at FROM deposits WHERE member = $1 ORDER BY starts_at DESC LIMIT 1), 0)
+    FROM database_state";
+
+impl DepositAccount {
+    /// Decodes the row of [`READ_ACCOUNT`].
+    pub(crate) fn decode(row: &Row) -> Result<Self, Error> {
+        let database = (row.epoch(0)?, row.int(1)?);
+        Ok(Self { database, start: row.count(2)?, end: row.count(3)? })
+    }
+
+    /// Returns the bytes of the parcels that have not expired.
+    pub fn used(&self) -> u64 {
+        self.end.saturating_sub(self.start)
+    }
 }
 
 /// One of a member's parcels.
@@ -39,15 +58,7 @@ pub struct StoredParcel {
 impl Store {
     /// Returns the range of the parcels that `member` has deposited.
     pub async fn deposit_account(&self, member: &X500Name) -> Result<DepositAccount, Error> {
-        let sql = "SELECT database_id, incarnation,
-            COALESCE((SELECT starts_at FROM deposits WHERE member = $1
-                      ORDER BY starts_at LIMIT 1), 0),
-            COALESCE((SELECT ends_at FROM deposits WHERE member = $1
-                      ORDER BY starts_at DESC LIMIT 1), 0)
-            FROM database_state";
-        let row = self.only_row(sql, values![member]).await?;
-        let database = (row.epoch(0)?, row.int(1)?);
-        Ok(DepositAccount { database, start: row.count(2)?, end: row.count(3)? })
+        DepositAccount::decode(&self.only_row(READ_ACCOUNT, values![member]).await?)
     }
 
     /// Returns the bytes that each member's parcels take. It reads three rows for each member.

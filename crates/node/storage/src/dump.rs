@@ -184,9 +184,10 @@ impl Store {
             connection.begin().await.context(RESTORING)?;
             allow_slow_stream(&mut connection, RESTORING).await?;
             if self.engine() == Engine::Postgres {
-                // Every writer and every takeover needs a conflicting lock.
+                // Every writer and every takeover needs a conflicting lock. The order is that of
+                // `RowLock`. A commit needs the first two tables after its log, but soon times out.
                 let locked = connection
-                    .script("LOCK TABLE row_locks, commit_logs, leases IN EXCLUSIVE MODE");
+                    .script("LOCK TABLE row_locks, leases, commit_logs IN EXCLUSIVE MODE");
                 locked.await.context(RESTORING)?;
             }
             check_replaceable(&mut connection, conditions).await?;

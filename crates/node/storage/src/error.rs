@@ -120,10 +120,10 @@ pub enum Error {
         /// A description of the current lease holder, as far as it is known.
         current_holder: String,
     },
-    /// Every slot for a commit log belongs to an active lease.
+    /// Too many of the slots for commit logs belong to active leases.
     #[error(
-        "{SLOTS} instances or notary workers already hold a lease on this database, which is the \
-         limit; stop one of them, and try again after a minute"
+        "the instances or notary workers of this database may have {SLOTS} writers in all; lower \
+         database.writers, or stop an instance and try again after a minute"
     )]
     TooManyWriters,
     /// The database has lost commits or is being recovered, so no instance may use it.

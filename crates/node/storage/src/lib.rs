@@ -157,7 +157,7 @@ pub use unit::{
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;
 pub use write_health::{Outage, WriteHealth};
-pub use writer::{BufferedBatch, Writer, WriterExit, WriterService};
+pub use writer::{BufferedBatch, MAX_WRITERS, Writer, WriterExit, WriterService};
 
 use database::Database;
 use schemas::Schemas;

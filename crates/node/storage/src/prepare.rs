@@ -69,6 +69,8 @@ pub(crate) struct BufferedMessage {
     /// Whether a commit that carries the message has succeeded or is in doubt. Unlike `is_durable`, it
     /// is set before the writer plans its next commit.
     pub(crate) is_written: AtomicBool,
+    /// Whether another instance has used its number first.
+    pub(crate) is_overtaken: AtomicBool,
     pub(crate) is_durable: watch::Sender<bool>,
 }
 

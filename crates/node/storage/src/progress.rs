@@ -30,9 +30,9 @@ const COUNT: &str = "UPDATE commit_logs SET commits = $3,
     WHERE id = $1 AND term = $2 AND commits = $3 - 1";
 
 /// Expands to the statement that draws the commit's block, given the SQL for the next block. It
-/// also checks the rows that [`COUNT`] would have read before its wait.
+/// also checks the rows that [`COUNT`] would have read before its wait, and any further `$clause`.
 macro_rules! draw {
-    ($next:literal) => {
+    ($next:literal $(, $clause:literal)?) => {
         concat!(
             "UPDATE commit_logs SET block = ",
             $next,
@@ -40,6 +40,7 @@ macro_rules! draw {
              WHERE id = $4 AND s.singleton = 1 AND (s.quarantine IS NULL OR $5 = 1) AND EXISTS (
                  SELECT 1 FROM leases l
                  WHERE l.resource = $1 AND l.generation = $2 AND l.term = $3 AND l.released = 0)"
+            $(, $clause)?
         )
     };
 }
@@ -54,6 +55,8 @@ batch!(FIND_LOSSES, 0, [origin: Bytes, log: Bytes, started: Int, number: Int],
 pub(crate) struct Progress {
     store: Store,
     fence: Fence,
+    /// The writer's index among those of the term.
+    writer: usize,
     /// Whether the writer belongs to a recovery command. It then ignores the quarantine flag and
     /// produces no evidence.
     is_recovery: bool,
@@ -78,19 +81,25 @@ struct Commit {
 #[derive(Debug, Clone)]
 pub struct Evidence {
     store: Store,
-    own: watch::Receiver<Option<Position>>,
+    /// The last covered commit of each writer.
+    own: Vec<watch::Receiver<Option<Position>>>,
 }
 
 impl Evidence {
+    pub(crate) fn new(store: &Store, writers: &[Progress]) -> Self {
+        let own = writers.iter().map(|progress| progress.position.subscribe()).collect();
+        Self { store: store.clone(), own }
+    }
+
     /// Returns a frontier that covers every result of the writer so far. On a
     /// [protected](Store::protect) store, it is the high-water mark, so it also covers
     /// [`Store::verify`] and [covered reads](Store::covered). It is empty for a
     /// [recovery writer](Store::recovery_writer).
     pub fn frontier(&self) -> Frontier {
-        match self.own.borrow().clone() {
-            None => Frontier::default(),
-            Some(_) if self.store.guard().is_some() => self.store.mark_frontier(),
-            Some(own) => own.into(),
+        let own = Frontier::from_iter(self.own.iter().filter_map(|last| last.borrow().clone()));
+        match own.is_empty() || self.store.guard().is_none() {
+            true => own,
+            false => self.store.mark_frontier(),
         }
     }
 
@@ -101,28 +110,30 @@ impl Evidence {
 }
 
 impl Progress {
-    pub(crate) fn new(store: &Store, fence: &Fence, is_recovery: bool) -> Self {
+    pub(crate) fn new(store: &Store, fence: &Fence, writer: usize, is_recovery: bool) -> Self {
         if let Some(guard) = store.guard().filter(|_| !is_recovery) {
             guard.begin_serving();
         }
         let partitions = match fence.is_shared() {
             true => PartitionSet::EMPTY,
-            false => PartitionSet::ALL,
+            false => fence.share(writer, PartitionSet::ALL),
         };
+        let first = &fence.logs[writer];
         Self {
             store: store.clone(),
             fence: fence.clone(),
+            writer,
             is_recovery,
-            committed: Commit { position: fence.acquisition.clone(), partitions },
+            committed: Commit { position: first.clone(), partitions },
             in_doubt: None,
             checked: Frontier::default(),
-            position: watch::Sender::new((!is_recovery).then(|| fence.acquisition.clone())),
+            position: watch::Sender::new((!is_recovery).then(|| first.clone())),
             partitions: watch::Sender::new(partitions),
         }
     }
 
-    pub(crate) fn evidence(&self) -> Evidence {
-        Evidence { store: self.store.clone(), own: self.position.subscribe() }
+    pub(crate) fn writer(&self) -> usize {
+        self.writer
     }
 
     pub(crate) fn partitions(&self) -> watch::Receiver<PartitionSet> {
@@ -142,7 +153,7 @@ impl Progress {
 
     /// Checks a new session, which may lead to another server, before it writes.
     pub(crate) async fn check_session(&self, connection: &mut Connection) -> Result<(), Error> {
-        let database = &self.fence.acquisition.database;
+        let database = &self.committed.position.database;
         match self.store.check_timeline(connection, database).await {
             // The fence finds the flag.
             Err(Error::Quarantined { .. }) => Ok(()),
@@ -169,7 +180,12 @@ impl Progress {
         let mut count = values![&next.log, &self.fence.term, int(next.commit)?];
         count.extend(topics.parameters());
         let draw = match self.store.engine() {
-            Engine::Postgres => draw!("nextval('quorate_blocks') + s.block_offset"),
+            // The later statements can deadlock with another writer's. PostgreSQL finds that only
+            // after a second, and only a superuser may shorten that. So they give up sooner.
+            Engine::Postgres => draw!(
+                "nextval('quorate_blocks') + s.block_offset",
+                " AND set_config('lock_timeout', '150ms', true) IS NOT NULL"
+            ),
             // The transaction has the write lock.
             Engine::Sqlite => draw!("(SELECT MAX(block) + 1 FROM commit_logs WHERE is_latest = 1)"),
         };
@@ -189,10 +205,11 @@ impl Progress {
     pub(crate) fn begin_commit(&mut self, partitions: PartitionSet, has_notary_decisions: bool) {
         self.in_doubt = Some(Commit { position: self.next_commit().0, partitions });
         if let Some(guard) = self.store.guard().filter(|_| !self.is_recovery) {
-            guard.begin_commit(match has_notary_decisions {
+            let durability = match has_notary_decisions {
                 true => Durability::Synced,
                 false => Durability::Deferred,
-            });
+            };
+            guard.begin_commit(self.writer, durability);
         }
     }
 
@@ -242,7 +259,7 @@ impl Progress {
             return Ok(());
         }
         let position = self.committed.position.clone();
-        self.store.cover_commit(&self.checked, &position).await?;
+        self.store.cover_commit(self.writer, &self.checked, &position).await?;
         self.position.send_replace(Some(position));
         Ok(())
     }

@@ -9,8 +9,8 @@
 //! lost one. The mark has a position for each slot. A position of another log replaces one only
 //! after both were found in the same database.
 //!
-//! No result, message or acknowledgement may leave a node before the mark covers its commit. The
-//! writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and the RPC methods
+//! No result, message or acknowledgement may leave a node before an instance's mark covers its
+//! commit. The writer ensures this for its results. A [`CoveredStore`] ensures it for reads, and the RPC methods
 //! and the handlers of peer queries are built from one. The exceptions must work in a quarantine:
 //! the status pages, the list of instances, and the witnesses that other nodes have signed. Only a
 //! recovery commits to a quarantined database, but known logins and logouts are still recorded.
@@ -18,6 +18,7 @@
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -70,8 +71,9 @@ pub(crate) struct Guard {
     mark: Mark,
     /// Whether the file had a position when it was opened.
     had_mark: bool,
-    /// Set from the start of a commit until the mark covers it, to the durability that it needs.
-    uncovered: Mutex<Option<Durability>>,
+    /// The writers that have started a commit which the mark does not cover yet, each with the
+    /// durability that its commit needs.
+    uncovered: Mutex<BTreeMap<usize, Durability>>,
     /// Whether the instance has had a lease. Its reads can then see commits that it has not made:
     /// another instance shares the lease, or has taken it unnoticed. It stays set, because the reads
     /// of a term can outlast its writer.
@@ -92,19 +94,20 @@ impl Guard {
             false => Durability::Deferred,
         };
         let foreign = self.has_served.load(Ordering::SeqCst).then_some(foreign);
-        foreign.max(*lock(&self.uncovered))
+        foreign.max(lock(&self.uncovered).values().copied().max())
     }
 
     /// Notes that a commit is about to become visible to readers.
-    pub(crate) fn begin_commit(&self, durability: Durability) {
+    pub(crate) fn begin_commit(&self, writer: usize, durability: Durability) {
         let mut uncovered = lock(&self.uncovered);
+        let needed = uncovered.entry(writer).or_insert(durability);
         // An earlier commit whose outcome is unknown may still be uncovered.
-        *uncovered = (*uncovered).max(Some(durability));
+        *needed = durability.max(*needed);
     }
 
-    /// Returns the durability with which the mark must cover the writer's last commit.
+    /// Returns the durability with which the mark must cover the writers' last commits.
     fn needed_for_commit(&self) -> Durability {
-        lock(&self.uncovered).unwrap_or(Durability::Deferred)
+        lock(&self.uncovered).values().copied().max().unwrap_or(Durability::Deferred)
     }
 }
 
@@ -168,7 +171,7 @@ impl Store {
             had_mark: !mark.frontier().is_empty(),
             mark,
             protection,
-            uncovered: Mutex::new(None),
+            uncovered: Mutex::default(),
             has_served: AtomicBool::new(false),
         }));
         Ok(self)
@@ -237,6 +240,7 @@ impl Store {
     /// `checked`.
     pub(crate) async fn cover_commit(
         &self,
+        writer: usize,
         checked: &Frontier,
         position: &Position,
     ) -> Result<(), Error> {
@@ -248,7 +252,7 @@ impl Store {
             Box::pin(self.verify()).await?;
             Box::pin(self.verify_frontier(&own, WRITER)).await?;
         }
-        *lock(&guard.uncovered) = None;
+        lock(&guard.uncovered).remove(&writer);
         Ok(())
     }
 

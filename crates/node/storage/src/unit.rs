@@ -451,6 +451,9 @@ pub struct Committed {
     pub removed_rows: u64,
     /// The claimed partitions that the writer's lease now owns, including any that it owned before.
     pub claimed: PartitionSet,
+    /// The account of the member of the first of [`UnitOfWork::parcels`], without the bytes that the
+    /// unit has added. It may include those of concurrent units.
+    pub deposit_account: Option<crate::DepositAccount>,
 }
 
 /// A request to soft-lock vault states for a flow.

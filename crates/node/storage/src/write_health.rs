@@ -1,5 +1,6 @@
 //! Tracks whether the database accepts writes, from the writer's commits and from probes.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -75,11 +76,16 @@ impl Outage {
 /// Reports whether the database is accepting writes. It is cheap to clone and does not keep the
 /// [`Writer`](crate::Writer) alive.
 #[derive(Debug, Clone, Default)]
-pub struct WriteHealth(Arc<Mutex<State>>);
+pub struct WriteHealth {
+    state: Arc<Mutex<State>>,
+    /// The index of the writer whose commits this handle records.
+    writer: usize,
+}
 
 #[derive(Debug, Default)]
 struct State {
-    commits: Option<Outage>,
+    /// The failures of each writer's commits.
+    commits: BTreeMap<usize, Option<Outage>>,
     /// Separate from `commits`, because a successful probe does not prove that larger writes
     /// succeed.
     probes: Option<Outage>,
@@ -87,23 +93,30 @@ struct State {
     full_disk: Option<Outage>,
     /// Set while a table lock delays the write that is in progress.
     table_lock: Option<Outage>,
-    /// When the writer began the database transaction that is in progress.
-    writing_since: Option<Instant>,
+    /// When each busy writer began the database transaction that is in progress.
+    writing: BTreeMap<usize, Instant>,
+}
+
+impl State {
+    /// Returns the start of the oldest transaction in progress.
+    fn writing_since(&self) -> Option<Instant> {
+        self.writing.values().copied().min()
+    }
 }
 
 impl WriteHealth {
     /// Returns the current database outage, if writes have been failing or hanging for at least a
     /// few seconds and the last failure is recent, or if the disk is full.
     pub fn outage(&self) -> Option<Outage> {
-        let state = lock(&self.0);
-        let mut failures = [&state.commits, &state.probes].into_iter().flatten();
+        let state = lock(&self.state);
+        let mut failures = state.commits.values().chain([&state.probes]).flatten();
         let ongoing = failures.find(|outage| {
             outage.since.elapsed() >= OUTAGE_REPORT_DELAY
                 && outage.last_attempt.elapsed() < OUTAGE_EXPIRY
         });
-        let hanging = state.writing_since.filter(|since| since.elapsed() >= HANG_TIMEOUT);
+        let hanging = state.writing_since().filter(|since| since.elapsed() >= HANG_TIMEOUT);
         let table_lock = state.table_lock.as_ref().filter(|outage| {
-            state.writing_since == Some(outage.since)
+            state.writing_since() == Some(outage.since)
                 && outage.since.elapsed() >= OUTAGE_REPORT_DELAY
         });
         let ongoing = state.full_disk.as_ref().or(table_lock).or(ongoing);
@@ -115,27 +128,46 @@ impl WriteHealth {
         }))
     }
 
+    /// Returns a handle that records the commits of the writer with this index.
+    pub(crate) fn of_writer(&self, writer: usize) -> Self {
+        Self { state: self.state.clone(), writer }
+    }
+
+    /// Returns the age of the oldest transaction in progress, or zero.
+    pub(crate) fn writing_for(&self) -> Duration {
+        lock(&self.state).writing_since().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Records when the current database transaction began, or `None` if the writer is idle.
     pub(crate) fn set_writing_since(&self, since: Option<Instant>) {
-        lock(&self.0).writing_since = since;
+        let writing = &mut lock(&self.state).writing;
+        match since {
+            Some(since) => writing.insert(self.writer, since),
+            None => writing.remove(&self.writer),
+        };
     }
 
     /// Records a failed commit. Logs a warning only if the reason differs from that of the previous
     /// failure.
     pub(crate) fn record_failure(&self, error: &Error) {
         let reason = error_chain(error);
-        let mut state = lock(&self.0);
-        if state.commits.as_ref().is_none_or(|last| last.reason != reason) {
+        let mut state = lock(&self.state);
+        let outage = state.commits.entry(self.writer).or_default();
+        if outage.as_ref().is_none_or(|last| last.reason != reason) {
             warn!("the database could not commit; retrying: {reason}");
         }
-        Outage::record(&mut state.commits, Instant::now(), reason);
+        Outage::record(outage, Instant::now(), reason);
     }
 
     pub(crate) fn record_success(&self) {
-        let mut state = lock(&self.0);
-        state.probes = None;
-        if let Some(outage) = state.commits.take() {
-            let duration = outage.since.elapsed();
+        let State { commits, probes, writing, .. } = &mut *lock(&self.state);
+        *probes = None;
+        // An idle writer has no commit with which to clear its own failure.
+        let ended = commits
+            .iter_mut()
+            .filter(|(writer, _)| **writer == self.writer || !writing.contains_key(writer));
+        if let Some(since) = ended.filter_map(|(_, outage)| Some(outage.take()?.since)).min() {
+            let duration = since.elapsed();
             info!("database commits succeed again after {duration:.1?}");
         }
     }
@@ -145,7 +177,7 @@ impl WriteHealth {
     pub async fn check_space(&self, store: &Store) {
         let checked = tokio::time::timeout(SPACE_CHECK_TIMEOUT, is_disk_full(store)).await;
         let Ok(Ok(is_full)) = checked else { return };
-        let full_disk = &mut lock(&self.0).full_disk;
+        let full_disk = &mut lock(&self.state).full_disk;
         match (is_full, full_disk.is_some()) {
             (true, false) => {
                 warn!("{DISK_FULL}");
@@ -171,12 +203,12 @@ impl WriteHealth {
     pub(crate) async fn watch_locks(self, store: Store) {
         loop {
             tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
-            let since = lock(&self.0).writing_since;
+            let since = lock(&self.state).writing_since();
             let Some(since) = since.filter(|since| since.elapsed() >= LOCK_CHECK_INTERVAL) else {
                 continue;
             };
             let found = store.table_lock().await.ok().flatten();
-            let mut state = lock(&self.0);
+            let mut state = lock(&self.state);
             let known = state.table_lock.take();
             let Some(reason) = found else { continue };
             if known.is_none_or(|known| known.reason != reason) {
@@ -215,7 +247,7 @@ impl WriteHealth {
                 Err(_) => Some(HANGING.to_owned()),
             };
             delay = PROBE_RETRY_DELAY;
-            let mut state = lock(&self.0);
+            let mut state = lock(&self.state);
             match failure {
                 Some(reason) => Outage::record(&mut state.probes, started, reason),
                 None => state.probes = None,

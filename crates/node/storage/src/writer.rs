@@ -1,4 +1,7 @@
-//! Group commit: one task writes the units of work of all callers.
+//! Group commit: a few writers commit the units of work of all callers.
+//!
+//! Each writer has its own queue, session and commit log, and a fixed share of the partitions
+//! (decision 0065). [`Writer`] passes each unit to the writer of its partition.
 //!
 //! Each commit waits for the disk, so the units that arrive during one database transaction share
 //! the next one. The writer plans a batch (`apply`), and sends it with the fence in one round trip
@@ -11,11 +14,11 @@
 //! [`BatchSizer`] therefore limits a batch to what the database can write quickly, however many units
 //! are queued.
 //!
-//! A unit with a rare [`Operation`](crate::Operation) gets a transaction of its own, at its place in
+//! A unit with a rare [`Operation`] gets a transaction of its own, at its place in
 //! the queue.
 //!
 //! If the database rejects a batch, or it keeps conflicting with other writers, the batch is bisected
-//! until the offending unit is isolated. Start reading at [`WriterService::run`].
+//! until the offending unit is isolated. Start reading at [`WriterTask::run`].
 
 mod attempt;
 mod write_behind;
@@ -23,10 +26,12 @@ mod write_behind;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use quorate_flow::{FlowId, LockTarget, PartitionSet};
+use futures::future::join_all;
+use quorate_flow::{FlowId, LockTarget, Partition, PartitionSet};
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{StateAndRef, StateRef};
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Backoff, Metrics};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -39,13 +44,17 @@ use crate::Store;
 use crate::apply::{BatchError, BatchResults};
 use crate::changes::{Changes, Topic};
 use crate::error::{DriverError, Error, ErrorClass};
-use crate::lease::Fence;
+use crate::lease::{Fence, WriterBackends};
 use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::progress::{Evidence, Progress};
 use crate::unit::{
-    CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
+    CommitError, Committed, LockError, LockRequest, Operation, RejectionError, Relevance,
+    UnitOfWork,
 };
 use crate::write_health::WriteHealth;
+
+/// Maximum number of writers of one instance.
+pub const MAX_WRITERS: usize = 16;
 
 /// The number of consecutive conflicts with other writers after which a batch is bisected.
 const MAX_CONFLICTS: u32 = 3;
@@ -112,15 +121,34 @@ pub struct Writer {
     store: Store,
     fence: Fence,
     relevance: Relevance,
-    jobs: mpsc::Sender<Job>,
-    write_behind: Arc<Mutex<WriteBehind>>,
+    /// One for each writer.
+    queues: Arc<[Queue]>,
     heartbeats: watch::Receiver<Option<Instant>>,
     evidence: Evidence,
-    partitions: watch::Receiver<PartitionSet>,
     changes: Arc<Changes>,
     health: WriteHealth,
+    /// How long the last unit waited for its commit.
+    last_latency: Arc<Mutex<Duration>>,
+}
+
+/// The callers' side of one writer.
+struct Queue {
+    jobs: mpsc::Sender<Job>,
+    write_behind: Mutex<WriteBehind>,
+    partitions: watch::Receiver<PartitionSet>,
     /// The cause of [`WriterExit::Fenced`], once the writer has stopped for that reason.
     fenced: Arc<OnceLock<Arc<Error>>>,
+}
+
+impl Queue {
+    /// Returns the reason why the writer has stopped. If the lease was lost, later callers also get
+    /// that error, because one of them may be the caller that logs it.
+    fn stopped_error(&self) -> CommitError {
+        match self.fenced.get() {
+            Some(error) => CommitError::Fenced(error.clone()),
+            None => CommitError::Closed,
+        }
+    }
 }
 
 impl std::fmt::Debug for Writer {
@@ -152,7 +180,13 @@ impl Writer {
     /// requests of flows in other partitions are rejected with [`RejectionError::NotOwner`]. An
     /// exclusive lease starts with all partitions, and a shared one with none.
     pub fn partitions(&self) -> PartitionSet {
-        *self.partitions.borrow()
+        let owned = self.queues.iter().map(|queue| *queue.partitions.borrow());
+        owned.fold(PartitionSet::EMPTY, PartitionSet::union)
+    }
+
+    /// Estimates how long a commit takes at present, including its wait in the queue.
+    pub fn commit_latency(&self) -> Duration {
+        self.health.writing_for().max(*lock(&self.last_latency))
     }
 
     /// Returns a channel that fires soon after another instance has committed a change to `topic`,
@@ -178,6 +212,10 @@ impl Writer {
     /// starting the next, the units become durable in that order.
     ///
     /// If the returned future is dropped, the unit may still be committed.
+    ///
+    /// # Panics
+    /// Panics if the unit's steps, and the messages that it receives or consumes, belong to
+    /// [different writers](Fence::writer_of).
     pub async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
         let prepared = if crate::prepare::may_block(&unit) {
             let store = self.store.clone();
@@ -189,7 +227,54 @@ impl Writer {
         } else {
             PreparedUnit::new(unit, &self.relevance, self.store.schemas())
         };
-        self.submit(prepared, None).await
+        match prepared.operation {
+            Some(Operation::ClaimPartitions(set)) if self.queues.len() > 1 => {
+                Box::pin(self.change_owner(prepared, set, Operation::ClaimPartitions)).await
+            }
+            Some(Operation::ReleasePartitions(set)) if self.queues.len() > 1 => {
+                Box::pin(self.change_owner(prepared, set, Operation::ReleasePartitions)).await
+            }
+            _ => self.submit(&self.queues[self.writer_for(&prepared)], prepared, None).await,
+        }
+    }
+
+    /// Returns the index of the writer that must commit `unit`, or that can best predict its rows.
+    fn writer_for(&self, unit: &PreparedUnit) -> usize {
+        let flows = unit.steps.iter().map(|step| Partition::of_flow(step.flow));
+        let consumed = unit.consumed.iter().map(|id| id.stream.partition);
+        let received = unit.received.iter().map(|message| message.stream.partition);
+        let mut required = flows.chain(consumed).chain(received).map(|it| self.fence.writer_of(it));
+        let Some(writer) = required.next() else {
+            return unit.outgoing.first().map_or(0, |it| self.fence.writer_of(it.stream.partition));
+        };
+        assert!(required.all(|other| other == writer), "a unit of work spans several writers");
+        writer
+    }
+
+    /// Lets each writer claim or release its own share of `set`, so that no release overtakes another
+    /// commit of its partitions. After an error, some shares may have changed their owner.
+    async fn change_owner(
+        &self,
+        mut unit: PreparedUnit,
+        set: PartitionSet,
+        operation: fn(PartitionSet) -> Operation,
+    ) -> Result<Committed, CommitError> {
+        let last = self.writer_for(&unit);
+        let mut claimed = PartitionSet::EMPTY;
+        for (writer, queue) in self.queues.iter().enumerate() {
+            let share = self.fence.share(writer, set);
+            if writer != last && !share.is_empty() {
+                let part = PreparedUnit { operation: Some(operation(share)), ..Default::default() };
+                claimed = claimed.union(self.submit(queue, part, None).await?.claimed);
+            }
+        }
+        unit.operation = Some(operation(self.fence.share(last, set)));
+        let committed = self.submit(&self.queues[last], unit, None).await?;
+        Ok(Committed { claimed: claimed.union(committed.claimed), ..committed })
+    }
+
+    fn queue_of(&self, partition: Partition) -> &Queue {
+        &self.queues[self.fence.writer_of(partition)]
     }
 
     /// Soft-locks vault states for a flow until it finishes, and returns them in production order.
@@ -231,22 +316,11 @@ impl Writer {
     }
 
     async fn send_lock(&self, prepared: PreparedLock) -> Result<Vec<StateAndRef>, LockError> {
+        let queue = self.queue_of(Partition::of_flow(prepared.flow));
         let (reply, response) = oneshot::channel();
-        self.send(Job::Lock(Arc::new(prepared), reply)).await?;
-        response.await.unwrap_or_else(|_| Err(self.stopped_error().into()))
-    }
-
-    async fn send(&self, job: Job) -> Result<(), CommitError> {
-        self.jobs.send(job).await.map_err(|_| self.stopped_error())
-    }
-
-    /// Returns the reason why the database writer task has stopped. If the lease was lost, later
-    /// callers also get that error, because one of them may be the caller that logs it.
-    fn stopped_error(&self) -> CommitError {
-        match self.fenced.get() {
-            Some(error) => CommitError::Fenced(error.clone()),
-            None => CommitError::Closed,
-        }
+        let sent = queue.jobs.send(Job::Lock(Arc::new(prepared), reply)).await;
+        sent.map_err(|_| queue.stopped_error())?;
+        response.await.unwrap_or_else(|_| Err(queue.stopped_error().into()))
     }
 }
 
@@ -261,18 +335,26 @@ pub enum WriterExit {
     Fenced(Arc<Error>),
 }
 
-/// The background task that performs the commits of a [`Writer`]. Its creator must run it to
+/// The background work that performs the commits of a [`Writer`]. Its creator must run it to
 /// completion. Dropping it early is safe for the database, but waiting callers then get a "store is
 /// closed" error although their units may have been committed.
 pub struct WriterService {
     store: Store,
     fence: Fence,
+    changes: Arc<Changes>,
+    heartbeats: watch::Sender<Option<Instant>>,
+    health: WriteHealth,
+    writers: Vec<WriterTask>,
+}
+
+/// One writer.
+struct WriterTask {
+    store: Store,
     committer: Committer,
     changes: Arc<Changes>,
     jobs: mpsc::Receiver<Job>,
     /// A job that has left the queue, but could not join the previous group.
     postponed: Option<Job>,
-    heartbeats: watch::Sender<Option<Instant>>,
     health: WriteHealth,
     fenced: Arc<OnceLock<Arc<Error>>>,
     batch_sizer: BatchSizer,
@@ -285,6 +367,7 @@ impl std::fmt::Debug for WriterService {
     }
 }
 
+#[derive(Clone)]
 struct WriterMetrics {
     units: Histogram,
     seconds: Histogram,
@@ -318,54 +401,72 @@ impl Store {
     /// Creates a database writer that commits under the fencing token `fence`. Returns its handle
     /// and the service that the caller must run. Create at most one writer per token.
     pub fn writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
-        self.new_writer(Progress::new(self, &fence, false), fence, relevance)
+        self.new_writer(fence, relevance, false)
     }
 
     /// Like [`writer`](Self::writer), for a recovery command. It also writes to a quarantined
     /// database, and it does not touch the high-water mark.
     pub fn recovery_writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
-        self.new_writer(Progress::new(self, &fence, true), fence, relevance)
+        self.new_writer(fence, relevance, true)
     }
 
     fn new_writer(
         &self,
-        progress: Progress,
         fence: Fence,
         relevance: Relevance,
+        is_recovery: bool,
     ) -> (Writer, WriterService) {
         let limits = &self.database().options().group_commit;
-        let (sender, jobs) = mpsc::channel(limits.queue_capacity.max(1));
-        let (heartbeats, heartbeat_receiver) = watch::channel(None);
+        let heartbeats = watch::Sender::new(None);
         let health = WriteHealth::default();
-        let fenced = Arc::new(OnceLock::new());
         let changes = Arc::new(Changes::default());
+        let progress = |writer| Progress::new(self, &fence, writer, is_recovery);
+        let progress = Vec::from_iter((0..fence.writers()).map(progress));
+        let evidence = Evidence::new(self, &progress);
+        let backends = WriterBackends::default();
+        let mut queues = Vec::new();
+        let mut writers = Vec::new();
+        for (writer, progress) in progress.into_iter().enumerate() {
+            let (sender, jobs) = mpsc::channel(limits.queue_capacity.max(1));
+            let fenced = Arc::new(OnceLock::new());
+            let health = health.of_writer(writer);
+            queues.push(Queue {
+                jobs: sender,
+                write_behind: Mutex::default(),
+                partitions: progress.partitions(),
+                fenced: fenced.clone(),
+            });
+            writers.push(WriterTask {
+                store: self.clone(),
+                committer: Committer::new(
+                    self,
+                    &fence,
+                    progress,
+                    heartbeats.clone(),
+                    health.clone(),
+                    backends.clone(),
+                ),
+                changes: changes.clone(),
+                jobs,
+                postponed: None,
+                health,
+                fenced,
+                batch_sizer: BatchSizer::new(limits.max_units),
+                metrics: None,
+            });
+        }
         let writer = Writer {
             store: self.clone(),
             fence: fence.clone(),
             relevance,
-            jobs: sender,
-            write_behind: Arc::default(),
-            heartbeats: heartbeat_receiver,
-            evidence: progress.evidence(),
-            partitions: progress.partitions(),
+            queues: queues.into(),
+            heartbeats: heartbeats.subscribe(),
+            evidence,
             changes: changes.clone(),
             health: health.clone(),
-            fenced: fenced.clone(),
+            last_latency: Arc::default(),
         };
-        let service = WriterService {
-            store: self.clone(),
-            committer: Committer::new(self, &fence, progress, heartbeats.clone(), health.clone()),
-            fence,
-            changes,
-            jobs,
-            postponed: None,
-            heartbeats,
-            health,
-            fenced,
-            batch_sizer: BatchSizer::new(limits.max_units),
-            metrics: None,
-        };
-        (writer, service)
+        (writer, WriterService { store: self.clone(), fence, changes, heartbeats, health, writers })
     }
 }
 
@@ -373,7 +474,7 @@ impl WriterService {
     /// Registers metrics for batch size, commit duration, retries and conflicts.
     #[must_use]
     pub fn with_metrics(mut self, metrics: &Metrics) -> Self {
-        self.metrics = Some(WriterMetrics {
+        let metrics = WriterMetrics {
             units: metrics.histogram(
                 "quorate_database_commit_units",
                 "Units of work that shared one database transaction",
@@ -393,7 +494,10 @@ impl WriterService {
                 "quorate_database_commit_conflicts_total",
                 "Database transactions that were planned again because a row was not as expected",
             ),
-        });
+        };
+        for writer in &mut self.writers {
+            writer.metrics = Some(metrics.clone());
+        }
         self
     }
 
@@ -420,8 +524,21 @@ impl WriterService {
         async move { changes.follow(&store, &fence).await }
     }
 
-    /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.
-    pub async fn run(mut self) -> WriterExit {
+    /// Returns one future for each writer, so that they can run on different threads. Each commits
+    /// queued units of work until every [`Writer`] is dropped, or one of its commits is fenced.
+    pub fn into_writers(self) -> Vec<impl Future<Output = WriterExit> + Send + use<>> {
+        self.writers.into_iter().map(WriterTask::run).collect()
+    }
+
+    /// Runs all [writers](Self::into_writers) in the caller's task, until each has ended.
+    pub async fn run(self) -> WriterExit {
+        let mut exits = join_all(self.into_writers()).await.into_iter();
+        exits.find(|exit| matches!(exit, WriterExit::Fenced(_))).unwrap_or(WriterExit::Closed)
+    }
+}
+
+impl WriterTask {
+    async fn run(mut self) -> WriterExit {
         while let Some(first) = self.next_job().await {
             let mut jobs = vec![first];
             self.fill(&mut jobs);

@@ -37,6 +37,8 @@ pub(super) struct Settings {
     pub(super) instances: u16,
     /// The high-availability mode of PartyA.
     pub(super) mode: &'static str,
+    /// The number of writers of each instance of PartyA, unless it is the default.
+    pub(super) writers: Option<u16>,
     /// Whether each instance of PartyA is pinned to one CPU.
     pub(super) pinned: bool,
     pub(super) slow_contract: bool,
@@ -59,6 +61,9 @@ impl fmt::Display for Settings {
             self.warmup_seconds
         )?;
         write!(f, ", {} {} instance(s) of PartyA", self.instances, self.mode)?;
+        if let Some(writers) = self.writers {
+            write!(f, " with {writers} writer(s) each")?;
+        }
         if self.pinned {
             f.write_str(", one CPU per instance")?;
         }

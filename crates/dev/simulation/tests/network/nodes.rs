@@ -422,11 +422,17 @@ fn configuration(instance: &str, mode: Option<Mode>, database: &Path) -> String 
         ),
         Some(mode) => format!("highAvailability {{ mode = {mode}, machineName = {instance} }}\n"),
     };
+    text += &format!("database.writers = {}\n", random::pick(&[1, 1, 2, 3]));
     match mode {
+        Some(Mode::HotHot) => {
+            // Few enough ports that an instance sometimes reaches the wrong process.
+            let port = random::pick(&Vec::from_iter(crate::os::FORWARDING_PORTS));
+            text + &format!("highAvailability.forwardingAddress = \"127.0.0.1:{port}\"\n")
+        }
         Some(Mode::HotCold) => {
             text + "highAvailability { updateInterval = 1000, waitInterval = 3000 }\n"
         }
         Some(Mode::HotWarm) => text + "highAvailability.failbackDelay = 2000\n",
-        _ => text,
+        None => text,
     }
 }

@@ -29,6 +29,9 @@ use self::process::Process;
 use crate::random;
 use crate::trace::event;
 
+/// The ports that are reached directly, instead of through the node's load balancer.
+pub(crate) const FORWARDING_PORTS: std::ops::Range<u16> = 20_000..20_032;
+
 /// The system as one process sees it.
 pub(crate) struct Os {
     pub(crate) process: Arc<Process>,
@@ -80,7 +83,10 @@ impl System for Os {
     }
 
     fn listen(&self, port: u16) -> io::Result<Connections> {
-        self.network.listen(&self.process, &self.address, port)
+        match FORWARDING_PORTS.contains(&port) {
+            true => self.network.listen(&self.process, &format!("127.0.0.1:{port}"), port),
+            false => self.network.listen(&self.process, &self.address, port),
+        }
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<DuplexStream>> {

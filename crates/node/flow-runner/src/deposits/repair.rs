@@ -360,7 +360,7 @@ async fn deposit_since(
             if has_new_attachment || packer.0.len() >= MAX_PARCELS {
                 flush(context, worker, &mut packer, &mut receipt).await?;
                 if let Some(cursor) = &mut cursor {
-                    // A receipt shows the position before its request.
+                    // A receipt's position excludes its own parcels.
                     cursor.reached.end = cursor.reached.end.max(receipt.end.saturating_add(1));
                     cursor.after = Some(id);
                     cursor.save(&context.writer, worker).await?;
@@ -386,7 +386,7 @@ async fn flush(
         let bytes = request.0.iter().map(|parcel| parcel.len() as u64).sum();
         check_space(receipt, bytes)?;
         *receipt = context.store_with(worker, request, QUERY_TIMEOUT).await?;
-        // A receipt shows the state before its request.
+        // A receipt excludes its own parcels.
         receipt.used = receipt.used.saturating_add(bytes);
     }
     Ok(())

@@ -102,7 +102,7 @@ impl Shares {
     /// Notes the receipts for `parcels`. One worker with free space suffices.
     pub(super) fn update(&self, receipts: Vec<Receipt>, parcels: &[Vec<u8>]) {
         let best = receipts.into_iter().max_by_key(Receipt::unreserved_bytes);
-        // A receipt shows the state before its request.
+        // A receipt excludes its own parcels.
         *lock(&self.receipt) =
             best.map(|it| Receipt { used: it.used.saturating_add(cost(parcels)), ..it });
     }

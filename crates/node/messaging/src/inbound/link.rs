@@ -3,7 +3,8 @@
 //! Messages are read from the AMQP link in order, validated against the connection's identity,
 //! passed to [`Inbound`](crate::Inbound) in batches, and acknowledged once they are durable. While
 //! one batch is being delivered, the next accumulates in the link, limited by link credit and by
-//! size. Several delivered batches may be waiting to become durable.
+//! size. Several delivered batches may be waiting to become durable. Messages of another instance's
+//! streams go to a [relay](crate::forwarding) instead.
 //!
 //! A peer has one connection for each instance that sends. After a failover, its old connection may
 //! still deliver the messages that a new one repeats. Their order is kept, because each connection
@@ -46,6 +47,7 @@ use crate::amqp::{
     CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_amqp_error, describe_close, idle_check,
 };
 use crate::context::Context;
+use crate::forwarding::relay::{Relays, Routed};
 use crate::options::MAX_WINDOW;
 use crate::peers::Peer;
 use crate::queues::{DeliveryError, Durable, Epoch, Incoming, MessageId, PerStream, StreamNumber};
@@ -168,8 +170,10 @@ pub(super) async fn serve(
     let permit = peer.add_link();
     let publish = |change| context.peers.publish(&name, Direction::Inbound, change);
     publish(Change::Connected(HostAndPort::from(from)));
+    let (relays, relaying) = Relays::new(context, &peer);
     let mut session = ReceiverLink {
         context,
+        relays,
         peer: &peer,
         superseded: &permit.superseded,
         monitor,
@@ -179,10 +183,13 @@ pub(super) async fn serve(
         accepted_since_credit: 0,
         unacknowledged: VecDeque::new(),
     };
-    let close_reason = session.receive(shutdown).await;
-    // After an error, the peer resends the remaining messages.
-    let _ = session.acknowledge_all().await;
-    let reason = session.close(close_reason).await;
+    let receiving = async move {
+        let close_reason = session.receive(shutdown).await;
+        // After an error, the peer resends the remaining messages.
+        let _ = session.acknowledge_all().await;
+        session.close(close_reason).await
+    };
+    let (reason, ()) = tokio::join!(Box::pin(receiving), relaying);
     drop(permit);
     publish(Change::Disconnected(reason));
     context.peers.remove_if_unused(&peer);
@@ -298,6 +305,7 @@ async fn wait_for_oldest(batches: &mut VecDeque<DeliveredBatch<'_>>) {
 
 struct ReceiverLink<'a> {
     context: &'a Context,
+    relays: Relays<'a>,
     peer: &'a Peer,
     superseded: &'a CancellationToken,
     monitor: StreamMonitor,
@@ -425,8 +433,21 @@ impl ReceiverLink<'_> {
         let context = self.context;
         let peer = self.peer;
         let superseded = self.superseded;
-        let messages = batch.messages;
+        let Routed { local: messages, forwarded } = match self.relays.forward(batch.messages) {
+            Ok(routed) => routed,
+            Err(messages) => {
+                // A superseded link must not keep its batch in memory while it waits.
+                let superseded = self.superseded;
+                let draining = superseded.run_until_cancelled(self.wait_until_durable());
+                draining.await.ok_or(CloseReason::Superseded)?;
+                self.acknowledge_all().await?;
+                self.relays.forward_after_drain(messages)
+            }
+        };
         let mut delivering = std::pin::pin!(async move {
+            if messages.is_empty() {
+                return Ok(ready(Ok(())).boxed());
+            }
             // A superseded link must not keep its batch in memory while other links deliver.
             let Some(_one_at_a_time) =
                 superseded.run_until_cancelled(peer.delivery_lock.lock()).await
@@ -442,16 +463,35 @@ impl ReceiverLink<'_> {
             () = wait_for_oldest(&mut self.unacknowledged) => delivering.await,
         };
         let has_failed = delivered.is_err();
+        let durable = async move {
+            delivered?.await?;
+            for durable in forwarded {
+                durable.await?;
+            }
+            Ok(())
+        };
         self.unacknowledged.push_back(DeliveredBatch {
             deliveries: batch.deliveries,
             last,
-            durable: delivered.unwrap_or_else(|rejection| ready(Err(rejection)).boxed()),
+            durable: durable.boxed(),
             outcome: None,
         });
         if has_failed || self.unacknowledged.len() >= MAX_WINDOW {
             self.acknowledge_all().await?;
         }
         Ok(())
+    }
+
+    /// Waits until all delivered batches are durable, or one has failed. Cancellation-safe.
+    async fn wait_until_durable(&mut self) {
+        for batch in &mut self.unacknowledged {
+            if batch.outcome.is_none() {
+                batch.outcome = Some((&mut batch.durable).await);
+            }
+            if matches!(batch.outcome, Some(Err(_))) {
+                return;
+            }
+        }
     }
 
     /// Waits for the delivered batches, and acknowledges them up to the first that has failed.

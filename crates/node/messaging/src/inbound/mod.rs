@@ -12,15 +12,17 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::poll_fn;
 use quorate_identity::{CertificatePath, X500Name};
-use quorate_runtime::listener::Listener;
+use quorate_runtime::listener::{Listener, Slots};
 use quorate_runtime::simulation::Connections;
 use quorate_runtime::{Shutdown, Tasks};
+use rustls::ServerConfig;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::broker::Broker;
 use crate::context::Context;
+use crate::forwarding::owner;
 use crate::query::QueryServer;
 use crate::transport::accept::{TlsListener, accept_tls, await_handshake};
 use crate::transport::query_frame::QUERY_HEADER;
@@ -43,50 +45,80 @@ pub(crate) async fn listen(
     queries: Option<Arc<QueryServer>>,
     tasks: Tasks,
 ) {
-    let listener = match port {
-        Port::Tcp(listener) => listener,
-        Port::Broker(broker) => {
-            let mut streams = broker.listen(context.options.own_name.clone());
-            let streams = poll_fn(|task| streams.poll_recv(task));
-            return accept_streams(context, streams, queries, tasks).await;
-        }
-        Port::Simulated(mut streams) => {
-            let streams = poll_fn(|task| streams.poll_recv(task));
-            return accept_streams(context, streams, queries, tasks).await;
-        }
-    };
-    let listener = TlsListener {
-        listener,
+    let acceptor = Acceptor {
+        context: context.clone(),
         config: context.security.server_config(),
         pending: context.pending.clone(),
-        handshake_timeout: context.options.handshake_timeout,
     };
     let shutdown = tasks.shutdown().clone();
     let serve = move |stream, path, from| serve(context, queries, shutdown, stream, path, from);
-    listener.serve(tasks, serve).await;
+    acceptor.accept(port, tasks, serve).await;
 }
 
-/// Serves the connections that do not come from a TCP port.
-async fn accept_streams<S: Stream + 'static>(
+/// Accepts the node's other instances on the forwarding port, until shutdown is requested.
+pub(crate) async fn listen_for_instances(context: Arc<Context>, port: Port, tasks: Tasks) {
+    let acceptor = Acceptor {
+        context: context.clone(),
+        config: context.security.peer_server_config(),
+        pending: Slots::new(context.options.max_pending_handshakes),
+    };
+    let shutdown = tasks.shutdown().clone();
+    let serve = move |stream, path, from| owner::serve(context, shutdown, stream, path, from);
+    acceptor.accept(port, tasks, serve).await;
+}
+
+/// Authenticates the clients of one port.
+struct Acceptor {
     context: Arc<Context>,
-    mut streams: impl futures::Stream<Item = (S, SocketAddr)> + Unpin,
-    queries: Option<Arc<QueryServer>>,
-    tasks: Tasks,
-) {
-    let config = context.security.server_config();
-    while let Some(Some((stream, from))) = tasks.shutdown().run(streams.next()).await {
-        let slot = context.pending.acquire_for(from.ip());
-        let limit = context.options.handshake_timeout;
-        let handshake = accept_tls(config.clone().into(), stream);
-        let context = context.clone();
-        let queries = queries.clone();
-        let shutdown = tasks.shutdown().clone();
-        tasks.spawn(format!("stream from {from}"), async move {
-            let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
-            if let Some((stream, path)) = client {
-                serve(context, queries, shutdown, stream, path, from).await;
+    config: Arc<ServerConfig>,
+    /// The connections whose TLS handshake is in progress.
+    pending: Slots,
+}
+
+impl Acceptor {
+    async fn accept<F: Future<Output = ()> + Send + 'static>(
+        self,
+        port: Port,
+        tasks: Tasks,
+        serve: impl FnOnce(BoxStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
+    ) {
+        match port {
+            Port::Tcp(listener) => {
+                let Self { context, config, pending } = self;
+                let handshake_timeout = context.options.handshake_timeout;
+                let listener = TlsListener { listener, config, pending, handshake_timeout };
+                listener.serve(tasks, serve).await;
             }
-        });
+            Port::Broker(broker) => {
+                let mut streams = broker.listen(self.context.options.own_name.clone());
+                self.accept_streams(poll_fn(|task| streams.poll_recv(task)), tasks, serve).await;
+            }
+            Port::Simulated(mut streams) => {
+                self.accept_streams(poll_fn(|task| streams.poll_recv(task)), tasks, serve).await;
+            }
+        }
+    }
+
+    /// Serves the connections that do not come from a TCP port.
+    async fn accept_streams<S: Stream + 'static, F: Future<Output = ()> + Send + 'static>(
+        self,
+        mut streams: impl futures::Stream<Item = (S, SocketAddr)> + Unpin,
+        tasks: Tasks,
+        serve: impl FnOnce(BoxStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
+    ) {
+        while let Some(Some((stream, from))) = tasks.shutdown().run(streams.next()).await {
+            let slot = self.pending.acquire_for(from.ip());
+            let limit = self.context.options.handshake_timeout;
+            let handshake = accept_tls(self.config.clone().into(), stream);
+            let serve = serve.clone();
+            let shutdown = tasks.shutdown().clone();
+            tasks.spawn(format!("stream from {from}"), async move {
+                let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
+                if let Some((stream, path)) = client {
+                    serve(stream, path, from).await;
+                }
+            });
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::io;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::BoxStream;
 
@@ -17,7 +17,10 @@ pub(crate) const QUERY_HEADER: [u8; 8] = *b"QUORATE\x01";
 pub const MAX_QUERY_BYTES: usize = 256 * 1024;
 
 /// Reads a frame of at most `limit` bytes. Memory is allocated only as the bytes arrive.
-pub(crate) async fn read_frame(stream: &mut BoxStream, limit: usize) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_frame(
+    stream: &mut (impl AsyncRead + Unpin),
+    limit: usize,
+) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await? as usize;
     if length > limit {
         let text = format!("a frame has {length} bytes, and the limit is {limit}");

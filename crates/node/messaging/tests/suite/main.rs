@@ -11,6 +11,7 @@ mod delivery;
 mod failover;
 mod fault_injection;
 mod firewall;
+mod forwarding;
 mod hostile;
 mod proton;
 mod queries;

@@ -211,13 +211,17 @@ pub(crate) struct ReceivedMessage {
     pub(crate) body: Vec<u8>,
 }
 
+type LastSequences = BTreeMap<(X500Name, StreamNumber, Epoch), u64>;
+
 /// An in-memory inbox that drops duplicates as a node does. Tests can make it reject or block
 /// deliveries.
 #[derive(Default)]
 pub(crate) struct Inbox {
     /// The accepted messages, without duplicates.
     seen: Mutex<Vec<ReceivedMessage>>,
-    last_sequences: Mutex<BTreeMap<(X500Name, StreamNumber, Epoch), u64>>,
+    /// The instances of a node share it.
+    last_sequences: Arc<Mutex<LastSequences>>,
+    pub(crate) commit_latency: Mutex<Duration>,
     /// For each duplicate, whether it was marked as a repeat.
     pub(crate) duplicates: Mutex<Vec<bool>>,
     rejection: Mutex<Option<DeliveryError>>,
@@ -319,6 +323,10 @@ impl Inbound for Inbox {
         .boxed()
     }
 
+    fn commit_latency(&self) -> Duration {
+        *self.commit_latency.lock().unwrap()
+    }
+
     fn stored(&self, peer: X500Name) -> BoxFuture<'_, Result<Stored, DeliveryError>> {
         let mut stored = Stored::default();
         for (&(ref from, stream, epoch), &sequence) in &*self.last_sequences.lock().unwrap() {
@@ -392,6 +400,20 @@ impl Party {
         let queue = Arc::default();
         let inbox = Arc::default();
         let keys = keys(&name);
+        let (tasks, handle) = run(&options, &keys, &link, &inbox, &queue);
+        Self { name, keys, queue, inbox, address: handle.address(), handle, tasks, options, link }
+    }
+
+    /// Starts another instance of this party, which deduplicates messages together with this one.
+    pub(crate) fn start_instance(&self, change: impl FnOnce(&mut Options)) -> Self {
+        let mut options = Options { listen: free_address(), ..self.options.clone() };
+        change(&mut options);
+        let last_sequences = self.inbox.last_sequences.clone();
+        let inbox = Arc::new(Inbox { last_sequences, ..Inbox::default() });
+        let queue = Arc::default();
+        let name = self.name.clone();
+        let keys = keys(&name);
+        let link = self.link.clone();
         let (tasks, handle) = run(&options, &keys, &link, &inbox, &queue);
         Self { name, keys, queue, inbox, address: handle.address(), handle, tasks, options, link }
     }

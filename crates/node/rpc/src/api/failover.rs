@@ -131,9 +131,9 @@ pub struct OwnershipTransfer {
     pub generation: Option<u64>,
     /// The partitions that moved.
     pub partitions: Partitions,
-    /// `started`, `shutdown`, `handover`, `preferred`, `drained`, `rebalanced`, `isolated`, `maintenance`,
-    /// `reloaded`, `failed`, `expired`, `crashed`, `restarted`, `forced`, `restored` or `unknown`. Later
-    /// releases may add reasons.
+    /// `started`, `shutdown`, `handover`, `preferred`, `drained`, `rebalanced`, `isolated`, `slow`,
+    /// `maintenance`, `reloaded`, `failed`, `expired`, `crashed`, `restarted`, `forced`, `restored`
+    /// or `unknown`. Later releases may add reasons.
     pub reason: String,
     /// The code of the failure after which the previous owner stepped down.
     pub error_code: Option<String>,

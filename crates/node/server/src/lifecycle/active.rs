@@ -116,6 +116,7 @@ pub(crate) struct ServiceStatus {
     pub(crate) flows: DriverHandle,
     pub(crate) node_flows: Arc<NodeFlows>,
     pub(crate) pinger: Pinger,
+    pub(crate) messaging: quorate_messaging::Handle,
     /// Shows whether the database accepts writes.
     pub(crate) writes: WriteHealth,
     pub(crate) keys: KeyHealth,
@@ -255,6 +256,7 @@ impl<'a> ActiveNode<'a> {
                 network: prepared.network.clone(),
             },
             flows,
+            messaging: messaging.handle.clone(),
             writes: writer.health().clone(),
             keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
             self_checks: SelfChecks::start(

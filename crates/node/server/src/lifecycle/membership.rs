@@ -16,17 +16,20 @@ use std::time::Duration;
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::NetworkHostAndPort;
+use quorate_messaging::{Handle as Messaging, OtherInstance};
 use quorate_node_config::{Mode, MutualExclusion, WhenHeld};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
-use quorate_storage::{Error as StoreError, Fence, Store, migrate};
+use quorate_storage::{Engine, Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::compatibility::{Compatibility, hash_grants};
 use self::copies::Standing;
+use super::forwarding::published_addresses;
 use super::placement::reach::ReachMonitor;
-use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, Yielding};
+use super::placement::round_trip::{RoundTrips, quantise};
+use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, YieldCause, Yielding};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use super::warnings::{Warning, Warnings};
 use crate::error::NodeError;
@@ -47,15 +50,21 @@ pub(crate) struct Profile {
     /// The nodes that the instance can connect to. `None` if it would not take over by itself.
     #[serde(default)]
     reach: Option<Reach>,
-    /// Whether the instance leaves the work to one with a better reach.
+    /// The round-trip time to the database. Only hot-hot instances on PostgreSQL measure it.
     #[serde(default)]
-    yields: bool,
+    round_trip_millis: Option<u64>,
+    /// Why the instance leaves the work to others, if it does.
+    #[serde(default)]
+    yields: Option<YieldCause>,
     /// Whether an instance of the node has reached an advertised address.
     #[serde(default)]
     has_inbound_worked: bool,
     /// The hash of the configured signers and grants of packages.
     #[serde(default)]
     pub(crate) grants: Option<SecureHash>,
+    /// The addresses of an active hot-hot instance's forwarding port.
+    #[serde(default)]
+    forwarding: Vec<String>,
 }
 
 impl Profile {
@@ -81,6 +90,18 @@ fn console_url(prepared: &PreparedNode, address: Option<&NetworkHostAndPort>) ->
     Some(format!("{scheme}://{address}/console/"))
 }
 
+/// Describes the holder of an active lease to messaging.
+fn forwarding_target(lease: &Lease) -> Option<OtherInstance> {
+    let term = lease.term?;
+    let addresses = Profile::of(lease)?.forwarding;
+    Some(OtherInstance {
+        name: lease.holder.instance(),
+        term,
+        addresses: addresses.iter().filter_map(|address| address.parse().ok()).collect(),
+        streams: lease.partitions.bits(),
+    })
+}
+
 pub(crate) fn state_of(Member { lease, expires_in }: &Member) -> State {
     match Profile::of(lease) {
         _ if expires_in.is_zero() => State::Gone,
@@ -90,9 +111,11 @@ pub(crate) fn state_of(Member { lease, expires_in }: &Member) -> State {
     }
 }
 
-const YIELD_MESSAGE: &str = "This instance leaves the work to others, because they can connect to \
-    notaries or members that it cannot.";
-const YIELD_REMEDY: &str = "Check its network path to the peers, and its firewall bridges. It \
+const ISOLATED_MESSAGE: &str = "This instance leaves the work to others, because they can connect \
+    to notaries or members that it cannot.";
+const ISOLATED_REMEDY: &str = "Check its network path to the peers, and its firewall bridges. It \
+    rejoins by itself.";
+const SLOW_REMEDY: &str = "Check its network path to the database, and the load on its machine. It \
     rejoins by itself.";
 
 /// How long a revocation may take before the instance reports it.
@@ -136,11 +159,13 @@ pub(crate) struct Membership {
     candidate: Candidate,
     holder: Holder,
     settings: MutualExclusion,
+    writers: usize,
     profile: Profile,
     metrics: RoleMetrics,
     switch_backoff: SwitchBackoff,
     pending_revocation: PendingRevocation,
     reach: ReachMonitor,
+    round_trips: RoundTrips,
     yielding: Yielding,
     warnings: Warnings,
     /// Whether the lease row may have an outdated profile.
@@ -162,8 +187,10 @@ impl Membership {
             ready: settings.mode != Mode::HotHot,
             apps_revision: prepared.applications.catalog.revision(),
             reach: None,
-            yields: false,
+            round_trip_millis: None,
+            yields: None,
             has_inbound_worked: false,
+            forwarding: Vec::new(),
             grants: Some(hash_grants(&prepared.configuration.cordapps)),
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
@@ -173,17 +200,21 @@ impl Membership {
         };
         let policy = settings.lease_policy();
         let mut candidate = Candidate::new(store, LEASE_RESOURCE, holder.clone(), policy);
+        let writers = prepared.configuration.writers();
+        candidate.set_writers(writers);
         candidate.set_profile(profile.encode());
         Self {
             store: store.clone(),
             candidate,
             holder,
             settings: settings.clone(),
+            writers,
             profile,
             metrics: RoleMetrics::new(&prepared.metrics),
             switch_backoff: SwitchBackoff::default(),
             pending_revocation: PendingRevocation::default(),
             reach: prepared.reach.clone(),
+            round_trips: RoundTrips::default(),
             yielding: Yielding::default(),
             warnings: prepared.warnings.clone(),
             is_profile_changed: false,
@@ -232,7 +263,9 @@ impl Membership {
     }
 
     pub(crate) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
+        let started = Instant::now();
         let members = self.candidate.observe().await?;
+        self.compare_round_trip(&members, started.elapsed());
         let is_active = |it: &Member| !it.lease.released && it.lease.is_valid_for_holder();
         if self.settings.enabled && members.iter().any(is_active) {
             self.standing = Standing::Genuine;
@@ -256,8 +289,8 @@ impl Membership {
         Ok(members)
     }
 
-    /// Returns whether this instance leaves the work to one that reaches more of the network.
-    pub(crate) fn yields(&self) -> bool {
+    /// Returns why this instance leaves the work to others, if it does.
+    pub(crate) fn yields(&self) -> Option<YieldCause> {
         self.profile.yields
     }
 
@@ -283,22 +316,70 @@ impl Membership {
             self.profile.has_inbound_worked = true;
             self.candidate.set_profile(self.profile.encode());
         }
-        let others = Vec::from_iter(profiles.iter().filter_map(|it| Some((it.reach?, it.yields))));
+        let reach_of = |it: &Profile| Some((it.reach?, it.yields == Some(YieldCause::Isolated)));
+        let others = Vec::from_iter(profiles.iter().filter_map(reach_of));
         let differs = others.iter().any(|(reach, _)| ![own, Reach::Untested].contains(reach));
         self.reach.suspect(|it| it.others_differ = differs);
         let failback_delay = self.settings.failback_delay;
-        let yields = self.yielding.update(own, &others, failback_delay, Instant::now());
-        if yields != self.profile.yields {
-            match yields {
-                true => tracing::warn!(reach = ?own, "{YIELD_MESSAGE}"),
-                false => tracing::info!("this instance no longer leaves the work to others"),
+        let was_isolated = self.yielding.has(YieldCause::Isolated);
+        self.yielding.compare_reach(own, &others, failback_delay, Instant::now());
+        let is_isolated = self.yielding.has(YieldCause::Isolated);
+        if is_isolated != was_isolated {
+            match is_isolated {
+                true => tracing::warn!(reach = ?own, "{ISOLATED_MESSAGE}"),
+                false => tracing::info!("this instance no longer counts as isolated"),
             }
             let problem = Some("This instance is cut off from peers.");
-            let warning = Warning { problem, ..Warning::new(YIELD_MESSAGE, YIELD_REMEDY) };
-            self.warnings.set("isolated", yields.then_some(warning));
+            let warning = Warning { problem, ..Warning::new(ISOLATED_MESSAGE, ISOLATED_REMEDY) };
+            self.warnings.set("isolated", is_isolated.then_some(warning));
         }
+        let yields = self.yielding.cause();
         if (self.profile.reach, self.profile.yields) != (Some(own), yields) {
             self.profile.reach = Some(own);
+            self.profile.yields = yields;
+            self.candidate.set_profile(self.profile.encode());
+            self.is_profile_changed = true;
+        }
+    }
+
+    /// Records that the poll which returned `members` took `elapsed`, and decides whether this
+    /// instance is slow. Instances on SQLite share a host, so none is farther away than another.
+    fn compare_round_trip(&mut self, members: &[Member], elapsed: Duration) {
+        if self.settings.mode != Mode::HotHot || self.store.engine() != Engine::Postgres {
+            return;
+        }
+        let now = Instant::now();
+        let Some(own) = self.round_trips.record(elapsed, now) else { return };
+        let mut others = self.instances(members);
+        if let Some(index) = members.iter().position(|member| self.is_own(&member.lease)) {
+            others.remove(index);
+        }
+        let was_slow = self.yielding.has(YieldCause::Slow);
+        let failback_delay = self.settings.failback_delay;
+        let theirs = self.yielding.compare_round_trip(own, &others, failback_delay, now);
+        match (was_slow, self.yielding.has(YieldCause::Slow)) {
+            (false, true) => {
+                let message = format!(
+                    "This instance leaves the work to others, because its round trip to the \
+                     database took {} ms, and theirs about {} ms.",
+                    own.as_millis(),
+                    theirs.unwrap_or_default().as_millis()
+                );
+                tracing::warn!("{message}");
+                let problem = Some("This instance is far slower than the others.");
+                let warning = Warning { problem, ..Warning::new(message, SLOW_REMEDY) };
+                self.warnings.set("slow", Some(warning));
+            }
+            (true, false) => {
+                tracing::info!(round_trip = ?own, "this instance no longer counts as slow");
+                self.warnings.set("slow", None);
+            }
+            _ => {}
+        }
+        let millis = Some(quantise(own, self.profile.round_trip_millis));
+        let yields = self.yielding.cause();
+        if (self.profile.round_trip_millis, self.profile.yields) != (millis, yields) {
+            self.profile.round_trip_millis = millis;
             self.profile.yields = yields;
             self.candidate.set_profile(self.profile.encode());
             self.is_profile_changed = true;
@@ -362,6 +443,7 @@ impl Membership {
         let holder = self.holder.clone();
         let mut forced = Candidate::new(&self.store, LEASE_RESOURCE, holder, Policy::Always);
         forced.set_profile(self.profile.encode());
+        forced.set_writers(self.writers);
         forced.try_acquire().await
     }
 
@@ -382,13 +464,18 @@ impl Membership {
     }
 
     /// Returns what this instance does next. It must be active under `fence`, with its services
-    /// running. Cancellation-safe.
-    pub(crate) async fn next_step(&mut self, fence: &Fence) -> Result<Step, NodeError> {
+    /// running. Also tells `messaging` where to forward messages. Cancellation-safe.
+    pub(crate) async fn next_step(
+        &mut self,
+        fence: &Fence,
+        messaging: &Messaging,
+    ) -> Result<Step, NodeError> {
         // Hot-cold needs no database poll unless this instance may have to hand over.
         if self.settings.mode == Mode::HotCold
             && self.own_reach() == self.profile.reach
             && !self.reach.suspicions().others_differ
-            && !(self.is_profile_changed || self.yields() || self.reach.latest().is_lacking)
+            && self.yields().is_none()
+            && !(self.is_profile_changed || self.reach.latest().is_lacking)
         {
             return Ok(Step::Stay);
         }
@@ -401,6 +488,8 @@ impl Membership {
             // The lease is lost. Its next renewal fails and reports the reason.
             return Ok(Step::Stay);
         };
+        let others = members.iter().filter(|member| !is_ours(&member.lease));
+        messaging.set_instances(others.filter_map(|it| forwarding_target(&it.lease)).collect());
         let mut instances = self.instances(&members);
         let is_starting = instances[own].state == State::Starting;
         if is_starting {
@@ -408,7 +497,10 @@ impl Membership {
             self.check_admitted(fence).await?;
         }
         if is_starting || self.is_profile_changed {
-            let profile = Profile { ready: true, ..self.profile.clone() };
+            let bound = messaging.forwarding_address();
+            let publish = |bound| published_addresses(bound, &self.settings.machine_name);
+            let forwarding = bound.map(publish).unwrap_or_default();
+            let profile = Profile { ready: true, forwarding, ..self.profile.clone() };
             lease::set_profile(&self.store, fence, &profile.encode()).await?;
             self.is_profile_changed = false;
         }
@@ -444,6 +536,8 @@ impl Membership {
             let lease = &member.lease;
             let present_for = lease.database_now.as_micros() - lease.present_since.as_micros();
             let present_for = u128::try_from(present_for).unwrap_or(0);
+            let profile = Profile::of(lease);
+            let round_trip_millis = profile.as_ref().and_then(|it| it.round_trip_millis);
             Instance {
                 state: state_of(member),
                 partitions: lease.partitions,
@@ -451,8 +545,9 @@ impl Membership {
                 // The own row may not have the latest result yet.
                 yields: match self.is_own(lease) {
                     true => self.profile.yields,
-                    false => Profile::of(lease).is_some_and(|profile| profile.yields),
+                    false => profile.and_then(|it| it.yields),
                 },
+                round_trip: round_trip_millis.map(Duration::from_millis),
                 preferred: lease.preferred,
                 is_stable: present_for >= self.settings.failback_delay.as_micros(),
             }

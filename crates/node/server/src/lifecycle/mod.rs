@@ -28,6 +28,7 @@ mod cluster_worker;
 mod commands;
 pub mod control;
 mod databases;
+mod forwarding;
 mod instance;
 mod membership;
 mod notary;

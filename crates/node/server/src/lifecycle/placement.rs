@@ -6,6 +6,7 @@
 //! partition to only one term at a time. Start reading at [`next_step`].
 
 pub(super) mod reach;
+pub(super) mod round_trip;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -30,6 +31,12 @@ const SWITCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), SWITCH_PROB
 /// the lag between their measurements. It grows while yielding does not help.
 const YIELD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(7), SWITCH_PROBATION);
 
+/// An instance is never slow with a shorter round trip to the database than this.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(50);
+
+/// The round trip of a slow instance exceeds that of the others by more than this factor.
+const SLOW_FACTOR: u32 = 10;
+
 /// The nodes to which an instance can connect, from the worst result to the best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -45,6 +52,16 @@ pub(crate) enum Reach {
     Full,
 }
 
+/// Why an instance leaves the work to others. See [`Yielding`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum YieldCause {
+    /// Another instance reaches more of the network. Even a drained instance has priority.
+    Isolated,
+    /// The others are far closer to the database. It still has priority over a drained instance.
+    Slow,
+}
+
 /// What placement knows about one instance of the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Instance {
@@ -53,11 +70,18 @@ pub(crate) struct Instance {
     pub(crate) partitions: PartitionSet,
     /// Whether an operator has drained it. It then works only if no other instance can.
     pub(crate) drained: bool,
-    /// Whether it has found that another instance reaches more of the network. See [`Yielding`].
-    pub(crate) yields: bool,
+    pub(crate) yields: Option<YieldCause>,
+    /// The round-trip time to the database that it has published.
+    pub(crate) round_trip: Option<Duration>,
     pub(crate) preferred: bool,
     /// Whether it has renewed its lease without a lapse for the fail-back delay.
     pub(crate) is_stable: bool,
+}
+
+impl Instance {
+    fn is_isolated(&self) -> bool {
+        self.yields == Some(YieldCause::Isolated)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -88,11 +112,15 @@ pub(crate) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step 
     let is_successor = |other: &Instance| {
         other.state == State::Standby
             && outranks(mode, other, this)
-            && (other.is_stable || this.drained || this.yields)
+            && (other.is_stable || this.drained || this.yields.is_some())
     };
-    let can_take_over = |other: &Instance| other.state == State::Active && !other.yields;
+    let can_take_over = |other: &Instance| {
+        other.state == State::Active && other.yields != this.yields && outranks(mode, other, this)
+    };
     match mode {
-        Mode::HotHot if this.yields && instances.iter().any(can_take_over) => Step::StandBy,
+        Mode::HotHot if this.yields.is_some() && instances.iter().any(can_take_over) => {
+            Step::StandBy
+        }
         Mode::HotHot => rebalance(instances, own),
         Mode::HotCold | Mode::HotWarm if instances.iter().any(is_successor) => Step::StandBy,
         Mode::HotCold | Mode::HotWarm => Step::Stay,
@@ -118,15 +146,78 @@ fn outranks(mode: Mode, one: &Instance, other: &Instance) -> bool {
     let rank = |instance: &Instance| match mode {
         Mode::HotCold => (true, false),
         Mode::HotWarm => (!instance.drained, instance.preferred && !instance.drained),
-        Mode::HotHot => (!instance.drained, false),
+        Mode::HotHot => (!instance.drained, instance.yields != Some(YieldCause::Slow)),
     };
-    (!one.yields, rank(one)) > (!other.yields, rank(other))
+    (!one.is_isolated(), rank(one)) > (!other.is_isolated(), rank(other))
 }
 
-/// Decides whether an instance *yields*: whether it leaves the work to instances that reach more of
-/// the network. The instance publishes the result, so that all instances agree on it.
+/// Decides whether an instance *yields*: whether it leaves the work to instances that are better
+/// placed. The instance publishes the result, so that all instances agree on it.
 #[derive(Debug, Default)]
 pub(crate) struct Yielding {
+    isolated: Debounced,
+    slow: Debounced,
+}
+
+impl Yielding {
+    /// Returns why the instance yields, if it does. Isolation is the more serious cause.
+    pub(crate) fn cause(&self) -> Option<YieldCause> {
+        [YieldCause::Isolated, YieldCause::Slow].into_iter().find(|cause| self.has(*cause))
+    }
+
+    pub(crate) fn has(&self, cause: YieldCause) -> bool {
+        match cause {
+            YieldCause::Isolated => self.isolated.yields,
+            YieldCause::Slow => self.slow.yields,
+        }
+    }
+
+    /// Decides whether the instance is isolated. `others` has the reach of each live instance that
+    /// would take over by itself, and whether it is isolated.
+    pub(crate) fn compare_reach(
+        &mut self,
+        own: Reach,
+        others: &[(Reach, bool)],
+        failback_delay: Duration,
+        now: Instant,
+    ) {
+        let is_worse = own != Reach::Untested && others.iter().any(|(reach, _)| *reach > own);
+        let has_substitute = others.iter().any(|(_, is_isolated)| !is_isolated);
+        self.isolated.update(is_worse, has_substitute, failback_delay, now);
+    }
+
+    /// Decides whether the instance is slow, given its `own` round-trip time to the database.
+    /// Returns the longest time among the instances that are far faster.
+    pub(crate) fn compare_round_trip(
+        &mut self,
+        own: Duration,
+        others: &[Instance],
+        failback_delay: Duration,
+        now: Instant,
+    ) -> Option<Duration> {
+        let was_slow = self.slow.yields;
+        // Hysteresis: a slow instance must fall to half of a limit.
+        let own = if was_slow { own * 2 } else { own };
+        let others = others.iter().filter(|it| it.state != State::Gone && !it.drained);
+        let others = Vec::from_iter(others);
+        let working = others.iter().filter(|it| it.state == State::Active && it.yields.is_none());
+        let times = working.filter_map(|it| it.round_trip);
+        let faster = Vec::from_iter(times.filter(|time| *time * SLOW_FACTOR < own));
+        // Instances that already yield count against the majority, which prevents a cascade.
+        let is_worse = own > SLOW_ROUND_TRIP && 2 * faster.len() > others.len();
+        let has_substitute = others.iter().any(|it| it.yields.is_none());
+        self.slow.update(is_worse, has_substitute, failback_delay, now);
+        if was_slow && !self.slow.yields && has_substitute {
+            // The work itself may have made the instance slow, and would do so again.
+            self.slow.record_failure(now);
+        }
+        faster.into_iter().max()
+    }
+}
+
+/// Whether an instance yields for one cause. It follows only a lasting change of the comparison.
+#[derive(Debug, Default)]
+struct Debounced {
     yields: bool,
     /// Since when the comparison has contradicted `yields`.
     contradicted_since: Option<Instant>,
@@ -135,40 +226,44 @@ pub(crate) struct Yielding {
     failures: Option<(u32, Instant)>,
 }
 
-impl Yielding {
-    /// Returns whether the instance yields. `others` has the reach of each live instance that would
-    /// take over by itself, and whether it yields.
-    pub(crate) fn update(
+impl Debounced {
+    /// Records one comparison. Without a substitute, the instance stops yielding at once.
+    fn update(
         &mut self,
-        own: Reach,
-        others: &[(Reach, bool)],
+        is_worse: bool,
+        has_substitute: bool,
         failback_delay: Duration,
         now: Instant,
-    ) -> bool {
+    ) {
         // Nothing is known about a period without comparisons, such as a database outage.
         if self.compared_at.replace(now).is_some_and(|at| now - at > YIELD_BACKOFF.delay(0)) {
             self.contradicted_since = None;
         }
         self.failures.take_if(|(_, at)| now - *at > 2 * SWITCH_PROBATION);
-        let failures = self.failures.map_or(0, |(count, _)| count);
-        let is_worse = own != Reach::Untested && others.iter().any(|(reach, _)| *reach > own);
         if is_worse == self.yields {
             self.contradicted_since = None;
-            return self.yields;
+            return;
         }
         let delay = if is_worse {
-            YIELD_BACKOFF.delay(failures)
-        } else if others.iter().all(|(_, yields)| *yields) {
-            self.failures = Some((failures.saturating_add(1), now));
-            Duration::ZERO
-        } else {
+            YIELD_BACKOFF.delay(self.failure_count())
+        } else if has_substitute {
             failback_delay
+        } else {
+            self.record_failure(now);
+            Duration::ZERO
         };
         if now - *self.contradicted_since.get_or_insert(now) >= delay {
             self.yields = is_worse;
             self.contradicted_since = None;
         }
-        self.yields
+    }
+
+    fn failure_count(&self) -> u32 {
+        self.failures.map_or(0, |(count, _)| count)
+    }
+
+    fn record_failure(&mut self, now: Instant) {
+        self.failures = Some((self.failure_count().saturating_add(1), now));
     }
 }
 
@@ -226,8 +321,9 @@ fn rebalance(instances: &[Instance], own: usize) -> Step {
         // a few partitions without an owner.
         Step::Release(surplus.iter().take(MAX_MOVING).collect())
     } else if this.drained && this.partitions.is_empty() && targets[own].is_empty() {
-        let is_better =
-            |other: &Instance| other.state == State::Active && !other.drained && !other.yields;
+        let is_better = |other: &Instance| {
+            other.state == State::Active && !other.drained && !other.is_isolated()
+        };
         match instances.iter().any(is_better) {
             true => Step::StandBy,
             false => Step::Stay,
@@ -423,10 +519,11 @@ mod tests {
     }
 
     #[test]
-    fn instance_that_yields_hands_over_even_to_a_drained_one() {
+    fn isolated_instance_hands_over_even_to_a_drained_one() {
         for mode in [Mode::HotCold, Mode::HotWarm, Mode::HotHot] {
             let mut instances = [Instance::default(); 2];
-            instances[0] = Instance { state: State::Active, yields: true, ..instances[0] };
+            instances[0].state = State::Active;
+            instances[0].yields = Some(YieldCause::Isolated);
             instances[0].partitions = PartitionSet::ALL;
             assert_eq!(next_step(mode, &instances, 0), Step::Stay);
             instances[1] = Instance { state: State::Standby, drained: true, ..instances[1] };
@@ -446,10 +543,11 @@ mod tests {
         let mut now = Instant::now();
         // Returns the seconds until the result changes.
         let mut change = |own, others: &[(Reach, bool)]| {
-            let before = yielding.yields;
+            let before = yielding.cause();
             (0..500).find(|_| {
                 now += Duration::from_secs(1);
-                yielding.update(own, others, Duration::from_secs(30), now) != before
+                yielding.compare_reach(own, others, Duration::from_secs(30), now);
+                yielding.cause() != before
             })
         };
         assert_eq!(change(Nobody, &[(Nobody, false)]), None);
@@ -460,6 +558,84 @@ mod tests {
         for delay in [7, 14, 28, 56, 112, 224, 300, 300] {
             assert_eq!(change(Nobody, &[(Full, false)]), Some(delay));
             assert_eq!(change(Full, &[(Nobody, true)]), Some(0));
+        }
+    }
+
+    /// Returns an active instance with this round-trip time.
+    fn active(millis: u64) -> Instance {
+        let round_trip = Some(Duration::from_millis(millis));
+        Instance { state: State::Active, round_trip, ..Instance::default() }
+    }
+
+    /// Returns a function that gives the seconds until one instance starts or stops being slow.
+    fn slowness_changes() -> impl FnMut(u64, &[Instance]) -> Option<u32> {
+        let mut yielding = Yielding::default();
+        let mut now = Instant::now();
+        move |millis: u64, others: &[Instance]| {
+            let own = Duration::from_millis(millis);
+            let before = yielding.cause();
+            (0..100).find(|_| {
+                now += Duration::from_secs(1);
+                yielding.compare_round_trip(own, others, Duration::from_secs(30), now);
+                yielding.cause() != before
+            })
+        }
+    }
+
+    #[test]
+    fn instance_is_slow_only_beside_a_far_faster_majority() {
+        let near = active(1);
+        let drained = Instance { drained: true, ..near };
+        let gone = Instance { state: State::Gone, ..near };
+        let yielded = Instance { state: State::Standby, yields: Some(YieldCause::Slow), ..near };
+        let cases = [
+            (100, vec![near], true),
+            (100, vec![near, near], true),
+            (100, vec![near, near, active(100)], true),
+            (100, vec![near, drained, gone], true),
+            (50, vec![near, near], false),
+            (100, vec![], false),
+            (100, vec![drained], false),
+            (100, vec![active(10), active(10)], false),
+            (100, vec![near, active(100)], false),
+            (100, vec![near, yielded], false),
+            (100, vec![Instance { round_trip: None, ..near }], false),
+            (100, vec![Instance { state: State::Starting, ..near }], false),
+        ];
+        for (own, others, is_slow) in cases {
+            let mut change = slowness_changes();
+            assert_eq!(change(own, &others), is_slow.then_some(7), "{own} ms beside {others:?}");
+        }
+    }
+
+    #[test]
+    fn slow_instance_returns_when_it_is_fast_or_needed() {
+        let near = [active(1); 2];
+        let mut change = slowness_changes();
+        assert_eq!(change(100, &near), Some(7));
+        assert_eq!(change(100, &near), None);
+        assert_eq!(change(40, &near), None);
+        assert_eq!(change(1, &near), Some(30));
+        assert_eq!(change(100, &near), Some(14));
+        assert_eq!(change(100, &[Instance { drained: true, ..active(1) }]), Some(0));
+        assert_eq!(change(100, &near), Some(28));
+    }
+
+    #[test]
+    fn slow_instance_ranks_between_a_healthy_and_a_drained_one() {
+        let mode = Mode::HotHot;
+        let healthy = active(1);
+        let slow = Instance { yields: Some(YieldCause::Slow), ..active(100) };
+        let drained = Instance { drained: true, ..healthy };
+        let isolated = Instance { yields: Some(YieldCause::Isolated), ..healthy };
+        let owner = Instance { partitions: PartitionSet::ALL, ..slow };
+        assert_eq!(next_step(mode, &[owner, healthy], 0), Step::StandBy);
+        assert_eq!(better_instance(mode, &[healthy], &slow), Some(0));
+        for other in [drained, isolated] {
+            assert_ne!(next_step(mode, &[owner, other], 0), Step::StandBy);
+            assert_eq!(next_step(mode, &[owner, other], 1), Step::StandBy);
+            assert_eq!(better_instance(mode, &[other], &slow), None);
+            assert_eq!(better_instance(mode, &[slow], &other), Some(0));
         }
     }
 

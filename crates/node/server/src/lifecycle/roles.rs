@@ -47,7 +47,7 @@ use super::instance::Node;
 use super::membership::Membership;
 use super::membership::instances::Instances;
 use super::membership::renewal::renew_until_lost;
-use super::placement;
+use super::placement::{self, YieldCause};
 use super::prepared::PreparedNode;
 use super::warnings::Warning;
 use crate::api::read_only::ReadOnlyOperations;
@@ -336,7 +336,8 @@ impl Roles<'_> {
     ) -> Result<Option<Fence>, NodeError> {
         self.prepared.app_loader.stop_scanning();
         self.prepared.stop_when_drained.send_replace(false);
-        let measuring = Box::pin(self.measure_reach(membership.yields()));
+        let is_isolated = membership.yields() == Some(YieldCause::Isolated);
+        let measuring = Box::pin(self.measure_reach(is_isolated));
         let standby = Standby::new(self.prepared, self.reporter, membership, state);
         tokio::select! {
             acquired = standby.wait_for_lease(self.tasks.shutdown(), on_event) => acquired,
@@ -345,12 +346,12 @@ impl Roles<'_> {
     }
 
     /// Tests the path to the peers while this instance is a standby. Cancellation-safe.
-    async fn measure_reach(&self, yields: bool) -> Infallible {
+    async fn measure_reach(&self, is_isolated: bool) -> Infallible {
         let configuration = &self.prepared.configuration;
         let can_dial =
             configuration.mutual_exclusion.enabled && configuration.external_bridge.is_none();
         let security = can_dial.then(|| self.prepared.messaging_security());
-        self.prepared.reach.measure_as_standby(security, yields).await
+        self.prepared.reach.measure_as_standby(security, is_isolated).await
     }
 
     /// Replaces the lease term `held` by a new one, which fences the writer of the previous
@@ -553,6 +554,7 @@ impl Roles<'_> {
             &prepared.configuration.mutual_exclusion,
             fence,
             membership,
+            &status.messaging,
             &mut active.ownership
         ));
         let metrics = RoleMetrics::new(&prepared.metrics);
@@ -660,15 +662,17 @@ async fn follow_placement(
     settings: &MutualExclusion,
     fence: &Fence,
     membership: &mut Membership,
+    messaging: &quorate_messaging::Handle,
     ownership: &mut Ownership<'_>,
 ) -> StopReason {
     loop {
-        let result = match timeout(POLL_TIMEOUT, membership.next_step(fence)).await {
+        let result = match timeout(POLL_TIMEOUT, membership.next_step(fence, messaging)).await {
             Ok(Ok(placement::Step::Stay)) => Ok(()),
             Ok(Ok(placement::Step::Claim(set))) => ownership.claim(set).await,
             Ok(Ok(placement::Step::Release(set))) => ownership.release(set).await,
-            Ok(Ok(placement::Step::StandBy)) if membership.yields() => return StopReason::Isolated,
-            Ok(Ok(placement::Step::StandBy)) => return StopReason::Placement,
+            Ok(Ok(placement::Step::StandBy)) => {
+                return membership.yields().map_or(StopReason::Placement, StopReason::Yielded);
+            }
             Ok(Err(error)) if !error.can_clear() => Err(error),
             // The lease renewal decides when an outage has lasted too long.
             Ok(Err(_)) | Err(_) => Ok(()),

@@ -287,6 +287,33 @@ async fn broken_database_connection_ends_serving_long_before_lease_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn hot_hot_instances_with_two_writers_forward_messages() {
+    let mut specs = two_parties_and_notary();
+    specs[0] = node_spec("PartyA").on_postgres().in_mode(Mode::HotHot).with("database.writers = 2");
+    let world = TestNetwork::new(specs).await;
+    let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    wait_until_balanced(&[&one, &two]).await;
+    let mut paid = 0;
+    until("messages are forwarded", async || {
+        // A peer's connection ends at one instance, so the other one needs forwarding.
+        for instance in [&one, &two] {
+            let client = instance.client().await;
+            let flow = client.start_flow("cash.IssueAndPay", payment("0.01", "PartyB")).await;
+            flow.unwrap().result(TIMEOUT).await.unwrap();
+            paid += 1;
+        }
+        let name = "quorate_p2p_forwarded_total";
+        metric(&one, name).await + metric(&two, name).await >= 4.0
+    })
+    .await;
+    let payee = b.client().await;
+    until("all payments have arrived", async || balance(&payee).await == paid).await;
+    stop_instances([one, two]).await;
+    stop_all([b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn hot_hot_instances_join_drain_and_stop_during_payments() {
     let mut specs = two_parties_and_notary();
     specs[0] = node_spec("PartyA").on_postgres().in_mode(Mode::HotHot);

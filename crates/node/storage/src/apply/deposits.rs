@@ -3,11 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_identity::X500Name;
+
 use super::{Batch, Control};
+use crate::deposits::{DepositAccount, READ_ACCOUNT};
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::row_locks::RowLock;
-use crate::sql::{Step, batch, int, values};
+use crate::sql::{Row, Step, batch, int, values};
+use crate::unit::Committed;
 
 const OPERATION: &str = "writing deposits";
 
@@ -33,10 +37,46 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
         batch.write(RowLock::Deposits.step());
     }
     for (member, parcel) in parcels {
-        let cost = int(parcel.len() as u64 + ROW_OVERHEAD_BYTES)?;
+        let cost = int(cost(parcel))?;
         batch.write(Step::new(OPERATION, APPEND, values![member, cost, parcel.as_slice()]));
     }
     Ok(())
+}
+
+fn cost(parcel: &[u8]) -> u64 {
+    parcel.len() as u64 + ROW_OVERHEAD_BYTES
+}
+
+/// A unit's deposit, for which the commit reads [`Committed::deposit_account`].
+pub(super) struct PendingAccount {
+    unit: usize,
+    member: X500Name,
+    bytes: u64,
+}
+
+impl PendingAccount {
+    pub(super) fn of_units(units: &[Arc<PreparedUnit>]) -> Vec<Self> {
+        let pending = |(unit, prepared): (usize, &Arc<PreparedUnit>)| {
+            let (member, _) = prepared.parcels.first()?;
+            let own = prepared.parcels.iter().filter(|(other, _)| other == member);
+            Some(Self { unit, member: member.clone(), bytes: own.map(|(_, it)| cost(it)).sum() })
+        };
+        units.iter().enumerate().filter_map(pending).collect()
+    }
+
+    pub(super) fn query(&self) -> Step {
+        Step::new(OPERATION, READ_ACCOUNT, values![&self.member])
+    }
+
+    /// Sets the unit's result, given the `rows` of the [query](Self::query).
+    pub(super) fn confirm(self, rows: &[Row], committed: &mut [Committed]) -> Result<(), Error> {
+        let row =
+            rows.first().ok_or_else(|| Error::corrupt("database state", "its row is missing"));
+        let after = DepositAccount::decode(row?)?;
+        let end = after.end.saturating_sub(self.bytes);
+        committed[self.unit].deposit_account = Some(DepositAccount { end, ..after });
+        Ok(())
+    }
 }
 
 /// Returns the number of parcels that were deleted.

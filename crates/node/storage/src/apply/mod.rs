@@ -7,7 +7,8 @@
 //!
 //! The units in one commit are independent of each other, so any order among them is correct. The
 //! statements follow one order of tables, and their rows follow key order, which makes deadlocks rare.
-//! A statement sees what the earlier ones have written or waited for.
+//! A short lock timeout ends those that remain. A statement sees what the earlier ones have written
+//! or waited for.
 //!
 //! A round trip costs as much as most statements. All reads are therefore queued first
 //! ([`Batch::read`]), and are sent together.
@@ -44,6 +45,7 @@ use std::time::Duration;
 use quorate_flow::{FlowId, PartitionSet, StreamId};
 use quorate_ledger::{StateAndRef, StateRef, Timestamp};
 
+use self::deposits::PendingAccount;
 use self::locks::{PendingLocks, Selections};
 use self::notary::NotaryReads;
 use self::predictions::Learned;
@@ -248,24 +250,30 @@ pub(crate) struct PendingResults {
     locks: PendingLocks,
     /// The indexes of the units that have a soft lock request.
     locking_units: Vec<usize>,
+    accounts: Vec<PendingAccount>,
     learned: Learned,
 }
 
 impl PendingResults {
-    /// Returns the query whose rows [`confirm`](Self::confirm) needs, if any. Run it after the
-    /// writes, or after their commit.
-    pub(crate) fn query(&self) -> Option<Step> {
-        Some(self.locks.query()).filter(|step| !step.is_empty())
+    /// Returns the queries whose rows [`confirm`](Self::confirm) needs. Run them after the writes,
+    /// or after their commit.
+    pub(crate) fn queries(&self) -> Vec<Step> {
+        let locks = Some(self.locks.query()).filter(|step| !step.is_empty());
+        self.accounts.iter().map(PendingAccount::query).chain(locks).collect()
     }
 
     /// Returns the results of a commit that has succeeded, and remembers its rows.
     pub(crate) fn confirm(
         mut self,
-        rows: &[Row],
+        rows: Vec<Vec<Row>>,
         predictions: &mut Predictions,
     ) -> Result<BatchResults, Error> {
         predictions.note_commit(self.learned);
-        let mut locked = self.locks.confirm(rows)?;
+        let mut rows = rows.into_iter();
+        for (account, rows) in self.accounts.into_iter().zip(&mut rows) {
+            account.confirm(&rows, &mut self.committed)?;
+        }
+        let mut locked = self.locks.confirm(&rows.next().unwrap_or_default())?;
         let of_units = locked.split_off(locked.len() - self.locking_units.len());
         for (index, result) in self.locking_units.into_iter().zip(of_units) {
             self.committed[index].locked = result.ok();
@@ -312,7 +320,9 @@ pub(crate) async fn plan(
     let requests: Vec<Arc<PreparedLock>> = separate.iter().chain(of_units).cloned().collect();
     let locks = plan_writes(&mut batch, units, &requests, &mut committed).await?;
     let locking_units = (0..units.len()).filter(|index| units[*index].lock.is_some()).collect();
-    let results = PendingResults { committed, locks, locking_units, learned: batch.learned };
+    let accounts = PendingAccount::of_units(units);
+    let results =
+        PendingResults { committed, locks, locking_units, accounts, learned: batch.learned };
     Ok(Plan { writes: batch.writes, topics: batch.topics, partitions: owned, results })
 }
 
@@ -399,7 +409,13 @@ fn write_settings(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
             let check =
                 Step::new("reading a setting", sql, values![name.as_str(), expected.clone()]);
             let rejection = RejectionError::SettingChanged(name.clone());
-            batch.write_or(check.requiring(1), BatchError::Unit(index, rejection));
+            // An earlier unit's write may never commit. Bisecting the batch settles that first.
+            let mut earlier = units[..index].iter().flat_map(|unit| &unit.settings);
+            let unmet = match earlier.any(|(written, _)| written == name) {
+                true => BatchError::UnidentifiedUnit(rejection),
+                false => BatchError::Unit(index, rejection),
+            };
+            batch.write_or(check.requiring(1), unmet);
         }
         for (name, value) in &unit.settings {
             let (sql, parameters) = match value {

@@ -12,8 +12,9 @@ use super::{
 };
 use crate::commit_log;
 use crate::error::{DriverError, Error, ErrorContext};
-use crate::row_locks::{RowLock, exclude_writers};
-use crate::sql::{int, values};
+use crate::lease::{Fence, begin_operation};
+use crate::row_locks::exclude_writers;
+use crate::sql::{Connection, int, values};
 use crate::unit::{Cleanup, Committed, Operation, Outdated};
 
 const STORE_PACKAGE: &str = "INSERT INTO app_packages (hash, package) VALUES ($1, $2)
@@ -41,11 +42,14 @@ pub(super) async fn run(
     committed: &mut Committed,
 ) -> Result<(), BatchError> {
     let connection = &mut *batch.connection;
+    begin_operation(connection, batch.fence).await?;
+    if matches!(operation, Operation::RecordRestore) {
+        // A release or a revocation also locks the lease before its logs.
+        release_other_leases(connection, batch.fence).await?;
+    }
     if excludes_writers(operation) {
         *batch.predictions = Predictions::default();
         exclude_writers(connection).await?;
-    } else {
-        RowLock::Control.acquire(connection).await?;
     }
     let reading = "reading the time";
     let row = connection.fetch_one(reading, "SELECT {now}", values![]).await?;
@@ -122,6 +126,14 @@ async fn lift_quarantine(control: &mut Control<'_>) -> Result<(), Error> {
     control.connection.execute(operation, sql, values![]).await.map(drop)
 }
 
+/// Ends the terms on other resources for a restore. A holder that has not noticed the quarantine must
+/// not continue in a void term. [`record_restore`] closes their logs.
+async fn release_other_leases(connection: &mut Connection, fence: &Fence) -> Result<(), Error> {
+    let operation = "recording the restore from a backup";
+    let sql = "UPDATE leases SET released = 1 WHERE resource <> $1 AND released = 0";
+    connection.execute(operation, sql, values![fence.resource()]).await.map(drop)
+}
+
 /// Resets the message queues, advances the lease generation and voids all earlier evidence.
 async fn record_restore(control: &mut Control<'_>) -> Result<(), Error> {
     for (sql, parameters) in [
@@ -135,11 +147,6 @@ async fn record_restore(control: &mut Control<'_>) -> Result<(), Error> {
             "UPDATE lease_history SET generation = generation + {now} / 1000000
              WHERE resource = $1 AND generation = $2",
             values![control.fence.resource(), int(control.fence.generation())?],
-        ),
-        // A holder that has not noticed the quarantine must not continue in a void term.
-        (
-            "UPDATE leases SET released = 1 WHERE resource <> $1 AND released = 0",
-            values![control.fence.resource()],
         ),
         // The lost terms were timed by another server, whose clock may have been ahead.
         (

@@ -53,12 +53,12 @@ batch!(UPDATE_INBOUND, 0,
          witness = COALESCE(d.proof, witness), by_non_owner = d.other, resumes = 0,
          stored_at = {start}
      FROM {rows} WHERE peer = {key d.whom} AND partition_id = d.part AND last_number = d.old");
-batch!(DELETE_FORMER_EPOCHS, 0, [whom: Text, part: Int],
+batch!(DELETE_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes],
     delete "former_epochs", ["peer", "partition_id", "epoch"],
-    "peer = {key d.whom} AND partition_id = d.part");
-batch!(INSERT_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes, sent: Int, gap: Int, ended: Int],
+    "peer = {key d.whom} AND partition_id = d.part AND epoch = d.id");
+batch!(INSERT_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes, sent: Int, gap: Int],
     "INSERT INTO former_epochs (peer, partition_id, epoch, sequence, resumes, ended_at)
-     SELECT d.whom, d.part, d.id, d.sent, d.gap, COALESCE(d.ended, {start}) FROM {rows}");
+     SELECT d.whom, d.part, d.id, d.sent, d.gap, {start} FROM {rows}");
 batch!(INSERT_INBOX, 0, [whom: Text, part: Int, number: Int, content: Bytes],
     "INSERT INTO inbox (peer, partition_id, sequence, envelope, received_at)
      SELECT d.whom, d.part, d.number, d.content, {start} FROM {rows} WHERE true
@@ -116,7 +116,9 @@ struct EpochEnd {
 struct InboundChange<'a> {
     previous_number: u64,
     witness: Option<&'a [u8]>,
-    has_switched_epoch: bool,
+    /// The epochs that have ended, become current or been forgotten. The rows of the others stay as
+    /// they are, so they keep their times, and one that a cleanup has deleted does not return.
+    changed_epochs: BTreeSet<Epoch>,
     /// Whether the owner may not have read all messages that another instance has stored.
     has_unread: bool,
 }
@@ -153,23 +155,24 @@ impl InboundStream {
             .any(|end| end.epoch == message.epoch && end.sequence >= message.sequence)
     }
 
-    /// Gives `message` the next inbox number. Returns whether the last message had another epoch.
-    fn append(&mut self, message: &Received, is_owner: bool) -> bool {
+    /// Gives `message` the next inbox number. Adds the epochs whose rows change to `changed`.
+    fn append(&mut self, message: &Received, is_owner: bool, changed: &mut BTreeSet<Epoch>) {
         let Received { epoch, mut sequence, .. } = *message;
-        let has_switched = self.epochs.last().is_some_and(|end| end.epoch != epoch);
+        if let Some(ended) = self.epochs.last().filter(|end| end.epoch != epoch) {
+            changed.extend([ended.epoch, epoch]);
+            if !is_owner {
+                self.last_number += SKIPPED_NUMBERS;
+            }
+        }
         if let Some(index) = self.epochs.iter().position(|end| end.epoch == epoch) {
             // A buffered message can be older if its sender has equivocated.
             sequence = sequence.max(self.epochs.remove(index).sequence);
         }
         self.epochs.push(EpochEnd { epoch, sequence, allows_gap: false, ended_at: None });
         if self.epochs.len() > MAX_EPOCHS_PER_STREAM {
-            self.epochs.remove(0);
-        }
-        if has_switched && !is_owner {
-            self.last_number += SKIPPED_NUMBERS;
+            changed.insert(self.epochs.remove(0).epoch);
         }
         self.last_number += 1;
-        has_switched
     }
 }
 
@@ -306,6 +309,9 @@ pub(super) async fn receive(
                 inserted.extend(values![int(buffered.number)?, &*message.envelope]);
             }
             let is_skipped = overtaken.is_some() && stream.is_unknown(message);
+            if let Some(buffered) = overtaken.filter(|_| !is_skipped) {
+                buffered.is_overtaken.store(true, Ordering::Relaxed);
+            }
             if !is_new && !is_skipped {
                 committed[index]
                     .received
@@ -317,11 +323,11 @@ pub(super) async fn receive(
             let unchanged = InboundChange {
                 previous_number,
                 witness: None,
-                has_switched_epoch: false,
+                changed_epochs: BTreeSet::new(),
                 has_unread: false,
             };
             let change = changes.entry(id).or_insert(unchanged);
-            change.has_switched_epoch |= stream.append(message, is_owner);
+            stream.append(message, is_owner, &mut change.changed_epochs);
             change.witness = message.witness.as_deref().or(change.witness);
             if is_skipped {
                 // The message has its row already, so the number that it has just taken stays unused.
@@ -357,7 +363,7 @@ fn write_inbound_streams(
 ) -> Result<(), Error> {
     let mut inserted = Vec::new();
     let mut updated = Vec::new();
-    let mut switched = Vec::new();
+    let mut outdated_epochs = Vec::new();
     let mut former_epochs = Vec::new();
     for (id, change) in changes {
         let by_non_owner = batch.note_stream(id, Topic::Inbox) || change.has_unread;
@@ -370,18 +376,18 @@ fn write_inbound_streams(
         if change.previous_number > 0 {
             rows.push(int(change.previous_number)?.into());
         }
-        if change.has_switched_epoch {
-            switched.extend(key(id));
-            for end in former {
+        for epoch in &change.changed_epochs {
+            outdated_epochs.extend(key(id));
+            outdated_epochs.extend(values![epoch]);
+            if let Some(end) = former.iter().find(|end| end.epoch == *epoch) {
                 former_epochs.extend(key(id));
-                former_epochs.extend(values![&end.epoch, int(end.sequence)?]);
-                former_epochs.extend(values![end.allows_gap, end.ended_at]);
+                former_epochs.extend(values![epoch, int(end.sequence)?, end.allows_gap]);
             }
         }
     }
     batch.write(Step::batch(RECEIVING, &INSERT_INBOUND, Vec::new(), inserted).requiring_each());
     batch.write(Step::batch(RECEIVING, &UPDATE_INBOUND, Vec::new(), updated).requiring_each());
-    batch.write(Step::batch(RECEIVING, &DELETE_FORMER_EPOCHS, Vec::new(), switched));
+    batch.write(Step::batch(RECEIVING, &DELETE_FORMER_EPOCHS, Vec::new(), outdated_epochs));
     batch.write(Step::batch(RECEIVING, &INSERT_FORMER_EPOCHS, Vec::new(), former_epochs));
     Ok(())
 }

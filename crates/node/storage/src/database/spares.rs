@@ -3,19 +3,19 @@
 //! A spare is never inside a transaction. Once taken, it is an ordinary dedicated connection, which
 //! a cancellation closes.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_runtime::tasks::error_chain;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tracing::{info, warn};
 
-use crate::Store;
 use crate::database::ConnectionPurpose;
 use crate::error::Error;
 use crate::options::Engine;
 use crate::running_time::timeout_while_running;
 use crate::sql::{Connection, values};
+use crate::{MAX_WRITERS, Store};
 
 const PURPOSES: [ConnectionPurpose; 3] =
     [ConnectionPurpose::Candidate, ConnectionPurpose::Control, ConnectionPurpose::Write];
@@ -26,62 +26,74 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a caller waits for a spare to respond before it opens a new connection.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// At most one idle connection for each of [`PURPOSES`].
+type Slot = Mutex<Option<Connection>>;
+
+/// At most one idle connection for each of [`PURPOSES`], and one for each further writer.
 #[derive(Default)]
 pub(crate) struct Spares {
-    is_enabled: AtomicBool,
-    slots: [Mutex<Option<Connection>>; 3],
+    /// The number of writers that a takeover starts, or 0 if no connections are held.
+    writers: AtomicUsize,
+    candidate: Slot,
+    control: Slot,
+    write: [Slot; MAX_WRITERS],
+}
+
+/// Returns the locked slot if its connection works. Discards a broken connection.
+async fn check(slot: &Slot) -> Option<MutexGuard<'_, Option<Connection>>> {
+    let mut slot = slot.lock().await;
+    let connection = slot.as_mut()?;
+    if connection.execute("checking a connection", "SELECT 1", values![]).await.is_err() {
+        *slot = None;
+        return None;
+    }
+    Some(slot)
 }
 
 impl Spares {
-    fn slot(&self, purpose: ConnectionPurpose) -> Option<&Mutex<Option<Connection>>> {
-        let index = PURPOSES.iter().position(|it| *it == purpose)?;
-        self.is_enabled.load(Ordering::Relaxed).then_some(&self.slots[index])
-    }
-
-    /// Returns the locked slot if its connection works. Discards a broken connection.
-    async fn check(
-        &self,
-        purpose: ConnectionPurpose,
-    ) -> Option<MutexGuard<'_, Option<Connection>>> {
-        let mut slot = self.slot(purpose)?.lock().await;
-        let connection = slot.as_mut()?;
-        if connection.execute("checking a connection", "SELECT 1", values![]).await.is_err() {
-            *slot = None;
-            return None;
+    fn slots(&self, purpose: ConnectionPurpose) -> &[Slot] {
+        match (purpose, self.writers.load(Ordering::Relaxed)) {
+            (ConnectionPurpose::Candidate, 1..) => std::slice::from_ref(&self.candidate),
+            (ConnectionPurpose::Control, 1..) => std::slice::from_ref(&self.control),
+            (ConnectionPurpose::Write, writers) => &self.write[..writers],
+            _ => &[],
         }
-        Some(slot)
     }
 
-    /// Removes and returns the spare for `purpose`, if it works.
+    /// Removes and returns a spare for `purpose` that works.
     pub(crate) async fn take(&self, purpose: ConnectionPurpose) -> Option<Connection> {
-        timeout_while_running(CHECK_TIMEOUT, self.check(purpose)).await??.take()
+        for slot in self.slots(purpose) {
+            if let Some(mut working) = timeout_while_running(CHECK_TIMEOUT, check(slot)).await? {
+                return working.take();
+            }
+        }
+        None
     }
 
     /// Lends the control connection for statements outside a transaction. It survives a
     /// cancellation.
     pub(crate) async fn control(&self) -> Option<MappedMutexGuard<'_, Connection>> {
-        let check = self.check(ConnectionPurpose::Control);
-        let slot = timeout_while_running(CHECK_TIMEOUT, check).await??;
+        let slot = self.slots(ConnectionPurpose::Control).first()?;
+        let slot = timeout_while_running(CHECK_TIMEOUT, check(slot)).await??;
         MutexGuard::try_map(slot, |slot| slot.as_mut()).ok()
     }
 
     /// Keeps `connection` if a spare is missing, and otherwise closes it. Its transaction must have
     /// ended.
     pub(crate) async fn keep(&self, purpose: ConnectionPurpose, connection: Connection) {
-        if let Some(slot) = self.slot(purpose)
-            && let Ok(mut slot) = slot.try_lock()
-            && slot.is_none()
-        {
-            *slot = Some(connection);
-            return;
+        for slot in self.slots(purpose) {
+            if let Ok(mut slot) = slot.try_lock()
+                && slot.is_none()
+            {
+                *slot = Some(connection);
+                return;
+            }
         }
         connection.close().await;
     }
 
     pub(crate) async fn close(&self) {
-        self.is_enabled.store(false, Ordering::Relaxed);
-        for slot in &self.slots {
+        self.writers.store(0, Ordering::Relaxed);
+        for slot in [&self.candidate, &self.control].into_iter().chain(&self.write) {
             let spare = slot.lock().await.take();
             if let Some(connection) = spare {
                 connection.close().await;
@@ -91,13 +103,13 @@ impl Spares {
 }
 
 impl Store {
-    /// Keeps the connections open that a takeover needs. Runs until it is dropped, or returns at
-    /// once on SQLite.
-    pub async fn hold_connections(&self) {
+    /// Keeps the connections open that a takeover with this many `writers` needs. Runs until it is
+    /// dropped, or returns at once on SQLite.
+    pub async fn hold_connections(&self, writers: usize) {
         if self.engine() == Engine::Sqlite {
             return;
         }
-        self.database().spares().is_enabled.store(true, Ordering::Relaxed);
+        self.database().spares().writers.store(writers.clamp(1, MAX_WRITERS), Ordering::Relaxed);
         let mut was_complete = true;
         loop {
             let result = Box::pin(self.replenish()).await;
@@ -117,10 +129,12 @@ impl Store {
     async fn replenish(&self) -> Result<(), Error> {
         let database = self.database();
         for purpose in PURPOSES {
-            let is_missing = database.spares().check(purpose).await.is_none();
-            if is_missing {
-                let connection = database.connect(purpose).await?;
-                database.spares().keep(purpose, connection).await;
+            for slot in database.spares().slots(purpose) {
+                let is_missing = check(slot).await.is_none();
+                if is_missing {
+                    let connection = database.connect(purpose).await?;
+                    database.spares().keep(purpose, connection).await;
+                }
             }
         }
         database.replenish_pools().await

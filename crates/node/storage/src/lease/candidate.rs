@@ -18,7 +18,7 @@ use super::rows::{self, Lease};
 use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{Connection, Value, int, values};
-use crate::{Store, commit_log};
+use crate::{MAX_WRITERS, Store, commit_log};
 
 /// Maximum poll interval of [`Candidate::acquire`] while another instance holds the lease. A
 /// released lease is noticed within this time.
@@ -73,6 +73,7 @@ pub struct Candidate {
     holder: Holder,
     policy: Policy,
     profile: String,
+    writers: usize,
     expiry: Expiry,
 }
 
@@ -90,6 +91,7 @@ impl Candidate {
             holder,
             policy,
             profile: String::new(),
+            writers: 1,
             expiry: Expiry::new(policy),
         }
     }
@@ -102,6 +104,14 @@ impl Candidate {
     /// Sets the [profile](Lease::profile) that [`stand_by`](Self::stand_by) and acquisitions write.
     pub fn set_profile(&mut self, profile: String) {
         self.profile = profile;
+    }
+
+    /// Sets the number of [writers](Fence::writers) of later terms, from 1 to [`MAX_WRITERS`]. A
+    /// SQLite file always has one.
+    pub fn set_writers(&mut self, writers: usize) {
+        if self.store.database().is_server() {
+            self.writers = writers.clamp(1, MAX_WRITERS);
+        }
     }
 
     /// Creates or renews this instance's released lease, so that others see a live standby.
@@ -309,7 +319,7 @@ impl Candidate {
         }
     }
 
-    /// Adds a new term to the lease history, and opens its commit log.
+    /// Adds a new term to the lease history, and opens its commit logs.
     async fn begin_term(&self, connection: &mut Connection) -> Result<Fence, Error> {
         // An operator may have deleted an active lease.
         commit_log::close_ended(connection).await?;
@@ -322,13 +332,15 @@ impl Candidate {
                    VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
         let parameters = [self.identity(), values![generation]].concat();
         connection.execute("writing the lease history", sql, parameters).await?;
-        let slot = vacate_slot(connection).await?;
-        let acquisition = commit_log::open(connection, slot, &term, generation).await?;
+        let mut logs = Vec::new();
+        for slot in vacate_slots(connection, self.writers).await? {
+            logs.push(commit_log::open(connection, slot, &term, generation).await?);
+        }
         Ok(Fence {
             resource: self.resource.clone(),
             instance: self.holder.instance().into(),
             term,
-            acquisition,
+            logs: logs.into(),
             shared: self.policy.is_shared(),
         })
     }
@@ -440,18 +452,18 @@ async fn end_lease(
     Ok(is_ended)
 }
 
-/// Returns a slot for a commit log. If none is free, it revokes the lease that has been abandoned
-/// for longest. No other instance would, if that lease is the only one on its resource.
-async fn vacate_slot(connection: &mut Connection) -> Result<u8, Error> {
-    if let Some(slot) = commit_log::free_slot(connection).await? {
-        return Ok(slot);
-    }
-    let mut leases = rows::read(connection, None).await?;
-    leases.retain(|it| !it.released && it.age() > it.wait_interval.max(ABANDONED_AFTER));
-    if let Some(oldest) = leases.iter().max_by_key(|lease| lease.age()) {
+/// Returns `count` slots for commit logs. While too few are free, it revokes the lease that has been
+/// abandoned for longest. No other instance would, if that lease is the only one on its resource.
+async fn vacate_slots(connection: &mut Connection, count: usize) -> Result<Vec<u8>, Error> {
+    loop {
+        if let Some(slots) = commit_log::free_slots(connection).await?.get(..count) {
+            return Ok(slots.to_vec());
+        }
+        let mut leases = rows::read(connection, None).await?;
+        leases.retain(|it| !it.released && it.age() > it.wait_interval.max(ABANDONED_AFTER));
+        let oldest = leases.iter().max_by_key(|lease| lease.age()).ok_or(Error::TooManyWriters)?;
         end_lease(connection, oldest, false, LossReason::of_lapsed(oldest)).await?;
     }
-    commit_log::free_slot(connection).await?.ok_or(Error::TooManyWriters)
 }
 
 /// Returns a lease generation higher than any issued before, even if lease rows were edited by

@@ -32,6 +32,8 @@ pub enum LossReason {
     Rebalanced,
     /// Another instance could connect to peers that this one could not.
     Isolated,
+    /// The instance's round trip to the database was far longer than that of the others.
+    Slow,
     /// A command that needs the lease, such as a recovery, has finished.
     Maintenance,
     /// The instance began a new term, because a package was installed or retired.
@@ -67,6 +69,7 @@ impl LossReason {
             Self::Preferred => "preferred",
             Self::Rebalanced => "rebalanced",
             Self::Isolated => "isolated",
+            Self::Slow => "slow",
             Self::Maintenance => "maintenance",
             Self::Reloaded => "reloaded",
             Self::Failed(_) => "failed",
@@ -79,8 +82,17 @@ impl LossReason {
     }
 
     fn is_planned(self) -> bool {
-        use LossReason::{Handover, Maintenance, Preferred, Rebalanced, Reloaded, Shutdown};
-        matches!(self, Shutdown | Handover | Preferred | Rebalanced | Maintenance | Reloaded)
+        matches!(
+            self,
+            Self::Shutdown
+                | Self::Handover
+                | Self::Preferred
+                | Self::Rebalanced
+                | Self::Isolated
+                | Self::Slow
+                | Self::Maintenance
+                | Self::Reloaded
+        )
     }
 }
 

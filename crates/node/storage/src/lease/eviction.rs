@@ -4,12 +4,15 @@
 //! its writer retries. On SQLite, only killing the process frees the lock, so the conditions are
 //! stricter. Safety never depends on an eviction.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_runtime::tasks::{error_chain, lock};
 use tracing::{debug, warn};
 
+use super::fence::Fence;
 use super::holder::ProcessIdentity;
 use super::rows::{self, Lease};
 use crate::Store;
@@ -17,7 +20,8 @@ use crate::database::{APPLICATION_NAME, CANDIDATE_APPLICATION_NAME, ConnectionPu
 use crate::error::Error;
 use crate::options::{DatabaseUrl, Engine};
 use crate::processes;
-use crate::sql::{Connection, Row, values};
+use crate::row_locks::RowLock;
+use crate::sql::{Connection, Row, Step, values};
 
 /// How long a lease takeover waits for the old holder's database transaction before it terminates
 /// that session or process. A healthy transaction takes milliseconds.
@@ -37,29 +41,73 @@ pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
 const TERMINATING: &str = "terminating a stalled writer's session";
 
+/// Takes an advisory lock that names the lease term `$1`. It blocks nothing. Unlike a row that the
+/// transaction writes, other sessions can see it before the commit.
+const MARK_OPERATION: &str =
+    "SELECT CAST(pg_advisory_xact_lock_shared(1364545363, hashtext(encode($1, 'hex'))) AS TEXT)";
+
+/// Expands to a query for the sessions that have run [`MARK_OPERATION`] for the term of a lease `l`.
+macro_rules! operations {
+    () => {
+        "SELECT k.pid FROM pg_locks k JOIN leases l
+             ON k.locktype = 'advisory' AND k.classid = CAST(1364545363 AS OID)
+                 AND k.objid = CAST(hashtext(encode(l.term, 'hex')) AS OID)"
+    };
+}
+
+/// Locks the control row for an operation under `fence`, in the open transaction.
+///
+/// An operation passes the fence last. Until then, only its mark shows an eviction whose it is.
+pub(crate) async fn begin_operation(
+    connection: &mut Connection,
+    fence: &Fence,
+) -> Result<(), Error> {
+    let mut steps = Vec::new();
+    if connection.engine() == Engine::Postgres {
+        steps.push(Step::new("starting an operation", MARK_OPERATION, values![&fence.term]));
+    }
+    steps.push(RowLock::Control.step());
+    connection.run_steps(steps).await.map(drop).map_err(|failure| failure.error)
+}
+
 /// Evicts the writers that have stalled in a transaction, and returns whether there were any. Call it
 /// repeatedly while waiting for a lock, because the next holder may have stalled too. It can take a
 /// second, and it is cancellation-safe.
 ///
-/// * On PostgreSQL, it terminates a writer's session that has waited a second for its client.
+/// * On PostgreSQL, it terminates a writer's session that has waited a second for its client, or
+///   that runs an operation of an ended lease term.
 /// * On SQLite, it kills a process that keeps the write lock and is suspended or has let its lease
 ///   lapse. The holder of an exclusive lease is killed only by a takeover, and other programs are
 ///   never killed.
 pub async fn evict_stalled_writer(store: &Store) -> Result<bool, Error> {
-    evict(store, &[], None).await
+    evict(store, &[], &[]).await
 }
 
-/// Awaits the `work` of a writer, and evicts the stalled writers that it may be waiting for. Its own
-/// PostgreSQL process, `own_backend`, is spared, because a slow upload looks like a stall.
+/// The PostgreSQL processes of one instance's writers, by writer. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct WriterBackends(Arc<Mutex<BTreeMap<usize, Option<i64>>>>);
+
+impl WriterBackends {
+    pub(crate) fn set(&self, writer: usize, pid: Option<i64>) {
+        lock(&self.0).insert(writer, pid);
+    }
+
+    fn pids(&self) -> Vec<i64> {
+        lock(&self.0).values().flatten().copied().collect()
+    }
+}
+
+/// Awaits the `work` of a writer, and evicts the stalled writers that it may be waiting for. The
+/// sessions of this instance's writers are spared, because a slow upload looks like a stall.
 pub(crate) async fn evict_while<T>(
     store: &Store,
-    own_backend: Option<i64>,
+    own: &WriterBackends,
     work: impl Future<Output = T>,
 ) -> T {
     let evictions = async {
         loop {
             tokio::time::sleep(EVICTION_INTERVAL).await;
-            if let Err(error) = Box::pin(evict(store, &[], own_backend)).await {
+            if let Err(error) = Box::pin(evict(store, &[], &own.pids())).await {
                 debug!("cannot evict a stalled writer: {error}");
             }
         }
@@ -89,7 +137,7 @@ pub(super) async fn evicting<T>(
         }
         loop {
             tokio::time::sleep(TAKEOVER_GRACE).await;
-            match Box::pin(evict(store, ending, None)).await {
+            match Box::pin(evict(store, ending, &[])).await {
                 Ok(_) => {}
                 Err(error @ Error::TakeoverBlocked { .. }) if !ending.is_empty() => return error,
                 Err(error) => warn!("cannot evict a stalled writer: {}", error_chain(&error)),
@@ -103,7 +151,7 @@ pub(super) async fn evicting<T>(
     }
 }
 
-async fn evict(store: &Store, ending: &[Lease], spared: Option<i64>) -> Result<bool, Error> {
+async fn evict(store: &Store, ending: &[Lease], spared: &[i64]) -> Result<bool, Error> {
     // The pooled connections may all be waiting for the stalled writer.
     if let Some(mut spare) = store.database().spares().control().await {
         return terminate_sessions(store, &mut spare, ending, spared).await;
@@ -119,13 +167,13 @@ async fn evict(store: &Store, ending: &[Lease], spared: Option<i64>) -> Result<b
     evicted
 }
 
-/// Terminates the stalled holders of a commit log or a row lock, and the sessions that lock the
-/// rows of `ending`.
+/// Terminates the stalled holders of a commit log or a row lock, the sessions that lock the rows of
+/// `ending`, and the operations of those leases and of ended ones.
 async fn terminate_sessions(
     store: &Store,
     connection: &mut Connection,
     ending: &[Lease],
-    spared: Option<i64>,
+    spared: &[i64],
 ) -> Result<bool, Error> {
     // If this instance is overloaded, the holder is probably only slow too.
     let factor = lock(store.database().overload()).factor();
@@ -147,23 +195,34 @@ async fn terminate_backends(
     connection: &mut Connection,
     millis: i64,
     ending: &[Lease],
-    spared: Option<i64>,
+    spared: &[i64],
 ) -> Result<Vec<Row>, Error> {
-    let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
-               FROM pg_stat_activity
-               WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM row_locks
-                       UNION ALL SELECT xmax FROM commit_logs WHERE is_latest = 1)
-                   AND wait_event_type = 'Client' AND CAST(pid AS BIGINT) <> $4
-                   AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond'";
-    let parameters =
-        values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME, spared.unwrap_or(0)];
+    let sql = concat!(
+        "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+         FROM pg_stat_activity
+         WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM row_locks
+                 UNION ALL SELECT xmax FROM commit_logs WHERE is_latest = 1)
+             AND CAST(pid AS TEXT) <> ALL(string_to_array($4, ',')) AND (
+                 (wait_event_type = 'Client'
+                     AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond')
+                 OR pid IN (",
+        operations!(),
+        " WHERE l.released = 1))"
+    );
+    let spared = Vec::from_iter(spared.iter().map(i64::to_string)).join(",");
+    let parameters = values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME, spared.as_str()];
     let mut sessions = connection.fetch(TERMINATING, sql, parameters).await?;
     for lease in ending {
-        let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
-                   FROM pg_stat_activity WHERE application_name = $1 AND backend_xid IN (
-                       SELECT unnest(ARRAY[l.xmax, c.xmax]) FROM leases l
-                           LEFT JOIN commit_logs c ON c.is_latest = 1 AND c.term = l.term
-                       WHERE l.resource = $2 AND l.generation = $3)";
+        let sql = concat!(
+            "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+             FROM pg_stat_activity WHERE application_name = $1 AND (backend_xid IN (
+                     SELECT unnest(ARRAY[l.xmax, c.xmax]) FROM leases l
+                         LEFT JOIN commit_logs c ON c.is_latest = 1 AND c.term = l.term
+                     WHERE l.resource = $2 AND l.generation = $3)
+                 OR (backend_xid IN (SELECT xmax FROM row_locks) AND pid IN (",
+            operations!(),
+            " WHERE l.resource = $2 AND l.generation = $3)))"
+        );
         let generation = lease.generation as i64;
         let parameters = values![APPLICATION_NAME, lease.resource.as_str(), generation];
         sessions.extend(connection.fetch(TERMINATING, sql, parameters).await?);

@@ -159,6 +159,7 @@ mod tests {
         Lease {
             resource: "node".into(),
             holder,
+            term: None,
             generation: 1,
             acquired_at: now - age,
             renewed_at: now - age,

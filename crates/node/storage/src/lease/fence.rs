@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_flow::{Partition, PartitionSet};
+
 use crate::error::Error;
 use crate::position::Position;
 use crate::sql::{Connection, Value, int, values};
@@ -16,8 +18,8 @@ pub struct Fence {
     pub(crate) instance: Arc<str>,
     /// The random id of this acquisition. After a rollback, another may have the same generation.
     pub(crate) term: [u8; 16],
-    /// The commit that acquired the lease, which is the first in the writer's commit log.
-    pub(crate) acquisition: Position,
+    /// The commit that acquired the lease, as the first position in each writer's commit log.
+    pub(crate) logs: Arc<[Position]>,
     pub(super) shared: bool,
 }
 
@@ -29,7 +31,7 @@ impl Fence {
 
     /// Returns the token's lease generation, a number that increases with every acquisition.
     pub fn generation(&self) -> u64 {
-        self.acquisition.generation
+        self.logs[0].generation
     }
 
     /// Returns the name of the instance that holds the lease, in the form `machine:base_directory`.
@@ -42,9 +44,24 @@ impl Fence {
         self.shared
     }
 
-    /// Returns the slot of the writer's commit logs, as a SQL parameter.
-    pub(crate) fn slot_parameter(&self) -> Value {
-        i64::from(self.acquisition.slot).into()
+    /// Returns the random id of the lease term, which no copy of the database issues again.
+    pub fn term(&self) -> [u8; 16] {
+        self.term
+    }
+
+    /// Returns the number of writers that commit in parallel during the term.
+    pub fn writers(&self) -> usize {
+        self.logs.len()
+    }
+
+    /// Returns the index of the writer that commits the changes of `partition`.
+    pub fn writer_of(&self, partition: Partition) -> usize {
+        usize::from(partition.index()) % self.writers()
+    }
+
+    /// Returns those of `partitions` that belong to the writer with this index.
+    pub(crate) fn share(&self, writer: usize, partitions: PartitionSet) -> PartitionSet {
+        partitions.iter().filter(|partition| self.writer_of(*partition) == writer).collect()
     }
 
     /// Returns the parameters `$1` to `$3` that select the token's lease row.

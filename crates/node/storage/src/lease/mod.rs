@@ -46,7 +46,7 @@ pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
 pub use events::LossReason;
 pub(crate) use events::{record_gain, record_loss, record_restore};
 pub use eviction::evict_stalled_writer;
-pub(crate) use eviction::{EVICTION_INTERVAL, evict_while};
+pub(crate) use eviction::{EVICTION_INTERVAL, WriterBackends, begin_operation, evict_while};
 pub use expiry::Policy;
 pub use fence::Fence;
 pub(crate) use fence::fenced_error;

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use crate::apply::{self, BatchError, BatchResults, Context, PendingResults, Plan, Predictions};
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
 use crate::error::{DriverError, Error, ErrorClass, ErrorContext};
-use crate::lease::{self, Fence};
+use crate::lease::{self, Fence, WriterBackends};
 use crate::options::Engine;
 use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::progress::Progress;
@@ -31,6 +31,10 @@ pub(super) const RECONNECT_BACKOFF: Backoff =
 
 /// How long a writer that stops waits to hand its connection on.
 const RESET_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long an attempt repeats a commit that keeps timing out on a lock. It is long enough to evict a
+/// stalled holder.
+const LOCK_RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The reason why an attempt to commit a batch did not succeed.
 pub(super) enum AttemptError {
@@ -67,8 +71,8 @@ struct Session {
 /// A commit that has been sent.
 struct Sent {
     results: PendingResults,
-    /// The rows of the results' query, or the error that leaves the commit in doubt.
-    response: Result<Vec<Row>, Error>,
+    /// The rows of the results' queries, or the error that leaves the commit in doubt.
+    response: Result<Vec<Vec<Row>>, Error>,
 }
 
 /// Owns a writer's session, and what it knows about the database.
@@ -80,6 +84,7 @@ pub(super) struct Committer {
     heartbeats: watch::Sender<Option<Instant>>,
     health: WriteHealth,
     session: Option<Session>,
+    backends: WriterBackends,
     /// The writer's previous PostgreSQL session, which may still hold locks.
     abandoned_backend: Option<Backend>,
 }
@@ -91,6 +96,7 @@ impl Committer {
         progress: Progress,
         heartbeats: watch::Sender<Option<Instant>>,
         health: WriteHealth,
+        backends: WriterBackends,
     ) -> Self {
         Self {
             store: store.clone(),
@@ -100,6 +106,7 @@ impl Committer {
             heartbeats,
             health,
             session: None,
+            backends,
             abandoned_backend: None,
         }
     }
@@ -116,9 +123,9 @@ impl Committer {
         // and its open transaction.
         let mut session = self.take_session().await.map_err(unavailable)?;
         let store = self.store.clone();
-        let own_backend = session.backend.as_ref().map(|backend| backend.pid);
-        let sending = self.send(&mut session.connection, units, locks);
-        let sent = lease::evict_while(&store, own_backend, sending).await;
+        let backends = self.backends.clone();
+        let sending = self.send_until_unblocked(&mut session.connection, units, locks);
+        let sent = lease::evict_while(&store, &backends, sending).await;
         let is_usable = match &sent {
             Ok(sent) => sent.response.is_ok(),
             Err(AttemptError::Batch(BatchError::Database(error))) => error.is_lock_timeout(),
@@ -141,7 +148,28 @@ impl Committer {
                 buffered.is_written.store(true, Ordering::Relaxed);
             }
         }
-        results.confirm(&rows?, &mut self.predictions).map_err(AttemptError::InDoubt)
+        results.confirm(rows?, &mut self.predictions).map_err(AttemptError::InDoubt)
+    }
+
+    /// Like [`send`](Self::send), but plans again after the short lock timeout that the fence sets.
+    /// That timeout has ended any deadlock, so the next commit waits without a backoff.
+    async fn send_until_unblocked(
+        &mut self,
+        connection: &mut Connection,
+        units: &[Arc<PreparedUnit>],
+        locks: &[Arc<PreparedLock>],
+    ) -> Result<Sent, AttemptError> {
+        let deadline = Instant::now() + LOCK_RETRY_TIMEOUT;
+        loop {
+            match self.send(connection, units, locks).await {
+                Err(AttemptError::Batch(BatchError::Database(error)))
+                    if error.is_lock_timeout() && Instant::now() < deadline =>
+                {
+                    self.predictions.note_conflict();
+                }
+                sent => return sent,
+            }
+        }
     }
 
     /// Unless the error is one of the database, the connection is afterwards outside a transaction.
@@ -216,9 +244,9 @@ impl Committer {
         let (writes, mut unmet): (Vec<_>, Vec<_>) = writes.into_iter().unzip();
         let mut steps = self.progress.fence_steps(topics).map_err(unavailable)?;
         let fence_steps = steps.len();
-        let query = results.query();
-        let has_query = query.is_some();
-        steps.extend(writes.into_iter().chain(query));
+        steps.extend(writes);
+        let first_query = steps.len();
+        steps.extend(results.queries());
         steps.push(lease::renewal_step(connection.engine(), &self.fence).map_err(unavailable)?);
 
         self.progress.begin_commit(partitions, units.iter().any(|unit| unit.notary.is_some()));
@@ -233,9 +261,9 @@ impl Committer {
                     failpoints::after_commit(units, locks);
                     self.progress.confirm_commit();
                     if rows.pop().is_some_and(|renewed| !renewed.is_empty()) {
-                        self.heartbeats.send_replace(Some(started));
+                        self.heartbeats.send_modify(|last| *last = (*last).max(Some(started)));
                     }
-                    let rows = rows.pop().filter(|_| has_query).unwrap_or_default();
+                    let rows = rows.split_off(first_query);
                     return Ok(Sent { results, response: Ok(rows) });
                 }
                 Ok(Err(CommitFailure::InDoubt(error))) | Err(error) => {
@@ -255,19 +283,20 @@ impl Committer {
     }
 
     /// Determines whether a commit that has ended with `error` has succeeded, reconnecting until the
-    /// retry timeout expires. If it has, the result is the rows of the query of its `results`.
+    /// retry timeout expires. If it has, the result is the rows of the queries of its `results`.
     async fn resolve_in_doubt(
         &mut self,
         results: &PendingResults,
         error: Error,
         started: Instant,
-    ) -> Result<Vec<Row>, AttemptError> {
+    ) -> Result<Vec<Vec<Row>>, AttemptError> {
         warn!("the outcome of a commit is unknown: {}", error_chain(&error));
         let operation = "checking the outcome of an interrupted commit";
         let timeout = self.store.database().response_timeout();
         let store = self.store.clone();
+        let backends = self.backends.clone();
         for retries in 0.. {
-            let settling = lease::evict_while(&store, None, self.settle(results));
+            let settling = lease::evict_while(&store, &backends, self.settle(results));
             match with_timeout(timeout, operation, settling).await.flatten() {
                 Ok(Settled::Committed(rows)) => {
                     info!("the interrupted commit had succeeded");
@@ -291,7 +320,7 @@ impl Committer {
     async fn settle(&mut self, results: &PendingResults) -> Result<Settled, Error> {
         let session = self.take_session().await?;
         let connection = &mut self.session.insert(session).connection;
-        // Only the query can have failed after a commit was found to have succeeded.
+        // Only a query can have failed after a commit was found to have succeeded.
         if self.progress.is_in_doubt() {
             match self.progress.settle(connection).await? {
                 Some(true) => {}
@@ -299,8 +328,8 @@ impl Committer {
                 None => return Ok(Settled::Unknown),
             }
         }
-        let rows = connection.run_steps(results.query().into_iter().collect()).await;
-        Ok(Settled::Committed(rows.map_err(|failure| failure.error)?.pop().unwrap_or_default()))
+        let rows = connection.run_steps(results.queries()).await;
+        Ok(Settled::Committed(rows.map_err(|failure| failure.error)?))
     }
 
     /// Raises the high-water mark to the last commit. Its results may then be released.
@@ -359,6 +388,7 @@ impl Committer {
         self.progress.check_session(&mut connection).await?;
         connection.forbid_autocommit().await.context(operation)?;
         self.abandoned_backend = None;
+        self.backends.set(self.progress.writer(), backend.as_ref().map(|backend| backend.pid));
         Ok(Session { connection, backend })
     }
 
@@ -367,6 +397,7 @@ impl Committer {
     pub(super) async fn discard_session(&mut self) {
         if let Some(session) = self.session.take() {
             self.abandoned_backend = session.backend;
+            self.backends.set(self.progress.writer(), None);
             session.connection.close().await;
         }
     }
@@ -386,8 +417,8 @@ impl Committer {
 
 /// What the database shows of a commit that was in doubt.
 enum Settled {
-    /// It has succeeded. Holds the rows of the query of its results.
-    Committed(Vec<Row>),
+    /// It has succeeded. Holds the rows of the queries of its results.
+    Committed(Vec<Vec<Row>>),
     Absent,
     /// The database has neither the commit nor exactly those before it.
     Unknown,

@@ -13,21 +13,26 @@
 //!
 //! A *settlement* deletes the outbox messages that a peer has accepted. If it is lost, they are
 //! sent again.
+//!
+//! Each writer has its own postponed writes, to which the limits below apply.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_flow::{InboxId, PartitionSet, StreamId};
 use quorate_identity::X500Name;
+use quorate_runtime::tasks::lock;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Job, Writer};
+use super::{Job, Queue, Writer};
 use crate::prepare::{BufferedMessage, PreparedUnit};
 use crate::queue_reads::StreamEnd;
 use crate::sql::int;
-use crate::unit::{CommitError, Committed, Operation, Received};
+use crate::unit::{CommitError, Committed, Operation, Received, RejectionError};
 
 /// Maximum number of buffered messages of one peer.
 const MAX_BUFFERED_PER_PEER: usize = 256;
@@ -58,9 +63,8 @@ pub(super) struct WriteBehind {
 /// Messages that [`Writer::buffer`] has taken. Pass this to [`Writer::wait_until_durable`].
 #[derive(Debug)]
 pub struct BufferedBatch {
-    peer: X500Name,
-    /// Whether the last message is durable.
-    is_durable: watch::Receiver<bool>,
+    /// It is never empty.
+    messages: Vec<Arc<BufferedMessage>>,
 }
 
 /// Selects buffered messages that a unit carries although it does not depend on them.
@@ -130,12 +134,14 @@ impl WriteBehind {
     }
 }
 
-impl Writer {
+impl Queue {
     /// After a failed assertion under this lock, every commit panics, which stops the process.
     fn write_behind(&self) -> MutexGuard<'_, WriteBehind> {
         self.write_behind.lock().expect("an invariant of the buffered messages is broken")
     }
+}
 
+impl Writer {
     /// Takes consecutive messages of one stream without writing them, so that a unit of work can
     /// consume them without an inbox row. `end` is the stream's last stored or buffered message. It
     /// is advanced, and the messages get the inbox numbers in between.
@@ -153,7 +159,8 @@ impl Writer {
             None if end.number == 0 && !self.fence.is_shared() => (first.epoch, 0),
             None => return None,
         };
-        let state = &mut *self.write_behind();
+        let queue = self.queue_of(stream.partition);
+        let state = &mut *queue.write_behind();
         let of_peer = state.peers.get(&stream.peer).map_or(&[][..], Vec::as_slice);
         let previous = of_peer.iter().rfind(|it| it.message.stream == *stream);
         let peer_bytes: usize = of_peer.iter().map(|it| it.message.envelope.len()).sum();
@@ -164,7 +171,7 @@ impl Writer {
         };
         // The database rejects a number that is too large, which a hostile peer can bring about.
         if int(sequence.saturating_add(count)).is_err()
-            || !self.partitions().contains(stream.partition)
+            || !queue.partitions.borrow().contains(stream.partition)
             || previous.is_some_and(|previous| previous.number != end.number)
             || !messages.iter().zip(sequence + 1..).all(is_next)
             || of_peer.len() + messages.len() > MAX_BUFFERED_PER_PEER
@@ -173,16 +180,20 @@ impl Writer {
         {
             return None;
         }
-        let of_peer = state.peers.entry(stream.peer.clone()).or_default();
-        for (message, number) in messages.iter().cloned().zip(end.number + 1..) {
-            let is_durable = watch::Sender::new(false);
-            let is_written = false.into();
-            of_peer.push(Arc::new(BufferedMessage { message, number, is_written, is_durable }));
-        }
+        let buffer = |(message, number)| {
+            Arc::new(BufferedMessage {
+                message,
+                number,
+                is_written: false.into(),
+                is_overtaken: false.into(),
+                is_durable: watch::Sender::new(false),
+            })
+        };
+        let messages = Vec::from_iter(messages.iter().cloned().zip(end.number + 1..).map(buffer));
+        state.peers.entry(stream.peer.clone()).or_default().extend(messages.iter().cloned());
         state.buffered_bytes += bytes;
         *end = StreamEnd { number: end.number + count, last: Some((epoch, sequence + count)) };
-        let is_durable = of_peer.last()?.is_durable.subscribe();
-        Some(BufferedBatch { peer: stream.peer.clone(), is_durable })
+        Some(BufferedBatch { messages })
     }
 
     /// Waits until other units of work have made `batch` durable. At `deadline`, it commits the
@@ -190,24 +201,37 @@ impl Writer {
     ///
     /// After an error, or if the future is dropped, the messages stay buffered. The next commit
     /// that consumes one of them, or that receives a message of their stream, stores them.
+    ///
+    /// # Errors
+    /// [`RejectionError::UnexpectedDuplicate`] means that the batch is durable, but must not be
+    /// acknowledged. Another instance has stored a message with the same number first.
     pub async fn wait_until_durable(
         &self,
-        mut batch: BufferedBatch,
+        batch: BufferedBatch,
         deadline: Instant,
     ) -> Result<(), CommitError> {
-        let is_durable = async { batch.is_durable.wait_for(|it| *it).await.is_ok() };
-        if timeout_at(deadline, is_durable).await == Ok(true) {
-            return Ok(());
+        let last = batch.messages.last().expect("a buffered batch has a message");
+        let stream = &last.message.stream;
+        let mut is_durable = last.is_durable.subscribe();
+        if timeout_at(deadline, async { is_durable.wait_for(|it| *it).await.is_ok() })
+            .await
+            .is_err()
+        {
+            self.store_buffered(self.queue_of(stream.partition), Flush::Peer(&stream.peer)).await?;
+            assert!(*is_durable.borrow(), "a message is not durable after its commit");
         }
-        self.store_buffered_from(&batch.peer).await?;
-        assert!(*batch.is_durable.borrow(), "a message is not durable after its commit");
-        Ok(())
+        let mut overtaken =
+            batch.messages.iter().filter(|it| it.is_overtaken.load(Ordering::Relaxed));
+        let Some(duplicate) = overtaken.find(|it| !it.message.is_repeat) else { return Ok(()) };
+        let found = duplicate.message.sequence;
+        let rejection = RejectionError::UnexpectedDuplicate { stream: stream.clone(), found };
+        Err(CommitError::Rejected(Arc::new(rejection)))
     }
 
     /// Returns the encoded envelope of a buffered message. If there is none, the message is in the
     /// inbox or has been consumed.
     pub fn buffered_message(&self, id: &InboxId) -> Option<Arc<[u8]>> {
-        let state = self.write_behind();
+        let state = self.queue_of(id.stream.partition).write_behind();
         let mut messages = state.peers.get(&id.stream.peer)?.iter();
         let found =
             messages.find(|it| it.number == id.sequence && it.message.stream == id.stream)?;
@@ -217,43 +241,53 @@ impl Writer {
     /// Deletes the messages up to and including `up_to` from the outbox of `stream`, as part of a
     /// later commit. Call [`Writer::flush_settlements`] in case there is none.
     pub fn settle_later(&self, stream: &StreamId, up_to: u64) {
-        let mut state = self.write_behind();
+        let mut state = self.queue_of(stream.partition).write_behind();
         let last = state.settlements.entry(stream.clone()).or_default();
         *last = up_to.max(*last);
     }
 
     /// Commits the deletions that [`Writer::settle_later`] has postponed, if there are any.
     pub async fn flush_settlements(&self) -> Result<(), CommitError> {
-        let settlements = self.write_behind().settlements.clone();
-        if !settlements.is_empty() {
-            let unit = PreparedUnit {
-                settled: settlements.into_iter().collect(),
-                ..PreparedUnit::default()
-            };
-            self.submit(unit, None).await?;
-        }
-        Ok(())
+        let flushes = self.queues.iter().map(|queue| async move {
+            let settled = Vec::from_iter(queue.write_behind().settlements.clone());
+            if !settled.is_empty() {
+                self.submit(queue, PreparedUnit { settled, ..PreparedUnit::default() }, None)
+                    .await?;
+            }
+            Ok(())
+        });
+        join_all(flushes).await.into_iter().collect()
     }
 
-    /// Returns when a unit of work last carried the postponed settlements.
+    /// Returns when a unit of work last carried the postponed settlements. Of several writers, the
+    /// result is the earliest time among those that have settlements.
     pub fn settled_at(&self) -> Option<Instant> {
-        self.write_behind().settled_at
+        let writers = self.queues.iter().map(Queue::write_behind);
+        writers.map(|state| (state.settlements.is_empty(), state.settled_at)).min()?.1
     }
 
     /// Commits the buffered messages of `peer` to the inbox, if there are any.
     pub async fn store_buffered_from(&self, peer: &X500Name) -> Result<(), CommitError> {
-        self.store_buffered(Flush::Peer(peer)).await
+        self.store_all_buffered(Flush::Peer(peer)).await
     }
 
     /// Commits the buffered messages of `partitions` to the inbox, if there are any.
     pub async fn store_buffered_in(&self, partitions: PartitionSet) -> Result<(), CommitError> {
-        self.store_buffered(Flush::Partitions(partitions)).await
+        self.store_all_buffered(Flush::Partitions(partitions)).await
     }
 
-    async fn store_buffered(&self, flush: Flush<'_>) -> Result<(), CommitError> {
-        let has_buffered = self.write_behind().selected(flush).next().is_some();
+    async fn store_all_buffered(&self, flush: Flush<'_>) -> Result<(), CommitError> {
+        // One at a time, so that no error hides a worse one.
+        for queue in &*self.queues {
+            self.store_buffered(queue, flush).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_buffered(&self, queue: &Queue, flush: Flush<'_>) -> Result<(), CommitError> {
+        let has_buffered = queue.write_behind().selected(flush).next().is_some();
         if has_buffered {
-            self.submit(PreparedUnit::default(), Some(flush)).await?;
+            self.submit(queue, PreparedUnit::default(), Some(flush)).await?;
         }
         Ok(())
     }
@@ -261,17 +295,20 @@ impl Writer {
     /// Commits `unit` with the writes that it carries.
     pub(super) async fn submit(
         &self,
+        queue: &Queue,
         mut unit: PreparedUnit,
         flush: Option<Flush<'_>>,
     ) -> Result<Committed, CommitError> {
+        let started = Instant::now();
         let (reply, response) = oneshot::channel();
-        let slot = self.jobs.reserve().await;
-        let slot = slot.map_err(|_| self.stopped_error())?;
-        self.write_behind().attach(&mut unit, flush);
+        let slot = queue.jobs.reserve().await;
+        let slot = slot.map_err(|_| queue.stopped_error())?;
+        queue.write_behind().attach(&mut unit, flush);
         let unit = Arc::new(unit);
         slot.send(Job::Unit(unit.clone(), reply));
-        let committed = response.await.map_err(|_| self.stopped_error())??;
-        self.write_behind().note_commit(&unit);
+        let committed = response.await.map_err(|_| queue.stopped_error())??;
+        queue.write_behind().note_commit(&unit);
+        *lock(&self.last_latency) = started.elapsed();
         Ok(committed)
     }
 }

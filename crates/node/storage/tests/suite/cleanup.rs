@@ -195,6 +195,22 @@ async fn only_superseded_epochs_expire(#[values(Sqlite, Postgres)] engine: Engin
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn new_epoch_neither_renews_nor_revives_older_ones(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    node.receive(1, &[1]).await;
+    node.receive(2, &[1]).await;
+    clock_tick(&node.store).await;
+    let cutoff = node.store.now().await.unwrap();
+    node.receive(3, &[1]).await;
+    assert_eq!(remove_epochs(&node, cutoff).await, 1);
+    node.receive(4, &[1]).await;
+    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 2);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn reused_epoch_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     node.receive(1, &[1]).await;

@@ -75,6 +75,8 @@ const IN_COMMIT: &str = "DEFERRED";
 const INVALID: &str = "RAISE check_violation";
 const DISK_FULL: &str = "RAISE disk_full";
 const LOCKED: &str = "RAISE lock_not_available";
+/// A lock that outlasts the immediate retries.
+const BLOCKED: &str = "PERFORM pg_sleep(1.5); RAISE lock_not_available";
 const DISCONNECT: &str = "PERFORM pg_terminate_backend(pg_backend_pid()); PERFORM pg_sleep(60)";
 
 /// Deletes all settings, and makes the next `times` insertions of a setting run into `fault`. The
@@ -131,6 +133,7 @@ async fn fault_is_retried_only_within_its_timeout() {
         (DISK_FULL, IN_STATEMENT, 1, reconnect, "transient", 0),
         (DISK_FULL, IN_STATEMENT, 1, paused, "transient", 0),
         (LOCKED, IN_STATEMENT, 1, no_retry, "committed", 0),
+        (BLOCKED, IN_STATEMENT, 1, no_retry, "committed", 0),
         (DISCONNECT, IN_STATEMENT, 1, no_retry, "transient", 0),
         (DISCONNECT, IN_STATEMENT, 1, reconnect, "committed", 1),
         (DISCONNECT, IN_COMMIT, 1, reconnect, "committed", 1),
@@ -169,6 +172,17 @@ async fn writer_continues_after_a_fault_and_keeps_a_healthy_session() {
         let used = store.ad_hoc_query("SELECT last_value AS n FROM sessions", 1).await.unwrap();
         assert_eq!(used, [format!(r#"{{"n":{sessions}}}"#)], "{fault}, {timing}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_write_does_not_fail_an_expected_setting() {
+    let db = database(Postgres).await;
+    db.store().await;
+    inject(&db, INVALID, IN_COMMIT, 1).await;
+    let mut expecting = setting("name");
+    expecting.expected_settings.push(("name".into(), None));
+    let results = commit_backlog(&db, &Metrics::new(), vec![setting("name"), expecting]).await;
+    assert_eq!(Vec::from_iter(results.iter().map(outcome)), ["rejected", "committed"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,14 +2,16 @@
 //!
 //! SQLite never overlaps two transactions, so only these tests can find a missing lock.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_flow::{
-    Envelope, Finality, FlowId, FlowStart, LockTarget, Partition, ScheduledAttempt, SessionId,
-    StatesToRecord, StepCommit, StreamId,
+    Audience, Direction, Distribution, Envelope, Finality, FlowId, FlowStart, LockTarget,
+    Partition, PartitionSet, ScheduledAttempt, SessionId, StagedWrites, StatesToRecord, StepCommit,
+    StreamId, TransferId, TransferStatus,
 };
 use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
@@ -18,9 +20,9 @@ use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, sign_
 use quorate_storage::Engine::Postgres;
 use quorate_storage::lease::{Candidate, Policy};
 use quorate_storage::{
-    DatabaseUrl, FlowChangePage, LockError, LockRequest, MAX_ROWS, NewAttachment, NotaryEntry,
-    NotaryResult, Operation, ReceiveOutcome, Received, RejectionError, ResponseBuilder, Store,
-    UnitOfWork, migrate,
+    DatabaseUrl, FlowChangePage, InstanceRequest, LockError, LockRequest, MAX_ROWS, NewAttachment,
+    NotaryEntry, NotaryResult, Operation, ReceiveOutcome, Received, RejectionError, ReplicaCommit,
+    ReplicaUpdate, ResponseBuilder, RpcAuditFilter, RpcInvocation, Store, UnitOfWork, migrate,
 };
 use quorate_testkit::poll::until;
 use rstest::rstest;
@@ -242,6 +244,44 @@ async fn both_recordings_keep_their_signatures(#[values(false, true)] is_stored:
     assert_eq!(pair.feed().await, [Change::Produced(output(&issue, 0))]);
 }
 
+/// Each writer first locks the transaction that it leaves unchanged, and then updates the other one.
+#[tokio::test(flavor = "multi_thread")]
+async fn deadlock_of_two_writers_ends_within_half_a_second() {
+    let pair = Pair::new().await;
+    let trigger = "CREATE TRIGGER pause AFTER UPDATE ON transactions
+                       FOR EACH ROW EXECUTE FUNCTION pause()";
+    pair.session.batch_execute(trigger).await.unwrap();
+    let paused = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'";
+    // On a loaded machine, a round can be slow for other reasons.
+    until("a deadlock ends quickly", async || {
+        let issues = [new_coin(), new_coin()];
+        let unit = |first, second| {
+            let mut unit = recording_as(&issues[0], first);
+            unit.recordings.extend(recording_as(&issues[1], second).recordings);
+            unit
+        };
+        for node in [&pair.a, &pair.b] {
+            node.commit(unit(Finality::InFlight, Finality::InFlight)).await;
+        }
+        let first = pair.a.commit(unit(Finality::InFlight, Finality::Final));
+        let second = pair.b.commit(unit(Finality::Final, Finality::InFlight));
+        let meanwhile = async {
+            until("both writers hold a row", async || pair.count(paused).await == 2).await;
+            let resumed = Instant::now();
+            pair.resume().await;
+            resumed
+        };
+        let both = futures::future::join(first, second);
+        let (_, resumed) = pair.while_paused(both, meanwhile).await;
+        let stall = resumed.elapsed();
+        let ids = [issues[0].id(), issues[1].id()];
+        let stored = pair.a.store.transactions(&ids).await.unwrap();
+        assert!(ids.iter().all(|id| stored[id].is_final));
+        stall < Duration::from_millis(500)
+    })
+    .await;
+}
+
 #[rstest]
 #[case::final_then_void(Finality::Final, Finality::Void, true)]
 #[case::void_then_final(Finality::Void, Finality::Final, true)]
@@ -336,6 +376,42 @@ async fn notary_signs_one_use_of_a_spent_state(#[values(false, true)] is_referen
     for table in ["outbox", "notary_transactions", "notary_states"] {
         assert_eq!(pair.count(table).await, 1, "{table}");
     }
+}
+
+/// The first round inserts the replica's row, and the second updates it.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_writer_commits_each_version_of_a_replica() {
+    let pair = Pair::new().await;
+    for version in 0..2 {
+        let writing = |checkpoint: u8| {
+            let checkpoint = Some(vec![checkpoint]);
+            let update = ReplicaUpdate { checkpoint, ..ReplicaUpdate::default() };
+            let commit = ReplicaCommit {
+                version,
+                transactions: BTreeSet::new(),
+                states: BTreeSet::new(),
+                update: Arc::new(move |_| update.clone()),
+            };
+            UnitOfWork { notary_replica: Some(commit), ..UnitOfWork::new() }
+        };
+        let first = pair.a.commit(writing(1));
+        let (_, error) = pair.overlap(first, pair.b.commit_error(writing(2))).await;
+        assert!(matches!(*rejection(error), RejectionError::ReplicaChanged));
+        let stored = pair.b.store.notary_replica().await.unwrap();
+        assert_eq!((stored.version, stored.checkpoint), (version + 1, Some(vec![1])));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parcels_of_both_writers_follow_each_other() {
+    let pair = Pair::new().await;
+    let depositing =
+        |byte: u8| UnitOfWork { parcels: vec![(us().name, vec![byte])], ..UnitOfWork::new() };
+    let (a, b) = pair.overlap(pair.a.commit(depositing(1)), pair.b.commit(depositing(2))).await;
+    let parcels = pair.b.store.parcels(&us().name, 0, u32::MAX).await.unwrap();
+    let ends = [a, b].map(|committed| committed.deposit_account.unwrap().end);
+    assert_eq!(ends, [parcels[0].position, parcels[1].position]);
+    assert_eq!(Vec::from_iter(parcels.iter().map(|it| it.bytes[0])), [1, 2]);
 }
 
 #[rstest]
@@ -453,6 +529,104 @@ async fn feeds_wait_for_a_commit_with_a_lower_block() {
     assert_eq!(Vec::from_iter(updates.iter().map(|it| it.tx)), [issues[1].id(), issues[2].id()]);
     assert_eq!(changes(page.unwrap()), [1, 2]);
     assert_eq!(now.unwrap(), updates[1].cursor);
+}
+
+/// Runs `read` while `first` is paused in a commit of `a`, and after `b` has committed `second`.
+async fn read_after_overtaking<T>(
+    pair: &Pair,
+    first: UnitOfWork,
+    second: UnitOfWork,
+    read: impl Future<Output = T>,
+) -> T {
+    let meanwhile = async {
+        pair.b.commit(second).await;
+        let resuming = async {
+            // A read that does not wait has ended by then.
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            pair.resume().await;
+        };
+        tokio::join!(read, resuming).0
+    };
+    pair.while_paused(pair.a.commit(first), meanwhile).await.1
+}
+
+/// A recovery continues after the last record of a page, and would never get an earlier one.
+#[tokio::test(flavor = "multi_thread")]
+async fn distribution_list_skips_no_commit_in_progress() {
+    let pair = Pair::new().await;
+    let peers = [Audience::Node(them().name), Audience::Owner(them().owning_key)];
+    let issues = [new_coin(), new_coin()];
+    let [first, second] = [0_usize, 1].map(|index| {
+        let mut unit = recording_as(&issues[index], Finality::Final);
+        unit.distributions.push(Distribution {
+            tx: issues[index].id(),
+            peer: peers[index].clone(),
+            direction: Direction::Sent,
+            visibility: StatesToRecord::OnlyRelevant,
+            client_tag: None,
+        });
+        unit
+    });
+    let listing = pair.b.store.distributions(&peers, None, 10);
+    let page = read_after_overtaking(&pair, first, second, listing).await.unwrap();
+    let listed = Vec::from_iter(page.iter().map(|it| it.distribution.tx));
+    assert_eq!(listed, [issues[0].id(), issues[1].id()]);
+    let rest = pair.b.store.distributions(&peers, Some((page[0].position, listed[0])), 10);
+    assert_eq!(rest.await.unwrap(), page[1..]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_page_skips_no_commit_in_progress() {
+    let pair = Pair::new().await;
+    let [first, second] = [1_u8, 2].map(|number| {
+        UnitOfWork::rpc_invocation(RpcInvocation {
+            id: [number; 16],
+            username: "ops".into(),
+            interface: "test",
+            action: "nodeInfo".into(),
+            parameters: String::new(),
+            allowed: true,
+        })
+    });
+    let all = RpcAuditFilter::default();
+    let listing = pair.b.store.rpc_audit(&all, None, 10);
+    let page = read_after_overtaking(&pair, first, second, listing).await.unwrap();
+    assert_eq!(Vec::from_iter(page.iter().map(|it| it.id[0])), [1, 2]);
+}
+
+/// Otherwise both transfers would be admitted as the first.
+#[tokio::test(flavor = "multi_thread")]
+async fn download_counts_an_earlier_one_whose_commit_is_in_progress() {
+    let pair = Pair::new().await;
+    let peer = them().name;
+    let id = |partition: Partition| TransferId([partition.index(); 16]);
+    let [first, second] = [A, B].map(|partition| {
+        let staged = Some(StagedWrites {
+            transfer: id(partition),
+            peer: peer.clone(),
+            status: TransferStatus::Receiving,
+            entries: vec![(vec![1], vec![1])],
+        });
+        UnitOfWork::step(StepCommit { staged, ..step(flow_in(partition, 0)) })
+    });
+    let reading = pair.b.store.staging_usage(&peer, Some(id(B)));
+    assert_eq!(read_after_overtaking(&pair, first, second, reading).await.unwrap().ahead, 1);
+    assert_eq!(pair.a.store.staging_usage(&peer, Some(id(A))).await.unwrap().ahead, 0);
+}
+
+/// During a handover, two instances respond for the same partitions.
+#[tokio::test(flavor = "multi_thread")]
+async fn second_response_for_the_same_partitions_is_ignored() {
+    let pair = Pair::new().await;
+    let id = [1; 16];
+    let partitions = PartitionSet::ALL;
+    let writing = |request| UnitOfWork { instance_requests: vec![request], ..UnitOfWork::new() };
+    let timeout = Duration::from_secs(3_600);
+    pair.a.commit(writing(InstanceRequest::Ask { id, partitions, body: vec![0], timeout })).await;
+    let [first, second] =
+        [1, 2].map(|body| writing(InstanceRequest::Respond { id, partitions, body: vec![body] }));
+    pair.overlap(pair.a.commit(first), pair.b.commit(second)).await;
+    assert_eq!(pair.b.store.responses(id).await.unwrap(), [(partitions, vec![1])]);
 }
 
 /// Makes the four commits of a payment, and calls `measure` after each. The second selects a coin.

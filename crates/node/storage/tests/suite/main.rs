@@ -31,6 +31,7 @@ mod replica;
 mod rollback;
 mod schedules;
 mod selection;
+mod several_writers;
 mod shared_leases;
 mod staging;
 mod support;

@@ -9,12 +9,13 @@ use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
     Error, Fence, LockError, NotaryEntry, NotaryResult, Operation, Position, RejectionError,
-    Relevance, SLOTS, Store, Topic, UnitOfWork,
+    Relevance, RestoreConditions, SLOTS, Store, Topic, UnitOfWork,
 };
 use quorate_testkit::poll::until;
 use rstest::rstest;
 use tokio_postgres::{Client, NoTls};
 
+use crate::shared_leases::HOUR;
 use crate::support::*;
 
 async fn shared_fence(store: &Store, machine: &str) -> Fence {
@@ -308,7 +309,7 @@ async fn takeover_needs_no_new_connection() {
     let server = db.server.as_ref().unwrap();
     let store = db.store().await;
     let holding = store.clone();
-    let holding = tokio::spawn(async move { holding.hold_connections().await });
+    let holding = tokio::spawn(async move { holding.hold_connections(1).await });
     // The second round of checks shows that the first one has opened every spare.
     let checked = "SELECT COUNT(*) FROM pg_stat_activity
                    WHERE datname = current_database() AND query = 'SELECT 1'";
@@ -343,6 +344,83 @@ async fn frozen_holder_of_the_log_is_evicted() {
     let commit = tokio::time::timeout(Duration::from_secs(30), node.commit(UnitOfWork::new()));
     commit.await.expect("the writer gets its log");
     assert!(frozen.check_connection().await.is_err());
+}
+
+/// The commit waits for this lock only briefly at a time.
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_holder_of_a_later_lock_is_evicted() {
+    let db = database(Postgres).await;
+    let node = join(db.store().await, "a").await;
+    let frozen = hold(&db, "UPDATE row_locks SET name = name", "quorate").await;
+    let commit = tokio::time::timeout(Duration::from_secs(30), node.set("name", "value"));
+    commit.await.expect("the writer gets the lock");
+    assert!(frozen.check_connection().await.is_err());
+}
+
+/// The operation holds the control row, but neither its log nor its lease, and is not idle.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn running_operation_of_a_former_holder_is_evicted(#[values(false, true)] is_revoked: bool) {
+    let mut db = database(Postgres).await;
+    db.options.statement_timeout = HOUR;
+    let b = join(db.store().await, "b").await;
+    let a = join(db.store().await, "a").await;
+    db.run_sql(
+        "CREATE SEQUENCE attempts;
+         CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF nextval('attempts') = 1 THEN PERFORM pg_sleep(60); END IF; RETURN NULL; END $$;
+         CREATE TRIGGER slow BEFORE UPDATE ON partitions EXECUTE FUNCTION slow()",
+    )
+    .await;
+    let server = db.server.as_ref().unwrap();
+    let sleeping = "SELECT COUNT(*) FROM pg_stat_activity
+                    WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    let takeover = async {
+        until("the operation runs", async || server.psql(&db.name, sleeping).unwrap() == "1").await;
+        if is_revoked {
+            let lapsed = lease::current(&b.store, "node").await.unwrap().unwrap();
+            let mut candidate = Candidate::new(&b.store, "node", holder("b"), Policy::Always);
+            assert!(candidate.revoke(&lapsed).await.unwrap());
+            assert_eq!(b.commit(claiming(1)).await.claimed, partition(1).into());
+        } else {
+            take_lease(&b.store, "c").await;
+        }
+    };
+    let both = futures::future::join(a.commit_error(claiming(1)), takeover);
+    let ended = tokio::time::timeout(Duration::from_secs(30), both).await;
+    ended.expect("the takeover does not wait for the operation");
+}
+
+/// A release or a revocation locks a lease, and then its logs.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_locks_no_log_while_it_waits_for_a_lease(#[values(false, true)] is_dump: bool) {
+    let db = database(Postgres).await;
+    let node = node(&db).await;
+    let mut worker = Candidate::new(&node.store, "worker", holder("b"), Policy::Always);
+    acquired(worker.try_acquire().await);
+    let mut dump = Vec::new();
+    node.store.dump(&mut dump, |_, _| {}).await.unwrap();
+    let releasing = hold(&db, "UPDATE leases SET renewals = renewals", "another program").await;
+    let restoring = Box::pin(async {
+        if is_dump {
+            let conditions = RestoreConditions {
+                owner_setting: "owner",
+                owner: "us",
+                lease_timeout: Duration::ZERO,
+                overwrite: true,
+            };
+            node.store.restore(&mut dump.as_slice(), conditions, "restored").await.unwrap();
+        } else {
+            node.commit(UnitOfWork::of(Operation::RecordRestore)).await;
+        }
+    });
+    let meanwhile = async {
+        until_writer_waits(&db).await;
+        let closing = format!("SET LOCAL lock_timeout = 100; {COMMIT_LOGS}; COMMIT");
+        releasing.batch_execute(&closing).await.unwrap();
+    };
+    tokio::join!(restoring, meanwhile);
 }
 
 #[rstest]

@@ -26,6 +26,7 @@ mod overload;
 mod patroni;
 mod recovery;
 mod restart;
+mod slow_instance;
 mod standby;
 pub(crate) mod support;
 mod table;

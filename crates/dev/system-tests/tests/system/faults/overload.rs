@@ -10,6 +10,7 @@ use quorate_testkit::machine;
 use tokio::time::sleep;
 
 use crate::faults::instances::{Traffic, party_b};
+use crate::faults::slow_instance::STEP_DOWN_REASON;
 use crate::faults::support::network::{Network, with_peers};
 
 const BUSY_PROCESSES: usize = 50;
@@ -46,6 +47,7 @@ async fn hot_hot_keeps_paying_under_cpu_starvation() -> Result<()> {
         println!(
             "window {window}: {made} payments out, {received} in, {step_downs} step-downs so far"
         );
+        ensure!(!output.contains(STEP_DOWN_REASON), "starvation has made an instance hand over");
         if made == 0 || received == 0 {
             stalled.push(window);
         }

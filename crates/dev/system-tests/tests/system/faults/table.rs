@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::injection::{Fault, LEASE, Scenario, Target};
 use self::orderer::{Orderer, OrdererFault};
 use crate::faults::instances::Traffic;
+use crate::faults::slow_instance;
 use crate::faults::support::network::Network;
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
@@ -46,6 +47,8 @@ const FREE_DISK: &str = "DROP FUNCTION no_room CASCADE";
 enum Outcome {
     /// Running and new payments complete in both directions.
     Continues,
+    /// Likewise, and the victim is a standby, because it is slow.
+    HandsOver,
     /// On every instance of the target, `/healthz` has this text in a `component: reason`.
     Names(&'static str),
     /// Likewise, and no instance steps down.
@@ -100,6 +103,9 @@ table! {
     hot_warm_loses_database:
         "A hot-warm instance cannot connect to the database",
         HotWarm, DatabaseCut => Continues;
+    hot_hot_is_far_from_database:
+        "One of three hot-hot instances is 100 ms from the database",
+        HotHot, DatabaseFar => HandsOver;
     worker_is_killed:
         "One of two notary workers is killed",
         Worker, Kill => Continues;
@@ -174,6 +180,7 @@ fn guide_has_the_same_rows() {
     for (fault, outcome) in ROWS {
         let outcome = match outcome {
             Outcome::Continues => "Payments continue".to_owned(),
+            Outcome::HandsOver => "Payments continue. It hands over, and warns: `slow`".to_owned(),
             Outcome::Names(cause) => format!("Health reports `{cause}`"),
             Outcome::StaysAndNames(cause) => format!("No failover. Health reports `{cause}`"),
             Outcome::MembersName(cause) => format!("The members' health reports `{cause}`"),
@@ -206,7 +213,7 @@ impl Target {
         let network = &scenario.network;
         let earliest_end = Instant::now() + MIN_FAULT_DURATION;
         let observe = async {
-            outcome.check(network, scenario.organisation, &traffic).await?;
+            outcome.check(network, scenario.organisation, &victim, &traffic).await?;
             sleep_until(earliest_end).await;
             anyhow::Ok(())
         };
@@ -229,9 +236,19 @@ impl Target {
 }
 
 impl Outcome {
-    async fn check(self, network: &Network, target: &str, traffic: &Traffic) -> Result<()> {
+    async fn check(
+        self,
+        network: &Network,
+        target: &str,
+        victim: &str,
+        traffic: &Traffic,
+    ) -> Result<()> {
         match self {
             Self::Continues => traffic.wait_for_successes().await?,
+            Self::HandsOver => {
+                slow_instance::check_handover(network, victim).await?;
+                traffic.wait_for_successes().await?;
+            }
             Self::Names(cause) => {
                 let instances = network.instances(target);
                 try_join_all(instances.map(|node| wait_for_cause(node, cause))).await?;

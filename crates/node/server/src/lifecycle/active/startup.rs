@@ -28,7 +28,7 @@ use quorate_node_flow_runner::node_info_exchange::NodeInfoExchange;
 use quorate_node_flow_runner::notary_availability::{self, FailureDetector};
 use quorate_node_flow_runner::notary_status::{MissingSignatures, NotaryStatusServer};
 use quorate_node_flow_runner::open_notaries;
-use quorate_node_network::deposit_queries::DepositServer;
+use quorate_node_network::deposit_queries::{DepositServer, KnownUse};
 use quorate_node_network::ledger_queries;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::metrics::RouterMetrics;
@@ -46,6 +46,7 @@ pub(crate) use self::notary::NotaryHandles;
 use super::key_survey::KeySurvey;
 use super::vault_role;
 use crate::error::NodeError;
+use crate::lifecycle::forwarding;
 use crate::lifecycle::prepared::{PreparedNode, unrecorded_identities};
 
 /// How long each group of services may take to finish its requests during a graceful stop.
@@ -122,7 +123,6 @@ impl<'a> Startup<'a> {
     ) -> Self {
         let our_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
         let (writer, service) = prepared.store.writer(fence, Relevance::from_keys(our_keys));
-        let core_shutdown = core.shutdown().clone();
         let service = service.with_metrics(&prepared.metrics);
         let probe = service.probe();
         let shutdown = core.shutdown().clone();
@@ -134,13 +134,16 @@ impl<'a> Startup<'a> {
         core.spawn("commits of other instances", async move {
             shutdown.run(changes).await;
         });
-        // The writer exits last, once all handles to it have been dropped.
-        writers.spawn("writer", async move {
-            let exit = core_shutdown.stop_on_panic("writer", service.run()).await;
-            if let WriterExit::Fenced(error) = exit {
-                core_shutdown.fail(Arc::new(CommitError::Fenced(error)));
-            }
-        });
+        // The writers exit last, once all handles to them have been dropped.
+        for writer in service.into_writers() {
+            let core_shutdown = core.shutdown().clone();
+            writers.spawn("writer", async move {
+                let exit = core_shutdown.stop_on_panic("writer", writer).await;
+                if let WriterExit::Fenced(error) = exit {
+                    core_shutdown.fail(Arc::new(CommitError::Fenced(error)));
+                }
+            });
+        }
 
         let traces = match &prepared.configuration.telemetry {
             None => Traces::disabled(),
@@ -318,6 +321,7 @@ impl<'a> Startup<'a> {
             network: prepared.network.clone(),
             retention: prepared.configuration.notary.as_ref()?.deposit_retention,
             space: Arc::clone(prepared.deposit_space()?),
+            known_use: KnownUse::default(),
         })
     }
 
@@ -359,7 +363,8 @@ impl<'a> Startup<'a> {
         notary: Option<&NotaryHandles>,
     ) -> Result<StartedMessaging, NodeError> {
         let prepared = self.prepared;
-        let options = prepared.messaging_options()?;
+        let mut options = prepared.messaging_options()?;
+        options.forwarding = forwarding::options(prepared, self.writer.fence(), options.listen)?;
         let cluster_worker = notary.and_then(|it| it.cluster_worker.as_ref());
         let cluster = cluster_worker.zip(prepared.configuration.notary_ordering());
         let is_closed = prepared.configuration.notary.as_ref().is_some_and(|it| it.service.closed);

@@ -85,10 +85,10 @@ pub(crate) fn follow_promotions(store: &Store, tasks: &Tasks) {
 }
 
 /// Spawns a task that keeps the connections to `store` open that a takeover needs.
-pub(crate) fn hold_connections(store: &Store, tasks: &Tasks) {
+pub(crate) fn hold_connections(store: &Store, writers: usize, tasks: &Tasks) {
     let store = store.clone();
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("spare database connections", async move {
-        shutdown.run(store.hold_connections()).await;
+        shutdown.run(store.hold_connections(writers)).await;
     });
 }

@@ -65,7 +65,7 @@ impl PreparedNode {
         self.open_marks(false).await?;
         for (_, store) in self.databases() {
             if self.configuration.mutual_exclusion.enabled {
-                hold_connections(store, tasks);
+                hold_connections(store, self.configuration.writers(), tasks);
             }
             let store = store.clone();
             let shutdown = tasks.shutdown().clone();

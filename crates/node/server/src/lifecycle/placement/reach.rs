@@ -145,11 +145,11 @@ impl ReachMonitor {
     }
 
     /// Measures without messaging. `security` is `None` behind a firewall, where only an instance
-    /// that `yields` keeps its last result for a while. Cancellation-safe.
+    /// that `is_isolated` keeps its last result for a while. Cancellation-safe.
     pub(crate) async fn measure_as_standby(
         &self,
         security: Option<Security>,
-        yields: bool,
+        is_isolated: bool,
     ) -> Infallible {
         self.suspect(|it| it.traffic_fails = false);
         if let Some(security) = security {
@@ -157,7 +157,7 @@ impl ReachMonitor {
             let _ = self.has_joined.subscribe().wait_for(|has_joined| *has_joined).await;
             return self.measure(Route::Direct(Box::new(security))).await;
         }
-        if yields {
+        if is_isolated {
             sleep(RETENTION).await;
         }
         self.latest.send_replace(Measurement::default());

@@ -14,6 +14,7 @@ use quorate_storage::lease::LossReason;
 use crate::error::NodeError;
 use crate::lifecycle::active::startup::STOP_TIMEOUT;
 use crate::lifecycle::membership::instances::HANDOVER_BACKOFF;
+use crate::lifecycle::placement::YieldCause;
 
 /// How long a node instance that failed while active waits before it tries to take the lease again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
@@ -42,8 +43,8 @@ pub(super) enum StopReason {
     HandOver,
     /// This instance is drained, or another one is preferred.
     Placement,
-    /// Another instance reaches more of the network.
-    Isolated,
+    /// Other instances are better placed.
+    Yielded(YieldCause),
     /// A package was installed or retired. The instance keeps its lease.
     Reload,
     /// The instance has lost the lease or can no longer write.
@@ -79,7 +80,8 @@ impl StopReason {
             Self::Shutdown => LossReason::Shutdown,
             Self::HandOver => LossReason::Handover,
             Self::Placement => LossReason::Preferred,
-            Self::Isolated => LossReason::Isolated,
+            Self::Yielded(YieldCause::Isolated) => LossReason::Isolated,
+            Self::Yielded(YieldCause::Slow) => LossReason::Slow,
             Self::Reload => LossReason::Reloaded,
             Self::Failed(failure) => LossReason::Failed(Some(failure.reason().code)),
             Self::Fatal(failure) => LossReason::Failed(Some(failure.reason().code)),
@@ -283,7 +285,7 @@ impl Machine {
             }
             (State::ResettingGauges(stopped), Event::Done) => self.release_or_reload(stopped),
             (State::Releasing(stopped), Event::LeaseReleased) => match stopped.reason {
-                StopReason::Placement | StopReason::Isolated => self.wait_for_clients(stopped),
+                StopReason::Placement | StopReason::Yielded(_) => self.wait_for_clients(stopped),
                 _ => (State::Leaving(stopped), Step::LeaveMembership),
             },
             (State::Releasing(stopped), Event::LeaseNotReleased)
@@ -351,7 +353,12 @@ impl Machine {
             StopReason::Placement => {
                 step_down(None, "it is drained, or another instance is preferred")
             }
-            StopReason::Isolated => step_down(None, "another instance can reach more peers"),
+            StopReason::Yielded(YieldCause::Isolated) => {
+                step_down(None, "another instance can reach more peers")
+            }
+            StopReason::Yielded(YieldCause::Slow) => {
+                step_down(None, "it is far slower than the others")
+            }
             StopReason::HandOver => {
                 let backoff = LeaseBackoff { delay: HANDOVER_BACKOFF, failure: None };
                 step_down(Some(backoff), "an operator requested a handover")
@@ -499,9 +506,13 @@ mod tests {
                 ),
                 (StopReason::Placement, placement.as_str()),
                 (
-                    StopReason::Isolated,
+                    StopReason::Yielded(YieldCause::Isolated),
                     "Release(Isolated) WaitForClients \
                      Wait(0s, another instance can reach more peers)",
+                ),
+                (
+                    StopReason::Yielded(YieldCause::Slow),
+                    "Release(Slow) WaitForClients Wait(0s, it is far slower than the others)",
                 ),
             ];
             for (reason, rest) in cases {
@@ -557,7 +568,7 @@ mod tests {
                 StopReason::Shutdown,
                 StopReason::HandOver,
                 StopReason::Placement,
-                StopReason::Isolated,
+                StopReason::Yielded(YieldCause::Isolated),
             ];
             for reason in reasons {
                 let steps = Scenario { is_graceful: false, ..Scenario::new(mode) }.stop(reason);

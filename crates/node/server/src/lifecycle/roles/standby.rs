@@ -390,7 +390,7 @@ impl<'a> Standby<'a> {
         }
         // Only an instance that is drained or yields waits for another instance's shared lease.
         let is_shared = self.settings.mode == Mode::HotHot && lease.shared && !self.is_own(lease);
-        if is_shared && !self.membership.yields() {
+        if is_shared && self.membership.yields().is_none() {
             tracing::info!("standing by: this instance is drained");
             on_event(LifecycleEvent::Drained);
             return Ok(());

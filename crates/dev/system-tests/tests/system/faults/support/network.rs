@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use quorate_devtools::local_network::{
-    Engine, LocalNetwork, LocalNode, NetworkSpec, NodeSpec, client_options,
+    Engine, LocalNetwork, LocalNode, NetworkSpec, NodeSpec, Role, client_options,
 };
 use quorate_rpc::Client;
 use quorate_testkit::proxy::Proxy;
@@ -68,6 +68,13 @@ impl Network {
         // Keep the directory until `finish`, because these tests fail by returning an error instead
         // of panicking.
         directory.set_keep(true);
+        let mut nodes = nodes.to_vec();
+        // A failover must also work with several writers. Other tests have one.
+        let has_writers =
+            |node: &&mut NodeSpec| node.instances.len() > 1 && node.role == Role::Party;
+        for node in nodes.iter_mut().filter(has_writers).filter(|_| engine == Engine::Postgres) {
+            node.extra_config += "\ndatabase.writers = 2\n";
+        }
         let local = LocalNetwork::prepare(&NetworkSpec {
             program: crate::quorate,
             directory: Some(directory.path().to_owned()),
@@ -75,7 +82,7 @@ impl Network {
             engine,
             // Host crashes are not tested here, so fsync is unnecessary.
             durable: false,
-            nodes: nodes.to_vec(),
+            nodes,
         })?;
         Ok(Self { local, database_proxies: BTreeMap::new(), directory })
     }

@@ -18,6 +18,7 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::faults::namespaces::{self, Host};
+use crate::faults::slow_instance::FAR;
 use crate::faults::support::network::Network;
 use crate::faults::support::session::Session;
 use crate::faults::support::{TIMEOUT, ensure_contains};
@@ -84,6 +85,8 @@ pub(super) enum Fault {
     DatabaseCut,
     /// The victim's connections to PostgreSQL deliver nothing.
     DatabaseSilent,
+    /// The victim is 100 ms from PostgreSQL.
+    DatabaseFar,
     DatabaseCrash,
     /// A session holds the lock that `CREATE INDEX` takes, in this database and on this table.
     Lock(&'static str, &'static str),
@@ -136,7 +139,7 @@ impl Scenario {
             let ports = Vec::from_iter((0..count).map(|_| free_port()));
             plan[0].advertised = has_balancer.then(|| ports.clone());
             let mut network = Network::new(Engine::Postgres, &plan)?;
-            if matches!(fault, Fault::DatabaseCut | Fault::DatabaseSilent) {
+            if matches!(fault, Fault::DatabaseCut | Fault::DatabaseSilent | Fault::DatabaseFar) {
                 network.add_database_proxies(organisation)?;
             }
             for (node, port) in network.instances(organisation).zip(ports).filter(|_| has_balancer)
@@ -168,6 +171,7 @@ impl Scenario {
             }
             Fault::DatabaseCut => self.network.database_proxy(victim).cut(),
             Fault::DatabaseSilent => self.network.database_proxy(victim).silence(),
+            Fault::DatabaseFar => self.network.database_proxy(victim).set_round_trip(FAR),
             Fault::DatabaseCrash => block_in_place(|| self.server().kill())?,
             Fault::Lock(database, table) => {
                 let mut session = Session::postgres(&self.server().url(database)).await?;
@@ -210,6 +214,9 @@ impl Scenario {
             }
             Fault::DatabaseCut | Fault::DatabaseSilent => {
                 self.network.database_proxy(victim).resume();
+            }
+            Fault::DatabaseFar => {
+                self.network.database_proxy(victim).set_round_trip(Duration::ZERO);
             }
             Fault::DatabaseCrash => block_in_place(|| self.server().ensure_running())?,
             Fault::Lock(..) => self.sessions.clear(),

@@ -1,0 +1,185 @@
+//! Tests the forwarding of a peer's messages to the instance that owns their stream.
+
+use std::time::Duration;
+
+use quorate_messaging::{ForwardingOptions, Options, OtherInstance, StreamNumber};
+use quorate_runtime::Metrics;
+use quorate_testkit::poll::until;
+
+use crate::support::*;
+
+fn forwarding(term: u8) -> impl FnOnce(&mut Options) {
+    move |options| {
+        let metrics = Metrics::new();
+        options.forwarding = Some(ForwardingOptions {
+            listen: localhost(),
+            term: [term; 16],
+            forwarded: metrics.counter("forwarded", "Test"),
+            unforwarded: metrics.counter("unforwarded", "Test"),
+        });
+    }
+}
+
+fn describe(instance: &Party, streams: u64) -> OtherInstance {
+    OtherInstance {
+        name: "other".to_owned(),
+        term: instance.options.forwarding.as_ref().unwrap().term,
+        addresses: vec![instance.handle.forwarding_address().unwrap().into()],
+        streams,
+    }
+}
+
+/// A peer that is connected to `front`, while `owner` has stream 0.
+struct Node {
+    peer: Party,
+    front: Party,
+    owner: Party,
+}
+
+impl Node {
+    fn start() -> Self {
+        let peer = Party::start("Peer");
+        let front = Party::start_with("Bank", forwarding(1));
+        let owner = front.start_instance(forwarding(2));
+        // An acknowledgement is overdue only after the longest timeout.
+        *front.inbox.commit_latency.lock().unwrap() = 100 * TIMEOUT;
+        front.handle.set_instances(vec![describe(&owner, 1)]);
+        owner.handle.set_instances(vec![describe(&front, !1)]);
+        peer.add_peer(&front);
+        Self { peer, front, owner }
+    }
+
+    /// Starts the node, and sends messages until the relay has its connection.
+    async fn connected() -> Self {
+        let node = Self::start();
+        until("a message is forwarded", async || {
+            node.deliver(1).await;
+            node.owner.inbox.count() > 0
+        })
+        .await;
+        node
+    }
+
+    async fn deliver(&self, count: usize) {
+        self.peer.deliver(&self.front.name, count).await;
+    }
+
+    fn send(&self, stream: u8, body: Vec<u8>) {
+        self.peer.queue.put_in(&self.front.name, StreamNumber::new(stream).unwrap(), body);
+        self.peer.handle.notify(&self.front.name);
+    }
+
+    /// Returns the number of messages that the front and the owner have accepted.
+    fn counts(&self) -> [usize; 2] {
+        [self.front.inbox.count(), self.owner.inbox.count()]
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_receives_its_stream_and_decides_the_acknowledgement() {
+    let node = Node::connected().await;
+    let [front, owner] = node.counts();
+    node.owner.inbox.durable_limit.send_replace(Some(0));
+    node.send(0, vec![1]);
+    node.send(1, vec![2]);
+    until("each has one message", async || node.counts() == [front + 1, owner + 1]).await;
+    assert_eq!(node.peer.queue.remaining(&node.front.name), 2);
+    node.owner.inbox.durable_limit.send_replace(None);
+
+    // These exceed the budget of forwarded bytes.
+    (0..3).for_each(|_| node.send(0, vec![3; 3 << 20]));
+    node.deliver(500).await;
+    assert_eq!(node.counts(), [front + 1, owner + 504]);
+    let counted = node.front.options.forwarding.as_ref().unwrap().forwarded.get();
+    assert_eq!(counted, owner as u64 + 504);
+    assert!(node.owner.inbox.seen().iter().all(|message| message.from == node.peer.name));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarder_stores_what_a_frozen_or_dead_owner_has_not_acknowledged() {
+    for is_dead in [false, true] {
+        let node = Node::connected().await;
+        let [front, owner] = node.counts();
+        node.owner.inbox.open_gate(false);
+        node.peer.send_many(&node.front.name, 10);
+        until("the owner blocks", async || node.owner.inbox.waiting() > 0).await;
+        if is_dead {
+            node.owner.kill().await;
+        }
+        node.deliver(10).await;
+        assert_eq!(node.counts(), [front + 20, owner]);
+    }
+}
+
+/// The inbox panics if a message overtakes another of its stream.
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_moves_only_after_its_forwarded_messages() {
+    let node = Node::connected().await;
+    let [front, owner] = node.counts();
+    node.owner.inbox.open_gate(false);
+    node.send(0, vec![1]);
+    until("the owner blocks", async || node.owner.inbox.waiting() > 0).await;
+    node.front.handle.set_instances(vec![describe(&node.owner, 0)]);
+    node.send(0, vec![2]);
+    // The second message has time to overtake.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    node.owner.inbox.open_gate(true);
+    node.deliver(0).await;
+    assert_eq!(node.counts(), [front + 1, owner + 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_message_blocks_its_stream_and_earlier_ones_pass() {
+    let node = Node::connected().await;
+    let accepted: usize = node.counts().iter().sum();
+    for instance in [&node.front, &node.owner] {
+        instance.inbox.reject_message(Some(accepted as u64 + 3));
+    }
+    node.peer.send_many(&node.front.name, 5);
+    until("the peer learns the reason", async || {
+        node.peer.last_error(&node.front.name).contains("the message is invalid")
+            && node.peer.queue.remaining(&node.front.name) == 3
+    })
+    .await;
+    assert_eq!(node.counts().iter().sum::<usize>(), accepted + 2);
+}
+
+/// A copy of the node has the same keys, and has copied the leases of the original.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_named_instances_of_the_node_exchange_messages() {
+    for case in ["unknown forwarder", "copy at the address", "another node"] {
+        let node = Node::start();
+        let owner = describe(&node.owner, 1);
+        let impostor = match case {
+            "unknown forwarder" => node.front.start_instance(forwarding(2)),
+            "copy at the address" => node.front.start_instance(forwarding(3)),
+            _ => Party::start_with("Other", forwarding(2)),
+        };
+        if case != "unknown forwarder" {
+            impostor.handle.set_instances(vec![describe(&node.front, !1), owner.clone()]);
+        }
+        let addresses = describe(&impostor, 1).addresses;
+        node.front.handle.set_instances(vec![OtherInstance { addresses, ..owner }]);
+        for _ in 0..20 {
+            node.deliver(1).await;
+        }
+        assert_eq!([node.front.inbox.count(), impostor.inbox.count()], [20, 0], "{case}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_node_cannot_forward_in_a_peers_name() {
+    let node = Node::start();
+    // It knows both terms, and accepts the owner's certificate as its own.
+    let mut intruder = Party::start_with("Other", forwarding(1));
+    intruder.kill().await;
+    intruder.options.additional_names = vec![intruder.name.clone()];
+    intruder.options.own_name = node.owner.name.clone();
+    intruder.restart();
+    intruder.handle.set_instances(vec![describe(&node.owner, 1)]);
+    node.peer.add_peer(&intruder);
+    for _ in 0..20 {
+        node.peer.deliver(&intruder.name, 1).await;
+    }
+    assert_eq!([intruder.inbox.count(), node.owner.inbox.count()], [20, 0]);
+}
