@@ -11,7 +11,8 @@ use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::lock;
 use quorate_storage::{
-    CoveredStore, DatabaseIncarnation, DepositAccount, Operation, UnitOfWork, Writer,
+    CommitError, CoveredStore, DatabaseIncarnation, DepositAccount, Operation, RejectionError,
+    UnitOfWork, Writer,
 };
 use tokio::sync::watch;
 
@@ -114,12 +115,18 @@ pub struct DepositServer {
 pub struct KnownUse(Arc<Mutex<BTreeMap<X500Name, u64>>>);
 
 impl KnownUse {
-    /// Returns whether `member` was so far below `quota` that its next request needs no check. If
-    /// other instances have filled the quota since, it is exceeded by that request.
+    /// Returns whether `member` was so far below `quota` that its next commit should succeed.
     fn has_room(&self, member: &X500Name, quota: u64) -> bool {
         let reserve = (MAX_PARCELS * MAX_PARCEL_BYTES) as u64;
         lock(&self.0).get(member).is_some_and(|used| used.saturating_add(reserve) < quota / 2)
     }
+}
+
+fn quota_used_up(used: u64, quota: u64) -> QueryFailure {
+    QueryFailure::refused(format!(
+        "the quota is used up ({used} of {quota} bytes), and it shrinks when members join; its \
+         operator can raise notary.maxDepositSize"
+    ))
 }
 
 impl DepositServer {
@@ -173,19 +180,28 @@ impl DepositServer {
         parcels: Vec<Vec<u8>>,
         quota: u64,
     ) -> Result<DepositAccount, QueryFailure> {
+        // A rejected unit makes the writer repeat its batch, which no member may cause at will.
         if !self.known_use.has_room(&member, quota) {
             // The commit below raises the high-water mark.
             let used = self.store.uncovered().deposit_account(&member).await?.used();
             if used >= quota {
-                return Err(QueryFailure::refused(format!(
-                    "the quota is used up ({used} of {quota} bytes), and it shrinks when members \
-                     join; its operator can raise notary.maxDepositSize"
-                )));
+                return Err(quota_used_up(used, quota));
             }
         }
-        let mut unit = UnitOfWork::new();
+        let mut unit = UnitOfWork { deposit_quota: Some(quota), ..UnitOfWork::new() };
         unit.parcels.extend(parcels.into_iter().map(|parcel| (member.clone(), parcel)));
-        let committed = self.writer.commit(unit).await.map_err(QueryFailure::internal)?;
+        let committed = match self.writer.commit(unit).await {
+            Err(CommitError::Rejected(reason))
+                if matches!(*reason, RejectionError::QuotaUsedUp) =>
+            {
+                lock(&self.known_use.0).remove(&member);
+                return Err(quota_used_up(
+                    self.store.deposit_account(&member).await?.used(),
+                    quota,
+                ));
+            }
+            committed => committed.map_err(QueryFailure::internal)?,
+        };
         let account = committed.deposit_account.expect("a unit with parcels reads their account");
         lock(&self.known_use.0).insert(member, account.used());
         Ok(account)

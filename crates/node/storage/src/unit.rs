@@ -69,6 +69,9 @@ pub struct UnitOfWork {
     pub deliveries: Vec<quorate_flow::Delivery>,
     /// The encrypted parcels that members deposit with this notary worker.
     pub parcels: Vec<(X500Name, Vec<u8>)>,
+    /// If the member of the first of `parcels` already uses this many bytes, the unit is rejected
+    /// with [`RejectionError::QuotaUsedUp`].
+    pub deposit_quota: Option<u64>,
     /// An attempted delivery, with the delay before the next attempt. Without a delay, the recipient
     /// has accepted it, and it is deleted.
     pub delivery_attempt: Option<(quorate_flow::Delivery, Option<Duration>)>,
@@ -537,6 +540,9 @@ pub enum RejectionError {
     /// A setting does not have the value in [`UnitOfWork::expected_settings`].
     #[error("another instance has just changed the setting '{0}'; try again")]
     SettingChanged(String),
+    /// A member's parcels have reached [`UnitOfWork::deposit_quota`].
+    #[error("the member's quota for deposits is used up")]
+    QuotaUsedUp,
     /// A received message skips one or more sequence numbers.
     #[error(
         "message {found} of stream {} from {} does not follow message {last}, the last one in the \

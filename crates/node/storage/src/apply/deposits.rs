@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 
-use super::{Batch, Control};
+use super::{Batch, BatchError, Control};
 use crate::deposits::{DepositAccount, READ_ACCOUNT};
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::row_locks::RowLock;
 use crate::sql::{Row, Step, batch, int, values};
-use crate::unit::Committed;
+use crate::unit::{Committed, RejectionError};
 
 const OPERATION: &str = "writing deposits";
 
@@ -22,6 +22,10 @@ const APPEND: &str = "INSERT INTO deposits (member, starts_at, ends_at, stored_a
     SELECT $1, total, total + $2, {start}, $3 FROM (SELECT COALESCE(
         (SELECT ends_at FROM deposits WHERE member = $1 ORDER BY starts_at DESC LIMIT 1), 0) AS total
     ) AS account";
+
+const HAS_ROOM: &str = "SELECT 1 WHERE $2 > COALESCE(
+    (SELECT ends_at FROM deposits WHERE member = $1 ORDER BY starts_at DESC LIMIT 1)
+        - (SELECT starts_at FROM deposits WHERE member = $1 ORDER BY starts_at LIMIT 1), 0)";
 
 /// A member's last parcel stays, because it holds the position of the next one.
 const EXPIRED: &str = "SELECT d.member, d.starts_at FROM deposits d WHERE d.stored_at < $1
@@ -35,6 +39,13 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
     let mut parcels = units.iter().flat_map(|unit| &unit.parcels).peekable();
     if parcels.peek().is_some() {
         batch.write(RowLock::Deposits.step());
+    }
+    for (index, unit) in units.iter().enumerate() {
+        if let Some(((member, _), quota)) = unit.parcels.first().zip(unit.deposit_quota) {
+            let quota = i64::try_from(quota).unwrap_or(i64::MAX);
+            let check = Step::new(OPERATION, HAS_ROOM, values![member, quota]).requiring(1);
+            batch.write_or(check, BatchError::Unit(index, RejectionError::QuotaUsedUp));
+        }
     }
     for (member, parcel) in parcels {
         let cost = int(cost(parcel))?;

@@ -26,6 +26,21 @@ async fn account(node: &Node, member: &X500Name) -> (u64, u64) {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn commit_checks_the_quota_and_returns_the_account(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let unit = |quota| UnitOfWork { deposit_quota: Some(quota), ..appending(&us().name, &[0]) };
+    for (quota, end) in [(1, 0), (1_001, 1_000)] {
+        assert_eq!(node.commit(unit(quota)).await.deposit_account.unwrap().end, end);
+    }
+    let rejected = rejection(node.commit_error(unit(2_000)).await);
+    assert!(matches!(*rejected, quorate_storage::RejectionError::QuotaUsedUp));
+    assert_eq!(account(&node, &us().name).await, (0, 2_000));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn parcels_are_appended_and_paged_per_member(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let member = us().name;
