@@ -10,14 +10,11 @@ use quorate_ledger::{StateRef, TxId};
 use crate::Store;
 use crate::columns::id_rows;
 use crate::error::Error;
+use crate::feed::POSITIONS_PER_COMMIT;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, batch, values};
 
 const OPERATION: &str = "reading distribution records";
-
-/// A record's position is its commit's number multiplied by this, plus its place in that commit. The
-/// number is that of the commit's flow changes, which continues upwards after a restore.
-pub(crate) const POSITIONS_PER_COMMIT: i64 = 1_024;
 
 batch!(READ_HOLDINGS, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility,

@@ -20,6 +20,11 @@ const READING: &str = "reading the end of a feed";
 /// The number of vault positions in a block. The upper half is for late consumptions.
 pub(crate) const POSITIONS_PER_BLOCK: i64 = 1 << 22;
 
+/// A distribution record's position is its commit's number multiplied by this, plus its place in
+/// that commit. The number is that of the commit's flow changes, which
+/// continues upwards after a restore.
+pub(crate) const POSITIONS_PER_COMMIT: i64 = 1_024;
+
 /// The delays between the reads of a feed that a commit in progress is holding back.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
 

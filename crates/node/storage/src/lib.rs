@@ -54,6 +54,7 @@ mod commit_log;
 mod copies;
 mod database;
 mod deliveries;
+mod deposit_account;
 mod deposits;
 mod descendants;
 mod distributions;
@@ -115,7 +116,8 @@ pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Impor
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
 pub use copies::CopyLevel;
-pub use deposits::{DatabaseIncarnation, DepositAccount, StoredParcel};
+pub use deposit_account::{DatabaseIncarnation, DepositAccount};
+pub use deposits::StoredParcel;
 pub use descendants::DescendantSet;
 pub use distributions::{Holding, StoredDistribution};
 pub use dump::{DumpError, RestoreConditions};
@@ -127,7 +129,7 @@ pub use options::{
     ClientCertificate, DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls,
     UrlError,
 };
-pub use position::{Frontier, Position, SLOTS};
+pub use position::{Frontier, MAX_WRITERS, Position, SLOTS};
 pub use progress::Evidence;
 pub use queue_reads::{
     InboxHead, InboxMessage, InboxPage, OutboxHead, OutboxPeer, ReceivedFrom, StoredBy, StreamEnd,
@@ -157,7 +159,7 @@ pub use unit::{
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;
 pub use write_health::{Outage, WriteHealth};
-pub use writer::{BufferedBatch, MAX_WRITERS, Writer, WriterExit, WriterService};
+pub use writer::{BufferedBatch, Writer, WriterExit, WriterService};
 
 use database::Database;
 use schemas::Schemas;

@@ -11,6 +11,9 @@ use quorate_ledger::Timestamp;
 /// The number of slots, which limits how many writers use one database at the same time.
 pub const SLOTS: u8 = 64;
 
+/// Maximum number of writers of one instance. Each takes one slot.
+pub const MAX_WRITERS: usize = 16;
+
 /// Names one commit of one database. Kept outside the database, it is evidence that this commit
 /// happened, and so did every commit that had ended before it began.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

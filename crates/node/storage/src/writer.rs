@@ -53,9 +53,6 @@ use crate::unit::{
 };
 use crate::write_health::WriteHealth;
 
-/// Maximum number of writers of one instance.
-pub const MAX_WRITERS: usize = 16;
-
 /// The number of consecutive conflicts with other writers after which a batch is bisected.
 const MAX_CONFLICTS: u32 = 3;
 

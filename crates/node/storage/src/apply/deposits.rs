@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_identity::X500Name;
 
 use super::{Batch, BatchError, Control};
-use crate::deposits::{DepositAccount, READ_ACCOUNT};
+use crate::deposit_account::{DepositAccount, READ_ACCOUNT};
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::row_locks::RowLock;

@@ -7,7 +7,7 @@ use quorate_flow::{Direction, Distribution};
 
 use super::Batch;
 use crate::columns::visibility_code;
-use crate::distributions::POSITIONS_PER_COMMIT;
+use crate::feed::POSITIONS_PER_COMMIT;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Step, batch, values};
 
