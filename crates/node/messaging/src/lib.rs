@@ -61,7 +61,7 @@ mod transport;
 mod tunnel;
 
 pub use broker::{Broker, BrokerConfig, BrokerConnector, BrokerTlsError, BrokerUnreachable};
-pub use instances::{ForwardingOptions, OtherInstance, TermId};
+pub use instances::{ForwardingOptions, OtherInstance};
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 pub use query::{QueryClient, QueryError, QueryHandler, probe_directly};
 pub use queues::{

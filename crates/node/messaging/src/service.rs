@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::X500Name;
+use quorate_identity::{PublicKey, X500Name};
 use quorate_runtime::listener::{Listener, Slots};
 use quorate_runtime::tasks::StopReport;
 use quorate_runtime::{Entropy, Tasks, simulation};
@@ -203,9 +203,11 @@ impl Handle {
         }
     }
 
-    /// Returns the address of the forwarding port, if [`Options::forwarding`] is set.
-    pub fn forwarding_address(&self) -> Option<SocketAddr> {
-        self.forwarding_address
+    /// Returns the address of the forwarding port and this instance's public key, which the other
+    /// instances need. `None` unless [`Options::forwarding`] is set.
+    pub fn forwarding_endpoint(&self) -> Option<(SocketAddr, PublicKey)> {
+        let options = self.context.options.forwarding.as_ref()?;
+        Some((self.forwarding_address?, options.key.public().clone()))
     }
 
     /// Replaces the node's other active instances. Only they may forward messages to this one, and

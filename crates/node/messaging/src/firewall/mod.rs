@@ -38,7 +38,7 @@ use tokio::time::sleep;
 
 use crate::broker::{Broker, BrokerConnector, BrokerTlsError, Route};
 use crate::transport::HostAndPort;
-use crate::transport::accept::TlsListener;
+use crate::transport::accept::{ServerStream, TlsListener};
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel::hub::Hub;
 use crate::tunnel::reconnect::{Endpoint, LinkHandler, Reconnector, Remote, TlsEndpoint};
@@ -407,7 +407,7 @@ impl BridgeAcceptor {
         let Self { port, expected } = self;
         tracing::info!("listening for bridges on {}", port.listener.address());
         let shutdown = tasks.shutdown().clone();
-        let serve = move |stream, path: CertificatePath, from: SocketAddr| async move {
+        let serve = move |stream: ServerStream, path: CertificatePath, from: SocketAddr| async move {
             let name = path.name().clone();
             let from = from.to_string();
             if name != expected {

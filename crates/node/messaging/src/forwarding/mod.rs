@@ -3,11 +3,12 @@
 //! Each inbound link has a `relay` for each other instance, and `owner` serves the other end. A relay
 //! that cannot forward stores the messages itself, so forwarding affects only the latency.
 //!
-//! After a TLS handshake with the node's own key, the relay sends a [`Hello`], and the owner returns
-//! one byte. The relay then sends one [frame](crate::transport::query_frame) for each batch. The
-//! owner returns one byte for each batch that is durable, in order. It reports an error only by
-//! closing the connection.
+//! After a TLS handshake with the node's own key, the instances authenticate each other (`greeting`).
+//! The relay then sends one [frame](crate::transport::query_frame) for each batch. The owner returns
+//! one byte for each batch that is durable, in order. It reports an error only by closing the
+//! connection.
 
+mod greeting;
 pub(crate) mod owner;
 pub(crate) mod relay;
 
@@ -15,20 +16,11 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::X500Name;
 
-use crate::instances::TermId;
 use crate::queues::{Epoch, Incoming, MessageId, StreamNumber};
 
-/// The owner's response to a [`Hello`] or a batch.
+/// The owner's response to a batch.
 const ACKNOWLEDGED: u8 = 1;
-
-/// The first frame of a connection. The variant is the version of the protocol.
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Hello {
-    /// `peer` has sent all messages on this connection.
-    V1 { from: TermId, to: TermId, peer: X500Name },
-}
 
 /// The wire format of an [`Incoming`].
 #[derive(BorshSerialize, BorshDeserialize)]

@@ -8,37 +8,39 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use quorate_identity::{CertificatePath, X500Name};
 use quorate_runtime::Shutdown;
+use quorate_runtime::listener::Slot;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{ACKNOWLEDGED, Hello, decode_batch};
+use super::greeting::{ChannelBinding, accept_forwarder};
+use super::{ACKNOWLEDGED, decode_batch};
 use crate::context::Context;
 use crate::peers::Peer;
 use crate::queues::{Durable, Incoming};
 use crate::transport::BoxStream;
+use crate::transport::accept::ServerStream;
 use crate::transport::query_frame::read_frame;
-
-const MAX_HELLO_BYTES: usize = 4096;
 
 /// The bytes by which a batch may exceed its largest message.
 const BATCH_OVERHEAD_BYTES: usize = 8 * 1024 * 1024;
 
-/// Serves an authenticated connection to the forwarding port until it closes.
+/// Serves a TLS connection to the forwarding port until it closes. It holds `slot` until the client
+/// has shown that it is another instance.
 pub(crate) async fn serve(
     context: Arc<Context>,
     shutdown: Shutdown,
-    mut stream: BoxStream,
+    slot: Slot,
+    stream: ServerStream,
     client: CertificatePath,
     from: SocketAddr,
 ) {
-    let greeting =
-        timeout(context.options.handshake_timeout, greet(&context, &mut stream, &client));
-    let name = match shutdown.run(greeting).await.map(|greeted| greeted?) {
-        None => return,
-        Some(Ok(name)) => name,
-        Some(Err(error)) => {
+    let greeting = timeout(context.options.handshake_timeout, greet(&context, stream, &client));
+    let Some(Ok(greeted)) = shutdown.run(slot.run(greeting)).await else { return };
+    let (stream, name) = match greeted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(greeted) => greeted,
+        Err(error) => {
             tracing::debug!(%from, "rejected a connection to the forwarding port: {error}");
             return;
         }
@@ -64,25 +66,20 @@ pub(crate) async fn serve(
     context.peers.remove_if_unused(&peer);
 }
 
-/// Returns the peer whose messages the connection carries, if the client is one of this node's
-/// instances and has meant to reach this one.
+/// Authenticates the client, and returns the peer whose messages the connection carries.
 async fn greet(
     context: &Context,
-    stream: &mut BoxStream,
+    stream: ServerStream,
     client: &CertificatePath,
-) -> io::Result<X500Name> {
+) -> io::Result<(BoxStream, X500Name)> {
     if *client.name() != context.options.own_name {
         return Err(io::Error::other(format!("{} is another node", client.name())));
     }
-    let Hello::V1 { from, to, peer } =
-        borsh::from_slice(&read_frame(stream, MAX_HELLO_BYTES).await?)?;
-    let is_for_this = context.options.forwarding.as_ref().is_some_and(|own| own.term == to);
-    if !is_for_this || !context.instances.current().iter().any(|it| it.instance.term == from) {
-        return Err(io::Error::other("it names a lease term that is not active"));
-    }
-    stream.write_all(&[ACKNOWLEDGED]).await?;
-    stream.flush().await?;
-    Ok(peer)
+    let options = context.options.forwarding.as_ref().expect("the forwarding port is open");
+    let binding = ChannelBinding::of(stream.get_ref().1)?;
+    let mut stream: BoxStream = stream;
+    let peer = accept_forwarder(&mut stream, &binding, &options.key, &context.instances).await?;
+    Ok((stream, peer))
 }
 
 async fn read(

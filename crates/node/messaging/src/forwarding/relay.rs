@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::select_ok;
 use futures::stream::poll_fn;
 use futures::{FutureExt as _, StreamExt as _};
-use quorate_identity::server_name;
+use quorate_identity::{PublicKey, server_name};
 use quorate_runtime::tasks::error_chain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, WriteHalf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -21,13 +21,13 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::{Hello, encode_batch};
+use super::encode_batch;
+use super::greeting::{ChannelBinding, greet_owner};
 use crate::context::Context;
-use crate::instances::{ForwardingOptions, Target, TermId};
+use crate::instances::{ForwardingOptions, OtherInstance, Target};
 use crate::peers::{MAX_FORWARDED_BYTES, Peer};
 use crate::queues::{DeliveryError, Durable, Incoming, PerStream};
 use crate::transport::accept::with_readable_reason;
-use crate::transport::query_frame::write_frame;
 use crate::transport::{BoxStream, HostAndPort, connect_to_node};
 
 /// An acknowledgement is overdue after this time, plus [`OWNER_COMMITS`] of this instance's commits.
@@ -72,9 +72,9 @@ impl Routed {
 pub(crate) struct Relays<'a> {
     context: &'a Context,
     peer: &'a Peer,
-    queues: BTreeMap<TermId, UnboundedSender<RelayedBatch>>,
+    queues: BTreeMap<PublicKey, UnboundedSender<RelayedBatch>>,
     /// The relay that may still hold messages of each stream.
-    routes: PerStream<Option<TermId>>,
+    routes: PerStream<Option<PublicKey>>,
     created: UnboundedSender<Relay<'a>>,
 }
 
@@ -101,8 +101,8 @@ impl<'a> Relays<'a> {
         let targets = self.context.instances.current();
         let target_of = |message: &Incoming| targets.iter().find(|it| it.owns(message.id.stream));
         let has_moved = |message: &Incoming| {
-            let route = self.routes[message.id.stream];
-            route.is_some() && route != target_of(message).map(|it| it.instance.term)
+            let route = self.routes[message.id.stream].as_ref();
+            route.is_some() && route != target_of(message).map(|it| &it.instance.key)
         };
         let size = |it: &Incoming| it.body.len() + it.witness.as_ref().map_or(0, |it| it.len());
         let bytes: usize = messages.iter().filter(|it| target_of(it).is_some()).map(size).sum();
@@ -112,15 +112,15 @@ impl<'a> Relays<'a> {
             _ => return Err(messages),
         };
         let mut routed = Routed::local(Vec::new());
-        let mut parts: BTreeMap<TermId, (&Target, Vec<Incoming>)> = BTreeMap::new();
+        let mut parts: BTreeMap<&PublicKey, (&Target, Vec<Incoming>)> = BTreeMap::new();
         for message in messages {
             let Some(target) = target_of(&message) else {
                 routed.local.push(message);
                 continue;
             };
-            let term = target.instance.term;
-            self.routes[message.id.stream] = Some(term);
-            parts.entry(term).or_insert((target, Vec::new())).1.push(message);
+            let key = &target.instance.key;
+            self.routes[message.id.stream] = Some(key.clone());
+            parts.entry(key).or_insert((target, Vec::new())).1.push(message);
         }
         for (target, messages) in parts.into_values() {
             let (durable, outcome) = oneshot::channel();
@@ -138,8 +138,7 @@ impl<'a> Relays<'a> {
     /// used up its budget, all messages are local.
     pub(crate) fn forward_after_drain(&mut self, messages: Vec<Incoming>) -> Routed {
         self.routes = PerStream::default();
-        let targets = self.context.instances.current();
-        self.queues.retain(|term, _| targets.iter().any(|it| it.instance.term == *term));
+        self.queues.retain(|key, _| self.context.instances.contains(key));
         self.forward(messages).unwrap_or_else(Routed::local)
     }
 
@@ -148,7 +147,7 @@ impl<'a> Relays<'a> {
         target: &Target,
         options: &'a ForwardingOptions,
     ) -> &UnboundedSender<RelayedBatch> {
-        self.queues.entry(target.instance.term).or_insert_with(|| {
+        self.queues.entry(target.instance.key.clone()).or_insert_with(|| {
             let (sender, queue) = unbounded_channel();
             let route =
                 Route { context: self.context, options, peer: self.peer, target: target.clone() };
@@ -171,23 +170,29 @@ impl Route<'_> {
     /// Retries until it succeeds. Cancellation-safe.
     async fn connect(&self) -> BoxStream {
         loop {
-            if let Some(retry_at) = self.target.retry_at() {
+            if let Some(retry_at) = self.retry_at() {
                 sleep_until(retry_at).await;
             }
-            let addresses = &self.target.instance.addresses;
-            let attempts = Vec::from_iter(addresses.iter().map(|it| self.dial(it).boxed()));
-            let term = self.target.instance.term;
-            let is_active =
-                self.context.instances.current().iter().any(|it| it.instance.term == term);
-            if attempts.is_empty() || !is_active {
+            let OtherInstance { key, addresses, .. } = &self.target.instance;
+            if addresses.is_empty() || !self.context.instances.contains(key) {
                 return pending().await;
             }
-            match timeout(self.context.options.connect_timeout, select_ok(attempts)).await {
+            let _dial = self.target.acquire_dial().await;
+            // An earlier attempt may have failed during the wait.
+            if self.retry_at().is_some() {
+                continue;
+            }
+            let attempts = select_ok(addresses.iter().map(|it| self.dial(it).boxed()));
+            match timeout(self.context.options.connect_timeout, attempts).await {
                 Ok(Ok((stream, _))) => return stream,
-                Ok(Err(error)) => self.target.record_failure(&error_chain(&error)),
-                Err(_) => self.target.record_failure("the connection attempt timed out"),
+                Ok(Err(error)) => self.target.record_failed_dial(&error_chain(&error)),
+                Err(_) => self.target.record_failed_dial("the connection attempt timed out"),
             }
         }
+    }
+
+    fn retry_at(&self) -> Option<Instant> {
+        self.target.retry_at(&self.peer.name)
     }
 
     async fn dial(&self, address: &HostAndPort) -> io::Result<BoxStream> {
@@ -195,11 +200,11 @@ impl Route<'_> {
         let tcp = connect_to_node(address).await.map_err(io::Error::other)?;
         let config = self.context.security.client_config(std::slice::from_ref(own_name));
         let tls = TlsConnector::from(config).connect(server_name(own_name), tcp).await;
-        let mut stream: BoxStream = Box::new(tls.map_err(with_readable_reason)?);
-        let peer = self.peer.name.clone();
-        let hello = Hello::V1 { from: self.options.term, to: self.target.instance.term, peer };
-        write_frame(&mut stream, &borsh::to_vec(&hello)?).await?;
-        stream.read_u8().await?;
+        let tls = tls.map_err(with_readable_reason)?;
+        let binding = ChannelBinding::of(tls.get_ref().1)?;
+        let mut stream: BoxStream = Box::new(tls);
+        let owner = &self.target.instance.key;
+        greet_owner(&mut stream, &binding, &self.options.key, owner, &self.peer.name).await?;
         Ok(stream)
     }
 
@@ -246,9 +251,8 @@ impl Relay<'_> {
         loop {
             let stream = self.store_until_connected(delay).await?;
             let error = self.forward(stream).await?;
-            // A hostile peer can make the owner close the connection, so that starts no backoff.
             if error.kind() == ErrorKind::TimedOut {
-                self.route.target.record_failure("it does not acknowledge messages in time");
+                self.route.target.record_timeout(&self.route.peer.name);
             }
             self.store_waiting().await?;
             delay = RECONNECT_DELAY;
@@ -268,7 +272,7 @@ impl Relay<'_> {
         };
         let storing = async {
             if delay.is_zero()
-                && route.target.retry_at().is_none()
+                && route.retry_at().is_none()
                 && let Ok(stream) = timeout(FIRST_CONNECTION_WAIT, &mut connection).await
             {
                 return stream.map_err(|_| Ended);

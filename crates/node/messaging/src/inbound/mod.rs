@@ -24,7 +24,7 @@ use crate::broker::Broker;
 use crate::context::Context;
 use crate::forwarding::owner;
 use crate::query::QueryServer;
-use crate::transport::accept::{TlsListener, accept_tls, await_handshake};
+use crate::transport::accept::{ServerStream, TlsListener, accept_tls, await_handshake};
 use crate::transport::query_frame::QUERY_HEADER;
 use crate::transport::{BoxStream, Stream};
 use crate::tunnel::hub::Hub;
@@ -51,7 +51,9 @@ pub(crate) async fn listen(
         pending: context.pending.clone(),
     };
     let shutdown = tasks.shutdown().clone();
-    let serve = move |stream, path, from| serve(context, queries, shutdown, stream, path, from);
+    let serve = move |stream: ServerStream, path, from| {
+        serve(context, queries, shutdown, stream, path, from)
+    };
     acceptor.accept(port, tasks, serve).await;
 }
 
@@ -63,7 +65,11 @@ pub(crate) async fn listen_for_instances(context: Arc<Context>, port: Port, task
         pending: Slots::new(context.options.max_pending_handshakes),
     };
     let shutdown = tasks.shutdown().clone();
-    let serve = move |stream, path, from| owner::serve(context, shutdown, stream, path, from);
+    // A bridge can complete the TLS handshake, so the next step needs a limit too.
+    let greetings = Slots::new(context.options.max_pending_handshakes);
+    let serve = move |stream, path, from: SocketAddr| {
+        owner::serve(context, shutdown, greetings.acquire_for(from.ip()), stream, path, from)
+    };
     acceptor.accept(port, tasks, serve).await;
 }
 
@@ -80,7 +86,7 @@ impl Acceptor {
         self,
         port: Port,
         tasks: Tasks,
-        serve: impl FnOnce(BoxStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
+        serve: impl FnOnce(ServerStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
     ) {
         match port {
             Port::Tcp(listener) => {
@@ -104,7 +110,7 @@ impl Acceptor {
         self,
         mut streams: impl futures::Stream<Item = (S, SocketAddr)> + Unpin,
         tasks: Tasks,
-        serve: impl FnOnce(BoxStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
+        serve: impl FnOnce(ServerStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
     ) {
         while let Some(Some((stream, from))) = tasks.shutdown().run(streams.next()).await {
             let slot = self.pending.acquire_for(from.ip());

@@ -19,8 +19,12 @@ use rustls::{CommonState, ServerConfig};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::{BoxStream, Stream, configure_socket};
+
+/// The server's side of a TLS connection. It converts to a [`BoxStream`].
+pub(crate) type ServerStream = Box<TlsStream<BoxStream>>;
 
 /// A port that accepts clients with mutual TLS.
 pub(crate) struct TlsListener {
@@ -37,7 +41,7 @@ impl TlsListener {
     pub(crate) async fn serve<F>(
         self,
         tasks: Tasks,
-        serve: impl FnOnce(BoxStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
+        serve: impl FnOnce(ServerStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -62,7 +66,7 @@ impl TlsListener {
 async fn handshake(
     acceptor: TlsAcceptor,
     tcp: TcpStream,
-) -> io::Result<(BoxStream, CertificatePath)> {
+) -> io::Result<(ServerStream, CertificatePath)> {
     configure_socket(&tcp)?;
     accept_tls(acceptor, tcp).await
 }
@@ -71,8 +75,8 @@ async fn handshake(
 pub(crate) async fn accept_tls(
     acceptor: TlsAcceptor,
     stream: impl Stream + 'static,
-) -> io::Result<(BoxStream, CertificatePath)> {
-    let tls = acceptor.accept(stream).await?;
+) -> io::Result<(ServerStream, CertificatePath)> {
+    let tls = acceptor.accept(Box::new(stream) as BoxStream).await?;
     let path = peer_path(tls.get_ref().1)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     Ok((Box::new(tls), path))

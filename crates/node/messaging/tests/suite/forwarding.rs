@@ -1,32 +1,29 @@
 //! Tests the forwarding of a peer's messages to the instance that owns their stream.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_identity::{KeyPair, SignatureScheme};
 use quorate_messaging::{ForwardingOptions, Options, OtherInstance, StreamNumber};
 use quorate_runtime::Metrics;
 use quorate_testkit::poll::until;
 
 use crate::support::*;
 
-fn forwarding(term: u8) -> impl FnOnce(&mut Options) {
-    move |options| {
-        let metrics = Metrics::new();
-        options.forwarding = Some(ForwardingOptions {
-            listen: localhost(),
-            term: [term; 16],
-            forwarded: metrics.counter("forwarded", "Test"),
-            unforwarded: metrics.counter("unforwarded", "Test"),
-        });
-    }
+/// Gives an instance a new key.
+fn forwarding(options: &mut Options) {
+    let metrics = Metrics::new();
+    options.forwarding = Some(ForwardingOptions {
+        listen: localhost(),
+        key: KeyPair::generate(SignatureScheme::Ed25519),
+        forwarded: metrics.counter("forwarded", "Test"),
+        unforwarded: metrics.counter("unforwarded", "Test"),
+    });
 }
 
 fn describe(instance: &Party, streams: u64) -> OtherInstance {
-    OtherInstance {
-        name: "other".to_owned(),
-        term: instance.options.forwarding.as_ref().unwrap().term,
-        addresses: vec![instance.handle.forwarding_address().unwrap().into()],
-        streams,
-    }
+    let (address, key) = instance.handle.forwarding_endpoint().unwrap();
+    OtherInstance { name: "other".to_owned(), key, addresses: vec![address.into()], streams }
 }
 
 /// A peer that is connected to `front`, while `owner` has stream 0.
@@ -39,8 +36,8 @@ struct Node {
 impl Node {
     fn start() -> Self {
         let peer = Party::start("Peer");
-        let front = Party::start_with("Bank", forwarding(1));
-        let owner = front.start_instance(forwarding(2));
+        let front = Party::start_with("Bank", forwarding);
+        let owner = front.start_instance(forwarding);
         // An acknowledgement is overdue only after the longest timeout.
         *front.inbox.commit_latency.lock().unwrap() = 100 * TIMEOUT;
         front.handle.set_instances(vec![describe(&owner, 1)]);
@@ -49,15 +46,19 @@ impl Node {
         Self { peer, front, owner }
     }
 
-    /// Starts the node, and sends messages until the relay has its connection.
     async fn connected() -> Self {
         let node = Self::start();
+        node.wait_for_relay().await;
+        node
+    }
+
+    /// Sends messages until the relay has its connection.
+    async fn wait_for_relay(&self) {
         until("a message is forwarded", async || {
-            node.deliver(1).await;
-            node.owner.inbox.count() > 0
+            self.deliver(1).await;
+            self.owner.inbox.count() > 0
         })
         .await;
-        node
     }
 
     async fn deliver(&self, count: usize) {
@@ -144,42 +145,48 @@ async fn rejected_message_blocks_its_stream_and_earlier_ones_pass() {
     assert_eq!(node.counts().iter().sum::<usize>(), accepted + 2);
 }
 
-/// A copy of the node has the same keys, and has copied the leases of the original.
+/// A bridge or a copy of the node has the node's TLS key, and may have read the leases.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_named_instances_of_the_node_exchange_messages() {
-    for case in ["unknown forwarder", "copy at the address", "another node"] {
-        let node = Node::start();
-        let owner = describe(&node.owner, 1);
-        let impostor = match case {
-            "unknown forwarder" => node.front.start_instance(forwarding(2)),
-            "copy at the address" => node.front.start_instance(forwarding(3)),
-            _ => Party::start_with("Other", forwarding(2)),
-        };
-        if case != "unknown forwarder" {
-            impostor.handle.set_instances(vec![describe(&node.front, !1), owner.clone()]);
-        }
-        let addresses = describe(&impostor, 1).addresses;
-        node.front.handle.set_instances(vec![OtherInstance { addresses, ..owner }]);
-        for _ in 0..20 {
-            node.deliver(1).await;
-        }
-        assert_eq!([node.front.inbox.count(), impostor.inbox.count()], [20, 0], "{case}");
+async fn holder_of_the_tls_key_cannot_receive_for_the_owner() {
+    let node = Node::start();
+    let owner = describe(&node.owner, 1);
+    let impostor = node.front.start_instance(forwarding);
+    impostor.handle.set_instances(vec![describe(&node.front, !1), owner.clone()]);
+    let addresses = describe(&impostor, 1).addresses;
+    node.front.handle.set_instances(vec![OtherInstance { addresses, ..owner }]);
+    for _ in 0..20 {
+        node.deliver(1).await;
     }
+    assert_eq!([node.front.inbox.count(), impostor.inbox.count()], [20, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_node_cannot_forward_in_a_peers_name() {
+async fn holder_of_the_tls_key_cannot_forward_in_a_peers_name() {
     let node = Node::start();
-    // It knows both terms, and accepts the owner's certificate as its own.
-    let mut intruder = Party::start_with("Other", forwarding(1));
-    intruder.kill().await;
-    intruder.options.additional_names = vec![intruder.name.clone()];
-    intruder.options.own_name = node.owner.name.clone();
-    intruder.restart();
+    let intruder = node.front.start_instance(forwarding);
     intruder.handle.set_instances(vec![describe(&node.owner, 1)]);
     node.peer.add_peer(&intruder);
     for _ in 0..20 {
         node.peer.deliver(&intruder.name, 1).await;
     }
     assert_eq!([intruder.inbox.count(), node.owner.inbox.count()], [20, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_does_not_reconnect_to_an_instance_whose_lease_has_ended() {
+    let node = Node::start();
+    let proxy = Relay::start(node.owner.handle.forwarding_endpoint().unwrap().0).await;
+    let addresses = vec![proxy.address.into()];
+    node.front.handle.set_instances(vec![OtherInstance { addresses, ..describe(&node.owner, 1) }]);
+    node.wait_for_relay().await;
+
+    node.front.handle.set_instances(Vec::new());
+    proxy.disconnect();
+    let closed = || proxy.closed.load(Ordering::SeqCst);
+    until("the connection ends", async || closed() == 1).await;
+    // The relay has time to reconnect. The proxy would count that connection when it ends.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    node.front.kill().await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(closed(), 1);
 }

@@ -1,12 +1,15 @@
-//! Chooses the forwarding port of a hot-hot instance, and the addresses that it publishes for it.
+//! Chooses the forwarding port and key of a hot-hot instance, and describes them to the others.
 //!
-//! `membership` exchanges the addresses through the leases, and messaging forwards (decision 0065).
+//! `membership` exchanges the descriptions through the leases, and messaging forwards (decision 0065).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use quorate_messaging::ForwardingOptions;
+use quorate_identity::{KeyPair, PublicKey, SignatureScheme};
+use quorate_messaging::{ForwardingOptions, Handle as Messaging, OtherInstance};
 use quorate_runtime::net;
 use quorate_storage::Fence;
+use quorate_storage::lease::Lease;
+use serde::{Deserialize, Serialize};
 
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
@@ -16,6 +19,31 @@ const UNROUTED: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
+
+/// What the other instances need to forward messages to an instance, and to accept its own.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Endpoint {
+    addresses: Vec<String>,
+    key: PublicKey,
+}
+
+impl Endpoint {
+    /// Returns `None` if `messaging` has no forwarding port.
+    pub(super) fn of(messaging: &Messaging, machine_name: &str) -> Option<Self> {
+        let (bound, key) = messaging.forwarding_endpoint()?;
+        Some(Self { addresses: published_addresses(bound, machine_name), key })
+    }
+
+    /// Describes the holder of `lease`, which has published this endpoint, to messaging.
+    pub(super) fn into_instance(self, lease: &Lease) -> OtherInstance {
+        OtherInstance {
+            name: lease.holder.instance(),
+            key: self.key,
+            addresses: self.addresses.iter().filter_map(|it| it.parse().ok()).collect(),
+            streams: lease.partitions.bits(),
+        }
+    }
+}
 
 /// Returns `None` unless the lease is shared. `p2p` is the address on which the instance listens
 /// for peers.
@@ -40,7 +68,7 @@ pub(super) fn options(
     };
     Ok(Some(ForwardingOptions {
         listen,
-        term: fence.term(),
+        key: KeyPair::generate(SignatureScheme::Ed25519),
         forwarded: prepared.metrics.counter(
             "quorate_p2p_forwarded_total",
             "Messages from peers that this instance has forwarded to the owner of their partition.",
@@ -53,8 +81,8 @@ pub(super) fn options(
 }
 
 /// Returns the addresses at which other instances may reach a port that is bound to `bound`. A wrong
-/// one is harmless, because a connection names the instance that it is meant for.
-pub(super) fn published_addresses(bound: SocketAddr, machine_name: &str) -> Vec<String> {
+/// one is harmless, because the instances authenticate each other.
+fn published_addresses(bound: SocketAddr, machine_name: &str) -> Vec<String> {
     if !bound.ip().is_unspecified() {
         return vec![bound.to_string()];
     }

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use self::compatibility::{Compatibility, hash_grants};
 use self::copies::Standing;
-use super::forwarding::published_addresses;
+use super::forwarding::Endpoint;
 use super::placement::reach::ReachMonitor;
 use super::placement::round_trip::{RoundTrips, quantise};
 use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, YieldCause, Yielding};
@@ -62,9 +62,9 @@ pub(crate) struct Profile {
     /// The hash of the configured signers and grants of packages.
     #[serde(default)]
     pub(crate) grants: Option<SecureHash>,
-    /// The addresses of an active hot-hot instance's forwarding port.
+    /// The forwarding port of an active hot-hot instance.
     #[serde(default)]
-    forwarding: Vec<String>,
+    forwarding: Option<Endpoint>,
 }
 
 impl Profile {
@@ -92,14 +92,10 @@ fn console_url(prepared: &PreparedNode, address: Option<&NetworkHostAndPort>) ->
 
 /// Describes the holder of an active lease to messaging.
 fn forwarding_target(lease: &Lease) -> Option<OtherInstance> {
-    let term = lease.term?;
-    let addresses = Profile::of(lease)?.forwarding;
-    Some(OtherInstance {
-        name: lease.holder.instance(),
-        term,
-        addresses: addresses.iter().filter_map(|address| address.parse().ok()).collect(),
-        streams: lease.partitions.bits(),
-    })
+    if lease.released {
+        return None;
+    }
+    Some(Profile::of(lease)?.forwarding?.into_instance(lease))
 }
 
 pub(crate) fn state_of(Member { lease, expires_in }: &Member) -> State {
@@ -190,7 +186,7 @@ impl Membership {
             round_trip_millis: None,
             yields: None,
             has_inbound_worked: false,
-            forwarding: Vec::new(),
+            forwarding: None,
             grants: Some(hash_grants(&prepared.configuration.cordapps)),
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
@@ -497,9 +493,7 @@ impl Membership {
             self.check_admitted(fence).await?;
         }
         if is_starting || self.is_profile_changed {
-            let bound = messaging.forwarding_address();
-            let publish = |bound| published_addresses(bound, &self.settings.machine_name);
-            let forwarding = bound.map(publish).unwrap_or_default();
+            let forwarding = Endpoint::of(messaging, &self.settings.machine_name);
             let profile = Profile { ready: true, forwarding, ..self.profile.clone() };
             lease::set_profile(&self.store, fence, &profile.encode()).await?;
             self.is_profile_changed = false;

@@ -159,7 +159,6 @@ mod tests {
         Lease {
             resource: "node".into(),
             holder,
-            term: None,
             generation: 1,
             acquired_at: now - age,
             renewed_at: now - age,

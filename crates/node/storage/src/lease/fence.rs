@@ -44,11 +44,6 @@ impl Fence {
         self.shared
     }
 
-    /// Returns the random id of the lease term, which no copy of the database issues again.
-    pub fn term(&self) -> [u8; 16] {
-        self.term
-    }
-
     /// Returns the number of writers that commit in parallel during the term.
     pub fn writers(&self) -> usize {
         self.logs.len()

@@ -21,8 +21,6 @@ pub struct Lease {
     pub holder: Holder,
     /// The generation of the instance's last acquisition, or 0 if it has only been a standby.
     pub generation: u64,
-    /// The [id](super::Fence::term) of the lease's term. `None` if the lease is released.
-    pub term: Option<[u8; 16]>,
     /// The time at which the holder acquired the lease.
     pub acquired_at: Timestamp,
     /// The time at which the holder last renewed the lease with a heartbeat.
@@ -72,7 +70,6 @@ impl Lease {
         Ok(Self {
             resource: row.text(11)?,
             generation: row.count(0)?,
-            term: row.opt_bytes(19)?.and_then(|term| term.try_into().ok()),
             holder: holder(row)?,
             acquired_at: row.timestamp(6)?,
             renewed_at: row.timestamp(7)?,
@@ -133,8 +130,7 @@ pub(super) async fn read(
                    acquired_at, renewed_at, renewals, released, {now}, resource, shared, profile,
                    drained, preferred, present_since, wait_interval,
                    (SELECT CAST(SUM(CAST(1 AS BIGINT) << CAST(p.id AS INTEGER)) AS BIGINT)
-                    FROM partitions p WHERE p.term = l.term AND l.released = 0),
-                   CASE WHEN released = 0 THEN term END
+                    FROM partitions p WHERE p.term = l.term AND l.released = 0)
                FROM leases l WHERE resource = COALESCE($1, resource)
                ORDER BY machine || ':' || base_directory";
     let parameters = values![resource.map(str::to_owned)];
