@@ -91,8 +91,11 @@ struct SignedPositions {
     key: PublicKey,
     /// The identity key's signature on `key`.
     certificate: Signature,
+    /// Orders the witnesses of `key`. Their counts cannot, because a new log with a low count may
+    /// replace a position that a restore has made void.
+    number: u64,
     positions: Positions,
-    /// The signature of `key` on `positions`.
+    /// The signature of `key` on `number` and `positions`.
     signature: Signature,
 }
 
@@ -184,11 +187,12 @@ impl TermKey {
         Ok(Self { pair, certificate })
     }
 
-    fn sign(&self, positions: &Positions) -> Vec<u8> {
+    fn sign(&self, number: u64, positions: &Positions) -> Vec<u8> {
         let signed = SignedPositions {
             key: self.pair.public().clone(),
             certificate: self.certificate.clone(),
-            signature: self.pair.sign(&encode(POSITIONS_DOMAIN, positions)),
+            signature: self.pair.sign(&encode(POSITIONS_DOMAIN, &(number, positions))),
+            number,
             positions: positions.clone(),
         };
         encode(&[], &Witness::V1(Box::new(signed)))
@@ -198,27 +202,23 @@ impl TermKey {
 /// Returns the positions in a witness, if the holder of `identity` has signed it.
 fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
     let Witness::V1(signed) = borsh::from_slice(witness).ok()? else { return None };
-    let SignedPositions { key, certificate, positions, signature } = *signed;
+    let SignedPositions { key, certificate, number, positions, signature } = *signed;
     identity.verify(&encode(KEY_DOMAIN, &key), &certificate).ok()?;
-    key.verify(&encode(POSITIONS_DOMAIN, &positions), &signature).ok()?;
+    key.verify(&encode(POSITIONS_DOMAIN, &(number, &positions)), &signature).ok()?;
     Some(positions)
 }
 
-/// Returns the highest of `witnesses` in each lease term, in the order of the terms' first ones, as
-/// far as their encoding fits into `max_bytes`. Within a term, a higher witness implies the lower ones.
+/// Returns the latest of `witnesses` in each lease term, in the order of the terms' first ones, as
+/// far as their encoding fits into `max_bytes`. Within a term, a witness implies the earlier ones.
 /// Signatures are not checked, because a peer can only displace its own witnesses.
-fn highest_per_term(witnesses: Vec<Vec<u8>>, max_bytes: usize) -> Vec<Vec<u8>> {
-    let commits =
-        |frontier: &Frontier| frontier.positions().map(|it| u128::from(it.commit)).sum::<u128>();
-    let mut terms: Vec<(PublicKey, u128, Vec<u8>)> = Vec::new();
+fn latest_per_term(witnesses: Vec<Vec<u8>>, max_bytes: usize) -> Vec<Vec<u8>> {
+    let mut terms: Vec<(PublicKey, u64, Vec<u8>)> = Vec::new();
     for witness in witnesses {
         let Ok(Witness::V1(signed)) = borsh::from_slice(&witness) else { continue };
-        let Positions { own, shared, pages } = &signed.positions;
-        let height = commits(own) + commits(shared) + u128::from(*pages);
         match terms.iter_mut().find(|(key, ..)| *key == signed.key) {
-            Some((_, highest, _)) if *highest >= height => {}
-            Some(term) => *term = (signed.key, height, witness),
-            None => terms.push((signed.key, height, witness)),
+            Some((_, latest, _)) if *latest >= signed.number => {}
+            Some(term) => *term = (signed.key, signed.number, witness),
+            None => terms.push((signed.key, signed.number, witness)),
         }
     }
     // The list and each witness have a length prefix.
@@ -297,7 +297,7 @@ pub fn serve(
                 let mut witnesses = Vec::from_iter(retirement.take());
                 witnesses.extend(status_witness(&store, &node).await?);
                 let stored = store.received_from(&node).await?.witnesses;
-                witnesses.extend(highest_per_term(stored, MAX_SURVEY_BYTES_PER_NODE));
+                witnesses.extend(latest_per_term(stored, MAX_SURVEY_BYTES_PER_NODE));
                 response.push((node, witnesses));
             }
             Ok::<_, QueryFailure>(response)
@@ -364,13 +364,19 @@ pub struct WitnessContext {
     pub shutdown: Shutdown,
 }
 
+struct LatestWitness {
+    number: u64,
+    positions: Positions,
+    bytes: Arc<[u8]>,
+}
+
 /// Sits between messaging and the [`MessageRouter`]. It supplies and checks witnesses, and holds
 /// back messages in both directions until the survey's first round is over.
 pub struct Witnesses {
     context: WitnessContext,
     key: OnceLock<TermKey>,
     /// The last witness that was signed.
-    latest: Mutex<Option<(Positions, Arc<[u8]>)>>,
+    latest: Mutex<Option<LatestWitness>>,
     cleared: watch::Sender<bool>,
 }
 
@@ -704,11 +710,12 @@ impl OutboundQueue for Witnesses {
         if positions.own.is_empty() {
             return None;
         }
-        if latest.as_ref().is_none_or(|(signed, _)| *signed != positions) {
-            let witness = key.sign(&positions).into();
-            *latest = Some((positions, witness));
+        if latest.as_ref().is_none_or(|latest| latest.positions != positions) {
+            let number = latest.as_ref().map_or(0, |latest| latest.number + 1);
+            let bytes = key.sign(number, &positions).into();
+            *latest = Some(LatestWitness { number, positions, bytes });
         }
-        latest.as_ref().map(|(_, witness)| Arc::clone(witness))
+        latest.as_ref().map(|latest| Arc::clone(&latest.bytes))
     }
 
     fn check_witnesses(
@@ -767,7 +774,7 @@ async fn read_stored(
     let received = store.received_from(peer).await?;
     let witnesses = match retirement_witness(store, notary).await? {
         Some(retirement) => vec![retirement],
-        None => highest_per_term(received.witnesses, MAX_RETURNED_WITNESS_BYTES),
+        None => latest_per_term(received.witnesses, MAX_RETURNED_WITNESS_BYTES),
     };
     let id = |(partition, epoch, sequence)| MessageId {
         stream: stream_number(partition),
@@ -806,22 +813,26 @@ mod tests {
     fn largest_witness_is_within_the_limit() {
         let identity = SigningKey::from(KeyPair::generate(SignatureScheme::EcdsaP256));
         let positions = Positions { own: frontier(SLOTS), shared: frontier(SLOTS), pages: 7 };
-        assert!(TermKey::certify(&identity).unwrap().sign(&positions).len() <= MAX_WITNESS_BYTES);
+        assert!(
+            TermKey::certify(&identity).unwrap().sign(0, &positions).len() <= MAX_WITNESS_BYTES
+        );
     }
 
     #[test]
-    fn highest_witness_of_each_term_is_returned() {
+    fn latest_witness_of_each_term_is_returned() {
         let identity = SigningKey::from(KeyPair::ed25519_from_seed(&[1; 32]));
         let [one, other] = [(); 2].map(|()| TermKey::certify(&identity).unwrap());
-        let sign = |key: &TermKey, slots| {
-            key.sign(&Positions { own: frontier(slots), shared: frontier(0), pages: 0 })
+        // Later witnesses have fewer commits, as after a restore.
+        let sign = |key: &TermKey, number: u8| {
+            let positions = Positions { own: frontier(9 - number), shared: frontier(0), pages: 0 };
+            key.sign(number.into(), &positions)
         };
-        // A delayed connection may store a lower witness last.
+        // A delayed connection may store an earlier witness last.
         let stored = vec![sign(&one, 1), vec![0xff], sign(&other, 1), sign(&one, 3), sign(&one, 2)];
         let expected = vec![sign(&one, 3), sign(&other, 1)];
         let size = encode(&[], &expected).len();
-        assert_eq!(highest_per_term(stored.clone(), size), expected);
-        assert_eq!(highest_per_term(stored, size - 1), expected[..1]);
+        assert_eq!(latest_per_term(stored.clone(), size), expected);
+        assert_eq!(latest_per_term(stored, size - 1), expected[..1]);
     }
 
     #[test]
@@ -842,7 +853,7 @@ mod tests {
         let [ours, theirs] =
             [1, 2].map(|seed| SigningKey::from(KeyPair::ed25519_from_seed(&[seed; 32])));
         let positions = Positions { own: frontier(1), shared: frontier(0), pages: 7 };
-        let witness = TermKey::certify(&ours).unwrap().sign(&positions);
+        let witness = TermKey::certify(&ours).unwrap().sign(0, &positions);
         assert_eq!(authenticate(&witness, ours.public()), Some(positions));
         assert_eq!(authenticate(&witness, theirs.public()), None);
         for index in 0..witness.len() {
@@ -868,7 +879,7 @@ mod hostile_tests {
     static SIGNED: LazyLock<([Vec<u8>; 1], PublicKey)> = LazyLock::new(|| {
         let identity = SigningKey::from(KeyPair::ed25519_from_seed(&[1; 32]));
         let key = TermKey::certify(&identity).unwrap();
-        let witness = key.sign(&Positions { own: frontier(2), shared: frontier(1), pages: 0 });
+        let witness = key.sign(0, &Positions { own: frontier(2), shared: frontier(1), pages: 0 });
         ([witness], identity.public().clone())
     });
 

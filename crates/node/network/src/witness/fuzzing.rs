@@ -18,7 +18,7 @@ pub fn sample_witness(identity: &KeyPair, pair: KeyPair) -> Vec<u8> {
     };
     let certificate = identity.sign(&encode(KEY_DOMAIN, pair.public()));
     let positions = Positions { own: position.clone().into(), shared: position.into(), pages: 6 };
-    TermKey { pair, certificate }.sign(&positions)
+    TermKey { pair, certificate }.sign(1, &positions)
 }
 
 /// Returns whether the holder of `identity` has signed `witness`.
