@@ -161,14 +161,14 @@ pub(crate) async fn free_slots(connection: &mut Connection) -> Result<Vec<u8>, E
     Ok((0..SLOTS).filter(|slot| !used.contains(slot)).collect())
 }
 
-/// Opens a log for a new lease term in a [free slot](free_slots), and returns the position of the
-/// open transaction. That transaction must hold the control row.
+/// Opens the logs of a new lease term in [free slots](free_slots), and returns the open
+/// transaction's position in each. That transaction must hold the control row.
 pub(crate) async fn open(
     connection: &mut Connection,
-    slot: u8,
+    slots: &[u8],
     term: &[u8; 16],
     generation: i64,
-) -> Result<Position, Error> {
+) -> Result<Vec<Position>, Error> {
     // The term starts after all others and after the last recorded restore, even if this server's
     // clock is behind that of an earlier primary.
     let sql = "SELECT MAX(earliest) FROM (
@@ -179,7 +179,12 @@ pub(crate) async fn open(
     let row = connection.fetch_one(OPENING, sql, values![]).await?;
     let started = row.ok_or_else(DriverError::no_row).context(OPENING)?.timestamp(0)?;
 
-    append(connection, slot, term, generation, started).await
+    // The logs share the start time, so that a recovery voids the term as a whole.
+    let mut positions = Vec::with_capacity(slots.len());
+    for &slot in slots {
+        positions.push(append(connection, slot, term, generation, started).await?);
+    }
+    Ok(positions)
 }
 
 /// Closes the logs whose lease terms have ended. That waits for their commits in progress, and makes

@@ -332,10 +332,8 @@ impl Candidate {
                    VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
         let parameters = [self.identity(), values![generation]].concat();
         connection.execute("writing the lease history", sql, parameters).await?;
-        let mut logs = Vec::new();
-        for slot in vacate_slots(connection, self.writers).await? {
-            logs.push(commit_log::open(connection, slot, &term, generation).await?);
-        }
+        let slots = vacate_slots(connection, self.writers).await?;
+        let logs = commit_log::open(connection, &slots, &term, generation).await?;
         Ok(Fence {
             resource: self.resource.clone(),
             instance: self.holder.instance().into(),
