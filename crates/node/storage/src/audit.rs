@@ -4,6 +4,7 @@ use quorate_ledger::Timestamp;
 
 use crate::Store;
 use crate::error::Error;
+use crate::options::Engine;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, values};
 use crate::unit::{Cleanup, InvocationId, Outdated};
@@ -61,7 +62,7 @@ impl Store {
         limit: u32,
     ) -> Result<Vec<RpcAuditRecord>, Error> {
         let operation = "reading the RPC audit log";
-        let end = self.now().await?.as_micros().saturating_add(1);
+        let end = self.replayed_until().await?.saturating_add(1);
         self.wait_for_commits().await?;
         let sql = "SELECT recorded_at, invocation_id, username, interface, action, parameters,
                        allowed FROM rpc_audit
@@ -81,6 +82,20 @@ impl Store {
         ];
         let rows = self.fetch_rows(operation, sql, parameters).await?;
         rows.iter().map(audit_record).collect()
+    }
+
+    /// Returns the time in microseconds up to which the server shows all commits that have started.
+    /// A replica may be behind its clock.
+    async fn replayed_until(&self) -> Result<i64, Error> {
+        let sql = match self.engine() {
+            Engine::Postgres => {
+                "SELECT LEAST({now}, CASE WHEN pg_is_in_recovery() THEN
+                     CAST(EXTRACT(EPOCH FROM pg_last_xact_replay_timestamp()) * 1000000 AS BIGINT) END)"
+            }
+            Engine::Sqlite => "SELECT {now}",
+        };
+        let rows = self.fetch_rows("reading the database's clock", sql, values![]).await?;
+        rows.first().map_or(Ok(0), |row| row.int(0))
     }
 
     /// Returns the current time by the database's clock.
