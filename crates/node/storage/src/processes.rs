@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use quorate_runtime::simulation;
@@ -62,11 +62,16 @@ impl ProcessTable for Procfs {
     }
 
     fn host(&self) -> String {
+        // Every poll of the leases asks for it, once for each instance.
+        static HOST: OnceLock<String> = OnceLock::new();
+        if let Some(host) = HOST.get() {
+            return host.clone();
+        }
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         match (boot.trim(), namespace.to_str()) {
             ("", _) | (_, None | Some("")) => String::new(),
-            (boot, Some(namespace)) => format!("{boot} {namespace}"),
+            (boot, Some(namespace)) => HOST.get_or_init(|| format!("{boot} {namespace}")).clone(),
         }
     }
 

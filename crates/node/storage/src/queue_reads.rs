@@ -106,6 +106,17 @@ fn stream(row: &Row, column: usize) -> Result<StreamId, Error> {
     Ok(StreamId { peer: name(row, column)?, partition: row.partition(column + 1)? })
 }
 
+/// Restricts a query on the streams `s` to those that `stored_by` selects. The condition is not a
+/// parameter, because a cached plan could then not use the partial index.
+macro_rules! select_streams {
+    ($stored_by:expr, $query:literal) => {
+        match $stored_by {
+            StoredBy::Anyone => $query,
+            StoredBy::NonOwner => concat!($query, " AND s.by_non_owner = 1"),
+        }
+    };
+}
+
 impl Store {
     /// Returns the state of the inbound streams of `partitions`. The read is [covered](Self::covered),
     /// because the caller relies on the numbers never going back.
@@ -115,11 +126,13 @@ impl Store {
         stored_by: StoredBy,
     ) -> Result<Vec<InboxHead>, Error> {
         let operation = "reading the ends of the inbox's streams";
-        let sql = "SELECT s.peer, s.partition_id, s.last_number, s.epoch, s.sequence,
-                       (SELECT i.sequence FROM inbox i
-                        WHERE i.peer = s.peer AND i.partition_id = s.partition_id LIMIT 1)
-                   FROM inbound_streams s
-                   WHERE (($1 >> CAST(s.partition_id AS INTEGER)) & 1) = 1 AND s.by_non_owner >= $2";
+        let sql = select_streams!(
+            stored_by,
+            "SELECT s.peer, s.partition_id, s.last_number, s.epoch, s.sequence,
+                 (SELECT i.sequence FROM inbox i
+                  WHERE i.peer = s.peer AND i.partition_id = s.partition_id LIMIT 1)
+             FROM inbound_streams s WHERE (($1 >> CAST(s.partition_id AS INTEGER)) & 1) = 1"
+        );
         let decode = |row: &Row| {
             let last = Some((row.epoch(3)?, row.count(4)?));
             Ok(InboxHead {
@@ -128,7 +141,7 @@ impl Store {
                 is_empty: row.opt_int(5)?.is_none(),
             })
         };
-        let parameters = values![mask(partitions), stored_by == StoredBy::NonOwner];
+        let parameters = values![mask(partitions)];
         let store = self.covered();
         retry_if_disconnected(|| store.fetch_all(operation, sql, parameters.clone(), decode)).await
     }
@@ -140,18 +153,20 @@ impl Store {
         stored_by: StoredBy,
     ) -> Result<Vec<OutboxHead>, Error> {
         let operation = "reading the ends of the outbox's streams";
-        let sql = "SELECT s.peer, s.partition_id, s.last_sequence, COALESCE(
-                       (SELECT o.sequence - 1 FROM outbox o
-                        WHERE o.peer = s.peer AND o.partition_id = s.partition_id
-                        ORDER BY o.sequence LIMIT 1),
-                       s.last_sequence)
-                   FROM outbound_streams s
-                   WHERE (($1 >> CAST(s.partition_id AS INTEGER)) & 1) = 1 AND s.by_non_owner >= $2";
+        let sql = select_streams!(
+            stored_by,
+            "SELECT s.peer, s.partition_id, s.last_sequence, COALESCE(
+                 (SELECT o.sequence - 1 FROM outbox o
+                  WHERE o.peer = s.peer AND o.partition_id = s.partition_id
+                  ORDER BY o.sequence LIMIT 1),
+                 s.last_sequence)
+             FROM outbound_streams s WHERE (($1 >> CAST(s.partition_id AS INTEGER)) & 1) = 1"
+        );
         let decode = |row: &Row| {
             let stream = stream(row, 0)?;
             Ok(OutboxHead { stream, last_sequence: row.count(2)?, settled: row.count(3)? })
         };
-        let parameters = values![mask(partitions), stored_by == StoredBy::NonOwner];
+        let parameters = values![mask(partitions)];
         let store = self.covered();
         retry_if_disconnected(|| store.fetch_all(operation, sql, parameters.clone(), decode)).await
     }

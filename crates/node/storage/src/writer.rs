@@ -236,6 +236,7 @@ impl Writer {
     }
 
     /// Returns the index of the writer that must commit `unit`, or that can best predict its rows.
+    /// Only a command, which has one writer, may put several partitions' steps into one unit.
     fn writer_for(&self, unit: &PreparedUnit) -> usize {
         let flows = unit.steps.iter().map(|step| Partition::of_flow(step.flow));
         let consumed = unit.consumed.iter().map(|id| id.stream.partition);
@@ -395,8 +396,8 @@ impl BatchSizer {
 }
 
 impl Store {
-    /// Creates a database writer that commits under the fencing token `fence`. Returns its handle
-    /// and the service that the caller must run. Create at most one writer per token.
+    /// Creates the [writers](Fence::writers) of the fencing token `fence`. Returns one handle to all
+    /// of them, and the service that the caller must run. Call this at most once for each token.
     pub fn writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
         self.new_writer(fence, relevance, false)
     }

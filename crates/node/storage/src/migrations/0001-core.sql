@@ -354,6 +354,9 @@ CREATE INDEX vault_locks_flow ON vault_locks (flow_id);
 
 -- updated_at: the time of an unfinished flow's last step.
 -- parties, timeline: see the module `timeline`.
+-- A step that does not finish its flow should be a heap-only (HOT) update, which adds no index
+-- entries. So no index may use a column that it changes, and each page has room for a second version
+-- of its rows.
 CREATE TABLE flows (
     flow_id {bytes} NOT NULL PRIMARY KEY,
     class {text} NOT NULL,
@@ -372,7 +375,7 @@ CREATE TABLE flows (
     updated_at BIGINT NOT NULL,
     parties {text},
     timeline {text} NOT NULL
-);
+){postgres  WITH (fillfactor = 50)};
 -- Each user has their own client ids.
 CREATE UNIQUE INDEX flows_client_id ON flows (client_id, origin) WHERE client_id IS NOT NULL;
 CREATE INDEX flows_unfinished ON flows (flow_id) WHERE finished_at IS NULL;
@@ -440,6 +443,8 @@ CREATE TABLE inbound_streams (
     stored_at BIGINT NOT NULL,
     PRIMARY KEY (peer, partition_id)
 );
+-- For the owner's poll. The owner's own consecutive updates stay heap-only and add no entries.
+CREATE INDEX inbound_streams_non_owner ON inbound_streams (by_non_owner) WHERE by_non_owner = 1;
 
 -- The last message of each earlier epoch of a stream, for detecting duplicates.
 -- ended_at: when a message of another epoch followed it.
@@ -473,6 +478,7 @@ CREATE TABLE outbound_streams (
     by_non_owner BIGINT NOT NULL,
     PRIMARY KEY (peer, partition_id)
 );
+CREATE INDEX outbound_streams_non_owner ON outbound_streams (by_non_owner) WHERE by_non_owner = 1;
 
 -- The notary.
 

@@ -94,9 +94,11 @@ impl Step {
             parameters.push(Parameter::Scalar(count.cast_signed().into()));
             let returning = if is_query(&sql) { "" } else { " RETURNING 1" };
             let required = parameters.len();
+            // Calling the function has a cost, so only a failure does.
             sql = Arc::from(format!(
                 "WITH counted AS ({sql}{returning})
-                 SELECT quorate_require_rows(COUNT(*), ${required}) FROM counted"
+                 SELECT CASE WHEN COUNT(*) <> ${required}
+                     THEN quorate_require_rows(COUNT(*), ${required}) END FROM counted"
             ));
         }
         Ok(Request { sql, parameters })

@@ -81,6 +81,38 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     assert!(node.store.flow(flow(2)).await.unwrap().is_some());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn flow_steps_are_heap_only_updates() {
+    let db = database(Postgres).await;
+    let node = node(&db).await;
+    // A trigger reads the counters in the writer's session, because others see them only later.
+    db.run_sql(
+        "CREATE TABLE updates (total BIGINT, hot BIGINT);
+         CREATE FUNCTION count_updates() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             INSERT INTO updates VALUES (pg_stat_get_xact_tuples_updated(TG_RELID),
+                 pg_stat_get_xact_tuples_hot_updated(TG_RELID));
+             RETURN NULL;
+         END $$;
+         CREATE TRIGGER count_updates AFTER UPDATE ON flows EXECUTE FUNCTION count_updates()",
+    )
+    .await;
+    // Rows of about a payment's size, on several pages.
+    let first = |number: u64| StepCommit {
+        checkpoint: vec![1; 1_400],
+        ..start(flow(number), Some(&format!("payment-{number}")))
+    };
+    node.commit(steps((0..20).map(first).collect())).await;
+    let second = |number: u64| StepCommit {
+        status: FlowStatus::Hospitalised,
+        checkpoint: vec![2; 1_400],
+        progress: Some("signing".into()),
+        ..step(flow(number))
+    };
+    node.commit(steps((0..20).map(second).collect())).await;
+    let counts = node.store.ad_hoc_query("SELECT total, hot FROM updates", 2).await.unwrap();
+    assert_eq!(counts, [r#"{"total":20,"hot":20}"#]);
+}
+
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn finished_flow_without_client_id_is_deleted(#[values(Sqlite, Postgres)] engine: Engine) {
