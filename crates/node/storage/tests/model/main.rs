@@ -1,4 +1,4 @@
-//! Exhaustive models of decision 0064, in which the commits of different writers overlap.
+//! Exhaustive models of decisions 0064 and 0065, in which the commits of different writers overlap.
 //!
 //! Stateright visits every reachable state of a small system. An `always` property holds in each
 //! state, and a `sometimes` property in at least one. Broken variants show that each rule is needed.

@@ -3,6 +3,10 @@
 //! The step that covers a result also releases it. A later release would violate no more
 //! properties. Only instance 0 reads, because the instances are symmetric. A log's id is also its
 //! start time, so clocks never go back.
+//!
+//! A term that opens several logs in one commit is the special case in which one instance's writers
+//! open them in consecutive steps, and no failover separates those. A forwarder's acknowledgement
+//! is a later release of the owner's result, so only the owner's mark must show its loss.
 
 use stateright::{Model, Property};
 
@@ -430,7 +434,10 @@ fn marks_show_every_released_loss() {
     ] {
         check(Rollback { budget, ..MODEL }, None);
     }
-    check(Rollback { instances: 1, budget: Budget { commits: 2, ..BUDGET }, ..MODEL }, None);
+    // With two new logs, a failover can lose the start of a term that has two writers.
+    for budget in [Budget { commits: 2, ..BUDGET }, Budget { logs: 2, ..BUDGET }] {
+        check(Rollback { instances: 1, budget, ..MODEL }, None);
+    }
 }
 
 #[test]

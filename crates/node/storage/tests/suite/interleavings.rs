@@ -2,35 +2,42 @@
 //!
 //! SQLite never overlaps two transactions, so only these tests can find a missing lock.
 
-use std::collections::BTreeSet;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use quorate_flow::{
-    Audience, Direction, Distribution, Envelope, Finality, FlowId, FlowStart, LockTarget,
-    Partition, PartitionSet, ScheduledAttempt, SessionId, StagedWrites, StatesToRecord, StepCommit,
-    StreamId, TransferId, TransferStatus,
+    Audience, Direction, Distribution, Envelope, Finality, FlowId, FlowStart, FlowStatus,
+    LockTarget, Partition, PartitionSet, ScheduledAttempt, SessionId, StagedWrites, StatesToRecord,
+    StepCommit, StreamId, TransferId, TransferStatus,
 };
 use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
-use quorate_ledger::vault::Cursor;
+use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, sign_transaction};
 use quorate_storage::Engine::Postgres;
-use quorate_storage::lease::{Candidate, Policy};
+use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    DatabaseUrl, FlowChangePage, InstanceRequest, LockError, LockRequest, MAX_ROWS, NewAttachment,
-    NotaryEntry, NotaryResult, Operation, ReceiveOutcome, Received, RejectionError, ReplicaCommit,
-    ReplicaUpdate, ResponseBuilder, RpcAuditFilter, RpcInvocation, Store, UnitOfWork, migrate,
+    DatabaseUrl, DumpError, FlowChangePage, InstanceRequest, LockError, LockRequest, MAX_ROWS,
+    NewAttachment, NotaryEntry, NotaryResult, Operation, Options, ReceiveOutcome, Received,
+    RejectionError, ReplicaCommit, ReplicaUpdate, ResponseBuilder, RestoreConditions,
+    RpcAuditFilter, RpcInvocation, Store, UnitOfWork, migrate,
 };
 use quorate_testkit::poll::until;
+use quorate_testkit::postgres::{self, PostgresOptions, ReplicationMode, multi_host_url};
+use quorate_testkit::tier;
 use rstest::rstest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls};
 
+use crate::shared_leases::{HOUR, SHARED, candidate, claiming, set};
 use crate::support::*;
 
 /// The partitions of the two writers.
@@ -60,11 +67,13 @@ impl Pair {
         let (session, socket) = tokio_postgres::connect(&url, NoTls).await.unwrap();
         tokio::spawn(socket);
         // A session that waits for a lock is not evicted, unlike one that waits for its client.
+        // A takeover also updates the log's row, but draws no block.
         let trigger = format!(
             "CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
                  AS $$ BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$;
              CREATE CONSTRAINT TRIGGER pause AFTER UPDATE ON commit_logs INITIALLY DEFERRED
-                 FOR EACH ROW WHEN (NEW.slot = {}) EXECUTE FUNCTION pause()",
+                 FOR EACH ROW WHEN (NEW.slot = {} AND NEW.block <> OLD.block)
+                 EXECUTE FUNCTION pause()",
             a.position().slot
         );
         session.batch_execute(&trigger).await.unwrap();
@@ -124,12 +133,7 @@ impl Pair {
 
     /// Returns the changes in the vault feed, in order.
     async fn feed(&self) -> Vec<Change> {
-        let mut changes = Vec::new();
-        for update in self.b.store.vault_updates_since(Cursor(0), 100).await.unwrap() {
-            changes.extend(update.consumed.iter().map(|it| Change::Consumed(it.reference)));
-            changes.extend(update.produced.iter().map(|it| Change::Produced(it.reference)));
-        }
-        changes
+        vault_changes(&self.b.store.vault_updates_since(Cursor(0), 100).await.unwrap())
     }
 }
 
@@ -137,6 +141,15 @@ impl Pair {
 enum Change {
     Produced(StateRef),
     Consumed(StateRef),
+}
+
+fn vault_changes(updates: &[VaultUpdate]) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for update in updates {
+        changes.extend(update.consumed.iter().map(|it| Change::Consumed(it.reference)));
+        changes.extend(update.produced.iter().map(|it| Change::Produced(it.reference)));
+    }
+    changes
 }
 
 /// Starts a writer under a shared lease. It owns `partition`, and has started flow 0 in it.
@@ -462,6 +475,114 @@ async fn started_or_consumed_state_starts_no_flow(#[values(false, true)] is_cons
     assert!(pair.b.store.flow(flow_in(B, 1)).await.unwrap().is_none());
 }
 
+/// Each instance starts flows in its own partitions, so only a unique index orders the two commits.
+#[tokio::test(flavor = "multi_thread")]
+async fn client_id_used_by_both_writers_starts_one_flow() {
+    let pair = Pair::new().await;
+    let starting_in = |partition| UnitOfWork::step(start(flow_in(partition, 1), Some("same")));
+    let first = pair.a.commit(starting_in(A));
+    let (_, error) = pair.overlap(first, pair.b.commit_error(starting_in(B))).await;
+    let rejected = rejection(error);
+    assert!(matches!(*rejected, RejectionError::ClientIdTaken(_)), "{rejected}");
+    assert!(pair.b.store.flow(flow_in(A, 1)).await.unwrap().is_some());
+    assert!(pair.b.store.flow(flow_in(B, 1)).await.unwrap().is_none());
+}
+
+/// The commit has passed the fence. Until it renews the lease, it locks only its log.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_in_progress_does_not_outlive_its_lease(
+    #[values(false, true)] is_revoked: bool,
+    #[values(false, true)] has_renewed: bool,
+) {
+    let mut db = database(Postgres).await;
+    // The evicted writer must reach the fence again, even on a loaded machine.
+    db.options.group_commit.retry_timeout = HOUR;
+    let pair = Pair::on(db, coins()).await;
+    let store = &pair.b.store;
+    if !has_renewed {
+        let trigger =
+            "CREATE TRIGGER pause AFTER INSERT ON flows FOR EACH ROW EXECUTE FUNCTION pause()";
+        pair.session.batch_execute(trigger).await.unwrap();
+    }
+    let ending = Box::pin(async {
+        if is_revoked {
+            let leases = lease::all(store, "node").await.unwrap();
+            let lapsed = leases.iter().find(|it| it.holder.machine == "a").unwrap();
+            assert!(candidate(store, "b", SHARED).revoke(lapsed).await.unwrap());
+        } else {
+            take_lease(store, "c").await;
+        }
+    });
+    let meanwhile = async {
+        timeout(Duration::from_secs(20), ending).await.expect("the commit is evicted");
+        pair.resume().await;
+    };
+    let first = pair.a.commit_error(UnitOfWork::step(start(flow_in(A, 1), None)));
+    let (error, ()) = pair.while_paused(first, meanwhile).await;
+    assert!(is_fenced(&error), "{error}");
+    assert!(store.flow(flow_in(A, 1)).await.unwrap().is_none());
+}
+
+/// Otherwise the export would lack a state that the notary has signed as spent.
+#[tokio::test(flavor = "multi_thread")]
+async fn seal_waits_for_a_decision_in_progress() {
+    let pair = Pair::new().await;
+    let state = output(&new_coin(), 0);
+    let entry = NotaryEntry {
+        tx: new_coin().id(),
+        inputs: vec![state],
+        references: Vec::new(),
+        requester: them().name,
+        request_signature: Vec::new(),
+        within_time_window: true,
+    };
+    let deciding = pair.a.commit(notarising(vec![entry], Arc::new(|_| Ok(Vec::new()))));
+    let sealing = async {
+        pair.b.commit(UnitOfWork::of(Operation::SealNotary)).await;
+        pair.b.store.spent_state(&state).await.unwrap()
+    };
+    let (decided, spent) = pair.overlap(deciding, sealing).await;
+    assert_eq!(decided.notary, [NotaryResult::Committed]);
+    assert!(spent.is_some(), "the decision was committed after the seal");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recorded_restore_pauses_a_flow_whose_start_is_in_progress() {
+    let pair = Pair::new().await;
+    let flow = flow_in(A, 1);
+    let restoring = pair.b.commit(UnitOfWork::of(Operation::RecordRestore));
+    pair.overlap(pair.a.start_flow(flow), restoring).await;
+    assert_eq!(pair.b.store.flow(flow).await.unwrap().unwrap().status, FlowStatus::Paused);
+}
+
+/// Both leases seem to have lapsed, but the commit renews one of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn dump_does_not_overwrite_a_commit_in_progress() {
+    let pair = Pair::new().await;
+    let store = &pair.b.store;
+    let flow = flow_in(A, 1);
+    let mut dump = Vec::new();
+    store.dump(&mut dump, |_, _| {}).await.unwrap();
+    pair.session.batch_execute("UPDATE leases SET renewed_at = 0").await.unwrap();
+    let conditions = RestoreConditions {
+        owner_setting: "owner",
+        owner: "us",
+        lease_timeout: HOUR,
+        overwrite: true,
+    };
+    let mut input = dump.as_slice();
+    let restoring = Box::pin(store.restore(&mut input, conditions, "restored"));
+    let resuming = async {
+        pair.until_waiting_for("relation").await;
+        pair.resume().await;
+    };
+    let meanwhile = futures::future::join(restoring, resuming);
+    let ((), (restored, ())) = pair.while_paused(pair.a.start_flow(flow), meanwhile).await;
+    assert!(matches!(restored, Err(DumpError::InUse { .. })), "{restored:?}");
+    assert!(store.flow(flow).await.unwrap().is_some());
+}
+
 /// The first round inserts the stream's row, and the second updates it.
 #[tokio::test(flavor = "multi_thread")]
 async fn message_received_by_both_writers_is_stored_once() {
@@ -529,6 +650,146 @@ async fn feeds_wait_for_a_commit_with_a_lower_block() {
     assert_eq!(Vec::from_iter(updates.iter().map(|it| it.tx)), [issues[1].id(), issues[2].id()]);
     assert_eq!(changes(page.unwrap()), [1, 2]);
     assert_eq!(now.unwrap(), updates[1].cursor);
+}
+
+/// A standby's snapshots do not list the running transactions, so the watermark has its own rule.
+#[tokio::test(flavor = "multi_thread")]
+async fn feeds_on_a_standby_stop_at_a_commit_with_a_lower_block() {
+    let settings = PostgresOptions { durable: false, settings: Vec::new() };
+    let primary = Arc::new(postgres::Postgres::start(&settings).unwrap());
+    let db = database_on(primary.clone());
+    let standby = primary.start_replica(ReplicationMode::Asynchronous).unwrap();
+    let url = multi_host_url(&[primary.port(), standby.port()], &db.name);
+    let mut options: Options = url.replace("=primary", "=secondary").parse().unwrap();
+    options.read_only = true;
+    let store = Store::connect(options, vec![coins()]).await.unwrap();
+    let pair = Pair::on(db, coins()).await;
+
+    let issues = [new_coin(), new_coin(), new_coin()];
+    let unit = |number: u8| UnitOfWork {
+        flow_changes: vec![vec![number]],
+        ..recording_as(&issues[usize::from(number)], Finality::Final)
+    };
+    let assert_feeds_show = async |count: u8| {
+        block_in_place(|| standby.catch_up_with(&primary)).unwrap();
+        let updates = store.vault_updates_since(Cursor::START, 10).await.unwrap();
+        let expected = Vec::from_iter(issues.iter().take(count.into()).map(|it| it.id()));
+        assert_eq!(Vec::from_iter(updates.iter().map(|it| it.tx)), expected);
+        let page = store.flow_changes(0).await.unwrap();
+        let changes = page.commits.into_iter().flat_map(|(_, changes)| changes.concat());
+        assert_eq!(Vec::from_iter(changes), Vec::from_iter(0..count));
+    };
+    pair.a.commit(unit(0)).await;
+    let meanwhile = async {
+        pair.b.commit(unit(2)).await;
+        assert_feeds_show(1).await;
+        let replayed = store.transactions(&[issues[2].id()]).await.unwrap();
+        assert_eq!(replayed.len(), 1, "the standby must have the later commit");
+        pair.resume().await;
+    };
+    pair.while_paused(pair.a.commit(unit(1)), meanwhile).await;
+    assert_feeds_show(3).await;
+}
+
+/// Follows both feeds, and reads each page through the next instance's store.
+#[derive(Default)]
+struct FeedReader {
+    pages: usize,
+    vault_cursor: Cursor,
+    flow_cursor: u64,
+    vault_changes: Vec<Change>,
+    flow_changes: Vec<Vec<u8>>,
+}
+
+impl FeedReader {
+    /// Reads one page of each feed. Returns whether both were empty.
+    async fn read_pages(&mut self, nodes: &[Node]) -> bool {
+        let store = &nodes[self.pages % nodes.len()].store;
+        self.pages += 1;
+        let updates = store.vault_updates_since(self.vault_cursor, 3).await.unwrap();
+        self.vault_cursor = updates.last().map_or(self.vault_cursor, |it| it.cursor);
+        self.vault_changes.extend(vault_changes(&updates));
+        let page = store.flow_changes(self.flow_cursor).await.unwrap();
+        self.flow_cursor = page.end;
+        let is_empty = updates.is_empty() && page.commits.is_empty();
+        self.flow_changes.extend(page.commits.into_iter().flat_map(|(_, changes)| changes));
+        is_empty
+    }
+}
+
+/// Three instances with two writers each record a chain of transactions. Neighbours in the chain
+/// have different writers, so a state's consumer commits before, during or after its producer.
+#[tokio::test(flavor = "multi_thread")]
+async fn feeds_show_each_change_of_concurrent_writers_once() {
+    const WRITERS: u8 = 6;
+    const ROUND_LENGTH: usize = 3 * WRITERS as usize;
+    let db = database(Postgres).await;
+    let mut nodes = Vec::new();
+    for (index, machine) in (0_u8..).zip(["a", "b", "c"]) {
+        let store = db.store().await;
+        let mut instance = candidate(&store, machine, SHARED);
+        instance.set_writers(2);
+        let node = with_fence(store, acquired(instance.try_acquire().await));
+        node.commit(claiming(set([2 * index, 2 * index + 1]))).await;
+        nodes.push(node);
+    }
+    // Without a delay, commits would rarely end in another order than that of their blocks.
+    db.run_sql(
+        "CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN PERFORM pg_sleep(0.03); RETURN NULL; END $$;
+         CREATE CONSTRAINT TRIGGER delay AFTER UPDATE ON commit_logs INITIALLY DEFERRED FOR EACH ROW
+             WHEN (NEW.block <> OLD.block AND NEW.block % 5 = 0) EXECUTE FUNCTION delay()",
+    )
+    .await;
+    let mut chain = vec![new_coin()];
+    for previous in 0..tier::scale(8_usize, 200) * ROUND_LENGTH - 1 {
+        let input = output(&chain[previous], 0);
+        chain.push(transaction(&[input], [coin(1, "USD", &us())]));
+    }
+
+    let mut reader = FeedReader::default();
+    // The reader catches up in each round. Far behind the writers, it could not skip a commit.
+    for first in (0..chain.len()).step_by(ROUND_LENGTH) {
+        let write = async |writer: u8| {
+            let node = &nodes[usize::from(writer / 2)];
+            let partition = Partition::new(writer).unwrap();
+            for number in (first..first + ROUND_LENGTH).skip(writer.into()).step_by(WRITERS.into())
+            {
+                let mut unit = recording_as(&chain[number], Finality::Final);
+                // The flow's partition selects the instance's writer.
+                unit.steps.push(start(flow_in(partition, number as u64), None));
+                unit.flow_changes.push(number.to_be_bytes().to_vec());
+                node.commit(unit).await;
+            }
+        };
+        let is_written = Cell::new(false);
+        let writing = async {
+            join_all((0..WRITERS).map(write)).await;
+            is_written.set(true);
+        };
+        let reading = async {
+            while !is_written.get() {
+                reader.read_pages(&nodes).await;
+            }
+            while !reader.read_pages(&nodes).await {}
+        };
+        tokio::join!(writing, reading);
+    }
+
+    let mut histories: BTreeMap<StateRef, Vec<Change>> = BTreeMap::new();
+    for change in reader.vault_changes {
+        let (Change::Produced(state) | Change::Consumed(state)) = change;
+        histories.entry(state).or_default().push(change);
+    }
+    for (number, producer) in chain.iter().enumerate() {
+        let state = output(producer, 0);
+        let mut expected = vec![Change::Produced(state)];
+        expected.extend((number + 1 < chain.len()).then_some(Change::Consumed(state)));
+        assert_eq!(histories.remove(&state), Some(expected), "transaction {number}");
+    }
+    reader.flow_changes.sort();
+    let expected = Vec::from_iter((0..chain.len()).map(|number| number.to_be_bytes().to_vec()));
+    assert_eq!(reader.flow_changes, expected);
 }
 
 /// Runs `read` while `first` is paused in a commit of `a`, and after `b` has committed `second`.

@@ -1,19 +1,24 @@
 //! Tests an instance that has several writers under one lease.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_flow::{FlowId, Partition, PartitionSet, StreamId};
+use quorate_flow::{FlowId, Partition, PartitionSet, StepCommit, StreamId};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{Candidate, Policy};
 use quorate_storage::{
     Error, Fence, MAX_WRITERS, Received, RejectionError, SLOTS, Store, StreamEnd, UnitOfWork,
 };
 use quorate_testkit::poll::until;
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_postgres::NoTls;
 
-use crate::shared_leases::{claiming, join, releasing, set};
+use crate::shared_leases::{HOUR, claiming, join, releasing, set};
 use crate::support::*;
+use crate::writers::hold;
 
 const SHARED: Policy = Policy::Shared {
     update_interval: Duration::from_secs(60),
@@ -71,6 +76,87 @@ async fn blocked_writer_does_not_delay_another() {
     };
     tokio::join!(node.commit(starting_in(0)), other);
     assert_eq!(commits(&node), [2, 2]);
+}
+
+/// The bytes at which [`pause_uploads`] pauses a connection.
+const PAUSE_MARKER: &[u8] = b"the upload pauses here";
+
+/// Puts a proxy in front of the database. It holds back [`PAUSE_MARKER`] and the rest of that
+/// connection's upload, until the returned semaphore is closed.
+async fn pause_uploads(db: &mut Db) -> Arc<Semaphore> {
+    let server = db.server.as_ref().unwrap();
+    let port = server.port();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = listener.local_addr().unwrap().port();
+    let url = server.url(&db.name).replace(&format!(":{port}/"), &format!(":{proxy}/"));
+    db.options.url = url.parse().unwrap();
+    let pause = Arc::new(Semaphore::new(0));
+    let shared = pause.clone();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward(client, port, shared.clone()));
+        }
+    });
+    pause
+}
+
+async fn forward(mut client: TcpStream, port: u16, pause: Arc<Semaphore>) -> io::Result<()> {
+    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+    let upload = async {
+        // A small commit is one write to the socket, so one read contains the whole marker.
+        let mut buffer = vec![0; 64 << 10];
+        while let length @ 1.. = from_client.read(&mut buffer).await? {
+            let bytes = &buffer[..length];
+            let marker = bytes.windows(PAUSE_MARKER.len()).position(|it| it == PAUSE_MARKER);
+            let (before, rest) = bytes.split_at(marker.unwrap_or(length));
+            to_server.write_all(before).await?;
+            if marker.is_some() {
+                let _ = pause.acquire().await;
+                to_server.write_all(rest).await?;
+            }
+        }
+        io::Result::Ok(())
+    };
+    tokio::select! {
+        result = upload => result,
+        result = io::copy(&mut from_server, &mut to_client) => result.map(drop),
+    }
+}
+
+/// To the server, the first writer's slow upload looks the same as the frozen instance.
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_evicts_a_frozen_instance_but_not_another_writer() {
+    let mut db = database(Postgres).await;
+    // Only an eviction may end a session.
+    db.options.idle_transaction_timeout = HOUR;
+    db.options.silence_timeout = HOUR;
+    let pause = pause_uploads(&mut db).await;
+    let node = with_writers(&db, Policy::Always, 2).await;
+    let server = db.server.as_ref().unwrap();
+    let stalled_sessions = || {
+        let sql = "SELECT pid FROM pg_stat_activity
+                   WHERE datname = current_database() AND backend_xid IS NOT NULL
+                       AND wait_event_type = 'Client'
+                       AND state_change < clock_timestamp() - INTERVAL '1 second'";
+        server.psql(&db.name, sql).unwrap()
+    };
+    let slow = StepCommit { checkpoint: PAUSE_MARKER.to_vec(), ..start(flow_in(0), None) };
+    let meanwhile = async {
+        until("the upload looks like a stall", async || !stalled_sessions().is_empty()).await;
+        let uploading = stalled_sessions();
+        // The second writer checks for stalled sessions until this one has been evicted.
+        let frozen =
+            hold(&db, "SELECT FROM commit_logs WHERE slot = 1 FOR UPDATE", "quorate").await;
+        node.commit(starting_in(1)).await;
+        assert!(frozen.batch_execute("SELECT 1").await.is_err());
+        assert_eq!(stalled_sessions(), uploading, "the first writer was evicted");
+        pause.close();
+    };
+    tokio::join!(node.commit(UnitOfWork::step(slow)), meanwhile);
 }
 
 #[tokio::test(flavor = "multi_thread")]

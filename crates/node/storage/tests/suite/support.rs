@@ -58,6 +58,14 @@ pub(crate) async fn database(engine: Engine) -> Db {
     Db { options, _directory: directory, server, name }
 }
 
+/// Creates an empty database on a server that only this test uses.
+pub(crate) fn database_on(server: Arc<Postgres>) -> Db {
+    quorate_testkit::logs::init();
+    let name = "node".to_owned();
+    let options = server.create_database(&name).unwrap().parse().unwrap();
+    Db { options, _directory: tempfile::tempdir().unwrap(), server: Some(server), name }
+}
+
 impl Db {
     pub(crate) async fn store_with(&self, schemas: Vec<MappedSchema>) -> Store {
         Store::connect(self.options.clone(), schemas).await.unwrap()

@@ -50,7 +50,7 @@ const COMMIT_LOGS: &str = "UPDATE commit_logs SET commits = commits WHERE is_lat
 
 /// Opens a session that runs `lock` in a transaction and sends nothing more. Its application name
 /// decides whether it looks like a frozen instance.
-async fn hold(db: &Db, lock: &str, application: &str) -> Client {
+pub(crate) async fn hold(db: &Db, lock: &str, application: &str) -> Client {
     let url = db.server.as_ref().unwrap().url(&db.name);
     let (session, socket) = tokio_postgres::connect(&url, NoTls).await.unwrap();
     tokio::spawn(socket);
