@@ -2,17 +2,30 @@
 //!
 //! It runs on its own threads, so it works with or without an async runtime.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IoSliceMut, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
+use nix::sys::time::TimeSpec;
 
 /// The maximum number of bytes in one read from a socket.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum number of chunks that are held back in each direction of a connection.
 const MAX_DELAYED_CHUNKS: usize = 16_384;
+
+/// After a longer read, more bytes may be waiting.
+const SHORT_READ_BYTES: usize = 1 << 10;
+
+/// While bytes are delayed, a short read is followed by a pause of half the delay, up to this limit.
+///
+/// Otherwise each small packet would wake three threads. That takes CPU time from the processes
+/// under test, which a real network does not. The bytes of one read are due with the last of them.
+const MAX_READ_PAUSE: Duration = Duration::from_millis(1);
 
 /// Forwards connections from a port on 127.0.0.1 to another one, until it is dropped.
 #[derive(Debug)]
@@ -164,6 +177,7 @@ impl Shared {
         state.sockets.retain(|socket| socket.strong_count() > 0);
         for socket in [&client, &server] {
             socket.set_nodelay(true)?;
+            setsockopt(&**socket, sockopt::ReceiveTimestampns, &true)?;
             state.sockets.push(Arc::downgrade(socket));
         }
         self.forward(Arc::clone(&client), Arc::clone(&server), |state| state.delay_to_target);
@@ -183,7 +197,7 @@ impl Shared {
         let shared = Arc::clone(self);
         thread::spawn(move || {
             let mut buffer = vec![0; CHUNK_BYTES];
-            while let Ok(length @ 1..) = (&*from).read(&mut buffer) {
+            while let Ok((length @ 1.., arrived)) = read_with_time(&from, &mut buffer) {
                 let is_reached = |text: &mut &str| {
                     buffer[..length].windows(text.len()).any(|it| it == text.as_bytes())
                 };
@@ -191,9 +205,12 @@ impl Shared {
                     let _ = from.shutdown(Shutdown::Both);
                     return;
                 }
-                let due = Instant::now() + delay(&shared.lock());
-                if sender.send((due, buffer[..length].to_vec())).is_err() {
+                let delay = delay(&shared.lock());
+                if sender.send((arrived + delay, buffer[..length].to_vec())).is_err() {
                     return;
+                }
+                if length < SHORT_READ_BYTES {
+                    thread::sleep(MAX_READ_PAUSE.min(delay / 2));
                 }
             }
         });
@@ -210,4 +227,20 @@ impl Shared {
             let _ = to.shutdown(Shutdown::Both);
         });
     }
+}
+
+/// Returns the number of bytes read, and when the kernel received the last of them.
+fn read_with_time(socket: &TcpStream, buffer: &mut [u8]) -> io::Result<(usize, Instant)> {
+    let mut control = nix::cmsg_space!(TimeSpec);
+    let mut buffers = [IoSliceMut::new(buffer)];
+    let message =
+        recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())?;
+    let age = message.cmsgs()?.find_map(|control| match control {
+        ControlMessageOwned::ScmTimestampns(time) => {
+            SystemTime::now().duration_since(UNIX_EPOCH + Duration::from(time)).ok()
+        }
+        _ => None,
+    });
+    // The limit keeps a change of the system's clock from cancelling the delay.
+    Ok((message.bytes, Instant::now() - age.unwrap_or_default().min(MAX_READ_PAUSE)))
 }
