@@ -143,7 +143,8 @@ impl NodeSpec {
         self
     }
 
-    /// Advertises `ports` to peers instead of the instances' own P2P ports.
+    /// Advertises `ports` to peers instead of the instances' own P2P ports. The RPC and web ports
+    /// then accept the PROXY protocol from 127.0.0.1.
     pub fn behind(mut self, ports: &[u16]) -> Self {
         self.advertised = Some(ports.to_vec());
         self
@@ -207,7 +208,6 @@ p2pAddress = {first}
 additionalP2PAddresses = [ {additional} ]
 messagingServerAddress = "{host}:{}"
 rpcSettings {{ address = "{host}:{}" }}
-rpcSettings.trustedProxies = [ "127.0.0.1" ]
 webAddress = "{host}:{}"
 operations {{ address = "{host}:{}" }}
 rpcUsers = [ {{ user = "{RPC_USER}", password = "{RPC_USER}", permissions = [ "ALL" ] }} ]
@@ -215,6 +215,10 @@ database {{ runMigration = true }}
 "#,
             ports.p2p, ports.rpc, ports.web, ports.operations
         );
+        // HAProxy sends the PROXY protocol. A benchmark must also run on a release without this key.
+        if self.advertised.is_some() {
+            text += "rpcSettings.trustedProxies = [ \"127.0.0.1\" ]\n";
+        }
         // Otherwise the node uses its default file, so that its directory can be moved.
         if self.has_several_instances() || matches!(database, DatabaseLocation::Postgres { .. }) {
             text += &database.configuration();

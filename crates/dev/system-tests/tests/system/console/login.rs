@@ -19,6 +19,7 @@ use crate::faults::support::network::{Network, party_b_pair};
 const CREDENTIALS: [(&str, &str); 2] = [("user", RPC_USER), ("password", RPC_USER)];
 /// The address of an honest user.
 const USER: &str = "10.0.0.1";
+const RPC_PROXY: &str = r#"rpcSettings.trustedProxies = ["127.0.0.1"]"#;
 const OPERATIONS_PROXY: &str = r#"operations.trustedProxies = ["127.0.0.1"]"#;
 
 async fn has_session(client: &ConsoleClient, port: u16) -> Result<bool> {
@@ -182,7 +183,8 @@ async fn log_in_during_flood(node: &LocalNode, password: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn known_address_survives_a_failover_a_restart_and_a_flood() -> Result<()> {
-    let mut network = Network::launch(Engine::Postgres, &[party_b_pair()]).await?;
+    let nodes = [party_b_pair().with_config(RPC_PROXY)];
+    let mut network = Network::launch(Engine::Postgres, &nodes).await?;
     let active = network.node("PartyB-1").ports.clone();
     let standby = network.node("PartyB-2").ports.clone();
     assert_eq!(log_in_from(active.web, USER, RPC_USER).await?, 303);
@@ -217,7 +219,7 @@ async fn restart_with_password(node: &mut LocalNode, password: &str) -> Result<(
 async fn thief_of_a_former_password_cannot_evict_the_user() -> Result<()> {
     /// More than half of the operations port.
     const STOLEN_LOGINS: usize = 200;
-    let nodes = [NodeSpec::single("PartyA").with_config(OPERATIONS_PROXY)];
+    let nodes = [NodeSpec::single("PartyA").with_config(RPC_PROXY).with_config(OPERATIONS_PROXY)];
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     let node = network.node("PartyA");
     let port = node.ports.web;
@@ -244,7 +246,8 @@ async fn thief_of_a_former_password_cannot_evict_the_user() -> Result<()> {
 #[ignore = "full tier: computes more than a hundred password hashes"]
 async fn first_login_overtakes_the_hashes_of_one_network() -> Result<()> {
     const GUESSERS: usize = 600;
-    let mut network = Network::launch(Engine::Sqlite, &[NodeSpec::single("PartyA")]).await?;
+    let nodes = [NodeSpec::single("PartyA").with_config(RPC_PROXY)];
+    let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     let node = network.node("PartyA");
     restart_with_password(node, &PasswordHash::generate("secret").unwrap().to_string()).await?;
     let port = node.ports.web;

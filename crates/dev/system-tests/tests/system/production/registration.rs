@@ -400,8 +400,7 @@ async fn notary_cluster_joins_through_the_doorman() -> Result<()> {
         // Discard everything that the bootstrapper wrote.
         let old = dir.path().join(node.name.organisation());
         fs::rename(&node.directory, &old)?;
-        let settings = fs::read_to_string(old.join("node.conf"))?
-            + "\nbuiltInApps = [cash], rpcSettings.trustedProxies = []";
+        let settings = fs::read_to_string(old.join("node.conf"))? + "\nbuiltInApps = [cash]";
         let member = Member::new(node.directory.clone(), &settings)?.of(&operator)?;
         let is_worker = fs::rename(old.join("ordering"), member.0.join("ordering")).is_ok();
         if is_worker && has_notary {

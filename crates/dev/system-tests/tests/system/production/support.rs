@@ -156,7 +156,6 @@ pub(crate) fn unregistered(engine: Engine, nodes: &[NodeSpec], url: &str) -> Res
         node.configuration = node.configuration.replace("devMode = true", "devMode = false");
         node.configuration += &format!(
             "keyStorePassword = {PASSWORD}\ntrustStorePassword = {PASSWORD}\nbuiltInApps = [cash]\n\
-             rpcSettings.trustedProxies = []\n\
              networkServices {{ doormanURL = {url:?}, networkMapURL = {url:?} }}\n"
         );
         node.configure(&node.configuration)?;
