@@ -206,7 +206,7 @@ impl CopyRepair {
         if let Some(Repair { phase: Phase::Scanning { after }, .. }) = stored.repair {
             let limit = FindCopies::MAX_TRANSACTIONS;
             let rows = self.store.transactions_to_deposit(after, limit).await?;
-            page.extend(rows.into_iter().map(|(id, ..)| id));
+            page.extend(rows.into_iter().map(|it| it.id));
         }
         let responses = self.ask(&notary.others, &page).await;
         let have_all_responded = responses.len() == notary.others.len();

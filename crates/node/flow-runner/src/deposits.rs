@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use futures::future::try_join_all;
 use prometheus::IntGauge;
 use quorate_flow::Deposit;
-use quorate_identity::{DepositKey, X500Name};
+use quorate_identity::{DepositKey, SecureHash, X500Name};
 use quorate_ledger::{Attachment, AttachmentId};
 use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
@@ -24,7 +24,7 @@ use quorate_node_network::peer_queries::PeerClient;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::{Store, Writer};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 use self::parcel::{Item, Packer};
 pub use self::sender::DepositFailures;
@@ -36,6 +36,9 @@ const MAX_KNOWN_ATTACHMENTS: usize = 10_000;
 
 /// The maximum number of attachments that are in memory for deposits.
 const MAX_CONCURRENT_ATTACHMENTS: usize = 4;
+
+/// The number of detached deposits whose result is remembered. Any other is deposited again.
+const MAX_DETACHED: usize = 65_536;
 
 /// The reason why a deposit was not stored.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -97,6 +100,8 @@ pub struct Depositor {
     /// Stored attachments that are deposited. If the deposit has expired, every backup has them.
     known_attachments: Mutex<BTreeSet<AttachmentId>>,
     attachment_permits: Semaphore,
+    /// Whether each detached deposit was stored, by the hash of its whole content.
+    detached: Mutex<BTreeMap<SecureHash, oneshot::Receiver<bool>>>,
 }
 
 impl Depositor {
@@ -109,7 +114,43 @@ impl Depositor {
             senders: Mutex::default(),
             known_attachments: Mutex::default(),
             attachment_permits: Semaphore::new(MAX_CONCURRENT_ATTACHMENTS),
+            detached: Mutex::default(),
         }
+    }
+
+    /// Starts one of the node's own deposits in the background, if it is likely to succeed. Returns
+    /// whether it has. [`Self::deposit`] waits for the result.
+    pub(crate) fn detach(&self, notary: Option<&X500Name>, deposit: &Deposit) -> bool {
+        let Some(sender) = self.sender(notary).filter(SenderHandle::has_just_stored) else {
+            return false;
+        };
+        let attachments = deposit.transaction.wire().attachments();
+        if !attachments.iter().all(|id| lock(&self.known_attachments).contains(id)) {
+            return false;
+        }
+        let mut packer = Packer::default();
+        packer.add_item(&Item::Transaction(deposit.clone()));
+        let (report, result) = oneshot::channel();
+        let shutdown = self.tasks.shutdown().clone();
+        self.tasks.spawn("detached deposit", async move {
+            let sent = shutdown.run(send(&sender, packer, Cause::Own)).await;
+            let _ = report.send(matches!(sent, Some(Ok(()))));
+        });
+        let key = hash(deposit);
+        let mut detached = lock(&self.detached);
+        // A flow that fails never asks for its result.
+        if detached.len() >= MAX_DETACHED {
+            detached.clear();
+        }
+        detached.insert(key, result);
+        true
+    }
+
+    /// Waits for `deposit` if it was detached, and returns whether that has stored it.
+    async fn is_stored_by_detached(&self, deposit: &Deposit) -> bool {
+        let key = hash(deposit);
+        let Some(result) = lock(&self.detached).remove(&key) else { return false };
+        result.await == Ok(true)
     }
 
     /// Makes one attempt to deposit transactions with their attachments, which are either `held` by
@@ -126,6 +167,11 @@ impl Depositor {
         };
         if deposits.is_empty() {
             return Box::pin(self.context.survey(&sender)).await;
+        }
+        if let [deposit] = &deposits[..]
+            && self.is_stored_by_detached(deposit).await
+        {
+            return Ok(());
         }
         let mut attachments = BTreeSet::<AttachmentId>::new();
         let mut packer = Packer::default();
@@ -177,6 +223,10 @@ impl Depositor {
         };
         Some(lock(&self.senders).entry(notary.clone()).or_insert_with(start).clone())
     }
+}
+
+fn hash(deposit: &Deposit) -> SecureHash {
+    SecureHash::sha256(&borsh::to_vec(deposit).expect("writing to memory cannot fail"))
 }
 
 /// Queues a few parcels at a time, so that a large deposit does not delay those of other flows.

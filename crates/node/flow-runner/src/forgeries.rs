@@ -279,7 +279,7 @@ impl Forgeries {
         let mut after = None;
         loop {
             let listed = self.store.transactions_to_deposit(after, PAGE_SIZE).await;
-            let ids = Vec::from_iter(listed.map_err(transient)?.into_iter().map(|(id, ..)| id));
+            let ids = Vec::from_iter(listed.map_err(transient)?.into_iter().map(|it| it.id));
             let Some(last) = ids.last() else { break };
             after = Some(*last);
             let page = self.store.transactions(&ids).await.map_err(transient)?;

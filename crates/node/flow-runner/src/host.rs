@@ -371,7 +371,15 @@ impl FlowHost {
                 Ok(Reply::Transactions(found))
             }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
-            HostRequest::Deposit { notary, peer, deposits, attachments, must_be_open, .. } => {
+            HostRequest::Deposit {
+                notary,
+                peer,
+                deposits,
+                attachments,
+                must_be_open,
+                may_detach,
+                ..
+            } => {
                 if self.refuses_states {
                     for it in &deposits {
                         self.refuse_new_states(&it.transaction, it.states)?;
@@ -382,6 +390,13 @@ impl FlowHost {
                     is_for_peer || deposits.iter().any(|it| it.states == StatesToRecord::None);
                 let cause = if is_for_peer { Cause::Peer(peer.as_ref()) } else { Cause::Own };
                 let notary = notary.as_ref();
+                if may_detach
+                    && !is_for_peer
+                    && let (Some(depositor), [deposit]) = (&self.depositor, &deposits[..])
+                    && depositor.detach(notary, deposit)
+                {
+                    return Ok(Reply::Pending);
+                }
                 let mut result = match &self.depositor {
                     Some(depositor) => {
                         depositor.deposit(notary, deposits, &attachments, cause).await

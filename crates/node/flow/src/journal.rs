@@ -132,7 +132,7 @@ pub enum HostRequest {
     /// Loads final transactions and their nearest ancestors. The reply is [`Reply::Transactions`].
     Ancestors(AncestorQuery),
     /// Stores encrypted copies of transactions and their attachments with a notary. Returns
-    /// [`Reply::Done`] once they are durable, or [`Reply::Unavailable`].
+    /// [`Reply::Done`] once they are durable, [`Reply::Unavailable`] or [`Reply::Pending`].
     Deposit {
         /// The preferred notary.
         notary: Option<X500Name>,
@@ -146,6 +146,8 @@ pub enum HostRequest {
         must_be_open: Vec<X500Name>,
         /// Whether the flow's step must be committed first.
         after_commit: bool,
+        /// Whether the host may reply [`Reply::Pending`] at once, and deposit in the background.
+        may_detach: bool,
     },
     /// Reads the staged data of a backchain transfer. The reply is [`Reply::Staged`].
     Staged {
@@ -341,6 +343,8 @@ pub enum Reply {
     Parties(Vec<Party>),
     /// The request cannot be served at present, for this reason. The flow may repeat it.
     Unavailable(String),
+    /// The request runs in the background. The flow repeats it to get the result.
+    Pending,
 }
 
 impl Reply {
@@ -372,6 +376,7 @@ impl Reply {
             Self::StagingUsage(_) => "the usage of the staging area",
             Self::Failed(_) => "an error",
             Self::Unavailable(_) => "a temporary failure",
+            Self::Pending => "a pending result",
             Self::Selection(_) => "a selection",
         }
     }

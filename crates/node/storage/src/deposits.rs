@@ -23,6 +23,19 @@ pub struct StoredParcel {
     pub bytes: Vec<u8>,
 }
 
+/// An entry of [`Store::transactions_to_deposit`].
+#[derive(Debug, Clone, Copy)]
+pub struct ListedTransaction {
+    /// The transaction's id.
+    pub id: TxId,
+    /// The time of its last change.
+    pub recorded_at: Timestamp,
+    /// The outputs that the vault keeps once it is final.
+    pub states: StatesToRecord,
+    /// Whether it is not final yet.
+    pub is_in_flight: bool,
+}
+
 impl Store {
     /// Returns the range of the parcels that `member` has deposited.
     pub async fn deposit_account(&self, member: &X500Name) -> Result<DepositAccount, Error> {
@@ -73,19 +86,27 @@ impl Store {
         rows.iter().map(decode).collect()
     }
 
-    /// Returns up to `limit` transactions after `after`, ordered by id. Each comes with the time of
-    /// its last change, and with the outputs that the vault keeps once it is final.
+    /// Returns up to `limit` transactions after `after`, ordered by id.
     pub async fn transactions_to_deposit(
         &self,
         after: Option<TxId>,
         limit: u32,
-    ) -> Result<Vec<(TxId, Timestamp, StatesToRecord)>, Error> {
+    ) -> Result<Vec<ListedTransaction>, Error> {
         let sql =
-            "SELECT tx_id, recorded_at, CASE WHEN status = 0 THEN accepted ELSE visibility END
+            "SELECT tx_id, recorded_at, CASE WHEN status = 0 THEN accepted ELSE visibility END,
+                       status
                    FROM transactions WHERE tx_id > $1 ORDER BY tx_id LIMIT $2";
         let after = after.map(|id| id.as_bytes().to_vec()).unwrap_or_default();
         let rows = self.fetch_rows(OPERATION, sql, values![after, limit]).await?;
-        rows.iter().map(|row| Ok((row.tx_id(0)?, row.timestamp(1)?, row.visibility(2)?))).collect()
+        let decode = |row: &Row| {
+            Ok(ListedTransaction {
+                id: row.tx_id(0)?,
+                recorded_at: row.timestamp(1)?,
+                states: row.visibility(2)?,
+                is_in_flight: row.int(3)? == 0,
+            })
+        };
+        rows.iter().map(decode).collect()
     }
 
     /// Returns the time that a transaction would get if it were recorded now.
@@ -99,9 +120,9 @@ impl Store {
         let mut after = None;
         loop {
             let page = self.transactions_to_deposit(after, crate::MAX_ROWS).await?;
-            last = last.max(page.iter().map(|(_, recorded_at, _)| *recorded_at).max());
-            let Some((id, ..)) = page.last() else { return Ok(last) };
-            after = Some(*id);
+            last = last.max(page.iter().map(|it| it.recorded_at).max());
+            let Some(end) = page.last() else { return Ok(last) };
+            after = Some(end.id);
         }
     }
 

@@ -117,7 +117,7 @@ pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
 pub use copies::CopyLevel;
 pub use deposit_account::{DatabaseIncarnation, DepositAccount};
-pub use deposits::StoredParcel;
+pub use deposits::{ListedTransaction, StoredParcel};
 pub use descendants::DescendantSet;
 pub use distributions::{Holding, StoredDistribution};
 pub use dump::{DumpError, RestoreConditions};

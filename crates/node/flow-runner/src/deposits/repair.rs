@@ -14,7 +14,9 @@ use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::QueryError;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, DatabaseIncarnation, Store, UnitOfWork, Writer};
+use quorate_storage::{
+    CommitError, DatabaseIncarnation, ListedTransaction, Store, UnitOfWork, Writer,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -326,15 +328,16 @@ async fn deposit_since(
     let mut after = cursor.as_ref().and_then(|it| it.after);
     loop {
         let mut page = store.transactions_to_deposit(after, PAGE_SIZE).await?;
-        let Some((last, ..)) = page.last() else { break };
-        after = Some(*last);
-        page.retain(|(_, recorded_at, _)| *recorded_at >= since);
-        let ids = Vec::from_iter(page.iter().map(|(id, ..)| *id));
+        let Some(last) = page.last() else { break };
+        after = Some(last.id);
+        // A submitter may have repeated its deposit long after it recorded the transaction.
+        page.retain(|it| it.recorded_at >= since || it.is_in_flight);
+        let ids = Vec::from_iter(page.iter().map(|it| it.id));
         let tags = store.client_tags(&ids).await?;
         let mut deliveries = store.deliveries_of(&ids).await?;
         let mut recipients = store.recipients_of(&ids).await?;
         let mut batch = BTreeMap::new();
-        for (index, (id, _, states)) in page.into_iter().enumerate() {
+        for (index, ListedTransaction { id, states, .. }) in page.into_iter().enumerate() {
             if index.is_multiple_of(BATCH_SIZE) {
                 batch = store.transactions(&ids[index..ids.len().min(index + BATCH_SIZE)]).await?;
             }

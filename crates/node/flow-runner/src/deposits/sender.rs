@@ -15,7 +15,7 @@ use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::peer_queries::{Ping, QueryError};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Entropy, Tasks};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::parcel::Packer;
@@ -45,6 +45,9 @@ const PINGS_PER_TIMEOUT: u32 = 10;
 /// How long a worker that has not responded is asked only if no other does.
 const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
 
+/// How long after a successful request the next one is expected to succeed too.
+const RECENT_SUCCESS: Duration = Duration::from_secs(1);
+
 /// Encoded pieces that fit in one parcel, and where to report the result.
 type Submission = (Vec<u8>, oneshot::Sender<Result<(), DepositError>>);
 
@@ -71,9 +74,15 @@ impl DepositFailures {
 pub(super) struct SenderHandle {
     queue: mpsc::Sender<Submission>,
     pub(super) shares: Arc<Shares>,
+    stored_at: watch::Receiver<Option<Instant>>,
 }
 
 impl SenderHandle {
+    /// Returns whether the last parcels were stored, and only a moment ago.
+    pub(super) fn has_just_stored(&self) -> bool {
+        self.stored_at.borrow().is_some_and(|at| at.elapsed() < RECENT_SUCCESS)
+    }
+
     /// Waits until `pieces` are stored, or no worker has stored them. Cancellation-safe.
     pub(super) async fn send(&self, pieces: Vec<u8>) -> Result<(), DepositError> {
         let (reply, result) = oneshot::channel();
@@ -99,12 +108,14 @@ pub(super) fn start(
         failed_at: BTreeMap::new(),
         query_timeout: QUERY_TIMEOUT,
         shares: Arc::clone(&shares),
+        stored_at: watch::Sender::new(None),
     };
+    let stored_at = sender.stored_at.subscribe();
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("deposits", async move {
         shutdown.run(sender.run(submissions, failing)).await;
     });
-    SenderHandle { queue, shares }
+    SenderHandle { queue, shares, stored_at }
 }
 
 struct Sender {
@@ -116,6 +127,8 @@ struct Sender {
     failed_at: BTreeMap<X500Name, Instant>,
     query_timeout: Duration,
     shares: Arc<Shares>,
+    /// When the last request with parcels succeeded, unless one has failed since.
+    stored_at: watch::Sender<Option<Instant>>,
 }
 
 impl Drop for Sender {
@@ -140,6 +153,9 @@ impl Sender {
             let started = Instant::now();
             let result = self.store(&request).await;
             self.query_timeout = next_timeout(QUERY_TIMEOUT, started.elapsed());
+            if result.is_err() || !request.0.is_empty() {
+                self.stored_at.send_replace(result.is_ok().then(Instant::now));
+            }
             // A worker accepts an empty request even if the quota is used up.
             if result.is_err() || !request.0.is_empty() || !self.shares.is_full() {
                 self.report(&result, &failing);

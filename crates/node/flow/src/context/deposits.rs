@@ -26,6 +26,25 @@ impl DepositBackoff {
     }
 }
 
+/// The result of one attempt to deposit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    Stored,
+    Detached,
+    Failed,
+}
+
+/// A deposit that may still be in progress.
+#[must_use = "the transaction must not be submitted before its deposit is stored"]
+pub(crate) struct StartedDeposit(Option<Box<Deposit>>);
+
+impl StartedDeposit {
+    /// Waits until the deposit is stored. The host repeats it if necessary.
+    pub(crate) async fn finish(self, ctx: &Context) -> Result<(), FlowError> {
+        ctx.deposit(Vec::from_iter(self.0.map(|deposit| *deposit))).await
+    }
+}
+
 impl Context {
     /// Returns the deposit of a transaction that this flow makes, signs or accepts.
     pub(crate) fn deposit_of(
@@ -42,6 +61,27 @@ impl Context {
     /// committed or killed meanwhile, so call this before any effect that relies on them.
     pub(crate) async fn deposit(&self, deposits: Vec<Deposit>) -> Result<(), FlowError> {
         self.deposit_from(None, deposits).await
+    }
+
+    /// Deposits a transaction that this flow is about to offer. If only this node can have it
+    /// notarised, the offer binds nobody, and the result may come before the deposit is stored.
+    pub(crate) async fn start_deposit(
+        &self,
+        deposit: Deposit,
+    ) -> Result<StartedDeposit, FlowError> {
+        let transaction = &deposit.transaction;
+        if deposit.recipients.is_empty() || !self.is_only_proposed(transaction) {
+            return self.deposit(vec![deposit]).await.map(|()| StartedDeposit(None));
+        }
+        *self.state.lock().unshared_entropy() = None;
+        let mut backoff = DepositBackoff::default();
+        loop {
+            match self.attempt_deposit(None, transaction, vec![deposit.clone()], true).await? {
+                Attempt::Stored => return Ok(StartedDeposit(None)),
+                Attempt::Detached => return Ok(StartedDeposit(Some(Box::new(deposit)))),
+                Attempt::Failed => backoff.pause(self).await?,
+            }
+        }
     }
 
     /// Like [`Self::deposit`]. `sender` has supplied the backchain in `deposits`, if there is one.
@@ -93,6 +133,16 @@ impl Context {
         tip: &SignedTransaction,
         deposits: Vec<Deposit>,
     ) -> Result<bool, FlowError> {
+        Ok(self.attempt_deposit(sender, tip, deposits, false).await? == Attempt::Stored)
+    }
+
+    async fn attempt_deposit(
+        &self,
+        sender: Option<&Session>,
+        tip: &SignedTransaction,
+        deposits: Vec<Deposit>,
+        may_detach: bool,
+    ) -> Result<Attempt, FlowError> {
         let me = self.me().owning_key;
         // No notary decides whether an issuance has happened. If a crash made the flow build another
         // one, a later recovery would restore both. The journal is therefore committed first.
@@ -109,13 +159,15 @@ impl Context {
             attachments: self.held_attachments(deposits.iter().map(|it| &it.transaction)),
             must_be_open: if deposits.is_empty() { unasked_notaries(tip) } else { Vec::new() },
             after_commit: deposits.iter().any(is_own_issuance),
+            may_detach,
             deposits,
         };
         match self.host_request(request).await? {
-            Reply::Done => Ok(true),
+            Reply::Done => Ok(Attempt::Stored),
+            Reply::Pending if may_detach => Ok(Attempt::Detached),
             Reply::Unavailable(reason) => {
                 self.progress(&format!("Waiting to deposit with the notary: {reason}"));
-                Ok(false)
+                Ok(Attempt::Failed)
             }
             other => Err(unexpected_reply("the result of a deposit", &other)),
         }

@@ -26,13 +26,19 @@ impl Context {
 
     /// Notes that a peer is about to get this node's signature or acceptance of `transaction`.
     pub(crate) fn note_shared(&self, transaction: &SignedTransaction) {
-        let wire = transaction.wire();
-        let is_submitter = wire.submitter() == Some(&self.me().owning_key);
-        let is_notarised = wire.notary().is_some_and(|it| transaction.is_signed_by(&it.owning_key));
-        match is_submitter && !is_notarised {
+        match self.is_only_proposed(transaction) {
             true => self.reach_stage(transaction, Stage::Proposed),
             false => self.reach_stage(transaction, Stage::InDoubt),
         }
+    }
+
+    /// Returns whether only this node can have `transaction` notarised, and has not asked for that.
+    pub(super) fn is_only_proposed(&self, transaction: &SignedTransaction) -> bool {
+        let wire = transaction.wire();
+        let is_submitter = wire.submitter() == Some(&self.me().owning_key);
+        let is_notarised = wire.notary().is_some_and(|it| transaction.is_signed_by(&it.owning_key));
+        let stage = self.undecided(transaction.id()).map(|(_, stage)| stage);
+        is_submitter && !is_notarised && stage != Some(Stage::InDoubt)
     }
 
     /// Returns the flow's latest copy of a transaction and its stage, unless it is final or void.

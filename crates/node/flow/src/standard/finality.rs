@@ -3,6 +3,7 @@
 //! First, every party receives and verifies the transaction, deposits it with the notary and records
 //! it as *in flight*. Only then is it notarised and the notary's signature sent to all parties. It
 //! therefore cannot be notarised without every party having a copy, whichever database is lost.
+//! A submitter's offer binds nobody, so its own deposit may run while the others check that.
 //!
 //! A transaction that needs no notary is final once all required parties have signed. The initiator
 //! records it before sending it to the other parties.
@@ -141,13 +142,14 @@ async fn distribute_and_notarise(
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
     let recipients = sessions.iter().map(Session::counterparty).cloned().collect();
-    ctx.deposit(vec![Deposit { recipients, ..deposit.clone() }]).await?;
+    let started = ctx.start_deposit(Deposit { recipients, ..deposit.clone() }).await?;
     // Record this even if there are no peers. It is the only trace of the transaction if the flow is
     // killed during notarisation.
     record_in_flight(ctx, transaction).await?;
     ctx.record_deliveries(deposit.deliveries);
     ctx.note_shared(transaction);
     distribute_in_flight(ctx, transaction, sessions).await?;
+    started.finish(ctx).await?;
     ctx.progress("Requesting the notary's signature.");
     add_signatures(transaction, notarise_deposited(ctx, transaction).await?)
 }
@@ -363,14 +365,16 @@ async fn accept_and_record(
     if transaction.missing_signers().is_empty() && transaction.verify_required_signatures().is_ok()
     {
         // The sender may forget its delivery once it has the acceptance, so commit both together.
-        ctx.record_deposited(vec![transaction.clone()], states, Finality::Final).await?;
+        let required = transaction.without_unrequired_signatures();
+        ctx.record_deposited(vec![required], states, Finality::Final).await?;
         let _ = accept_and_wait(ctx, session, transaction, states).await;
         return Ok(transaction.clone());
     }
     let id = transaction.id();
     match accept_and_wait(ctx, session, transaction, states).await {
         Ok(Some(notarised)) => {
-            ctx.record_deposited(vec![notarised.clone()], states, Finality::Final).await?;
+            let required = notarised.without_unrequired_signatures();
+            ctx.record_deposited(vec![required], states, Finality::Final).await?;
             Ok(notarised)
         }
         Ok(None) => {

@@ -1,18 +1,21 @@
 //! Two-phase finality, as the submitter and as a receiver.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_flow::{
     Delivery, Deposit, Finality, Flow, FlowError, HostRequest, Origin, Reply, ScheduledAttempt,
     StatesToRecord,
 };
-use quorate_ledger::{ConsumingTx, NotaryError, SignedTransaction};
+use quorate_ledger::{ConsumingTx, NotaryError, SignedTransaction, StateRef};
 use quorate_testkit::assert_contains;
 
-use crate::harness::{data, name, party, transaction};
+use crate::harness::{data, key, name, party, transaction};
 use crate::node::{
     ACCEPTED, Call, Caller, FINAL, FLOW, IN_FLIGHT, Node, VOID, acceptance, encode_signatures,
-    issuance, notarised, offer, payment, rejection, signature, signed, state, wrong_signature,
+    issuance, notarised, offer, offer_with_ancestors, output, payment, rejection, signature,
+    signed, state, wrong_signature,
 };
 
 const ACCEPTED_AS_OBSERVER: u8 = 6;
@@ -33,6 +36,20 @@ fn deposits(node: &Node) -> Vec<Deposit> {
         _ => None,
     });
     deposits.flatten().collect()
+}
+
+/// Returns `may_detach` of each deposit request.
+fn detachable(node: &Node) -> Vec<bool> {
+    let flags = node.requests.iter().filter_map(|request| match request {
+        HostRequest::Deposit { may_detach, .. } => Some(*may_detach),
+        _ => None,
+    });
+    flags.collect()
+}
+
+fn recorded_transactions(node: &Node) -> Vec<SignedTransaction> {
+    let recordings = node.harness.steps.iter().flat_map(|step| &step.recordings);
+    recordings.map(|it| it.transaction.clone()).collect()
 }
 
 fn has_reported_sending(node: &Node) -> bool {
@@ -57,6 +74,79 @@ fn transaction_is_notarised_only_after_every_peer_has_accepted() {
     assert_eq!(node.recorded(), [IN_FLIGHT, FINAL]);
     for peer in ["You", "Other"] {
         assert_eq!(node.sent(peer)[1..], [encode_signatures(&[signature("Notary", &tx)])]);
+    }
+}
+
+#[test]
+fn transaction_is_notarised_only_after_its_detached_deposit_is_stored() {
+    for (restarts_before_acceptance, restarts_after) in
+        [(false, false), (true, false), (false, true)]
+    {
+        let tx = outgoing_payment();
+        let is_down = Rc::new(Cell::new(true));
+        let host_is_down = Rc::clone(&is_down);
+        let mut node = Node::new()
+            .with_host(move |request| match request {
+                HostRequest::Deposit { may_detach: true, .. } => Some(Reply::Pending),
+                HostRequest::Deposit { .. } if host_is_down.get() => {
+                    Some(Reply::Unavailable("down".into()))
+                }
+                _ => None,
+            })
+            .call(Call::Finalise, &tx, &["You"]);
+        assert_eq!(node.sent("You").len(), 1);
+        assert_eq!(detachable(&node), [true]);
+        if restarts_before_acceptance {
+            node = node.restarted();
+        }
+        node.receive("You", acceptance());
+        if restarts_after {
+            node = node.restarted();
+        }
+        node.wait();
+        assert_eq!(node.notary_requests(), []);
+        assert!(node.harness.view(FLOW).commitments.in_doubt.is_empty());
+
+        is_down.set(false);
+        node.wait();
+        assert_eq!(detachable(&node), [true, false, false, false]);
+        // The host finds the detached deposit by its content.
+        assert_eq!(deposits(&node), vec![deposits(&node)[0].clone(); 4]);
+        node.notary_signs(&tx);
+        assert_eq!(node.result::<SignedTransaction>(), notarised(&tx));
+        assert_eq!(node.recorded(), [IN_FLIGHT, FINAL]);
+    }
+}
+
+#[test]
+fn failure_of_a_detached_deposit_voids_the_transaction() {
+    let mut node = Node::new()
+        .with_host(|request| match request {
+            HostRequest::Deposit { may_detach: true, .. } => Some(Reply::Pending),
+            HostRequest::Deposit { .. } => Some(Reply::Failed(FlowError::failed("no space"))),
+            _ => None,
+        })
+        .call(Call::Finalise, &outgoing_payment(), &["You"]);
+    node.receive("You", acceptance());
+    assert_contains(&node.error(), "no space");
+    assert_eq!(node.recorded(), [IN_FLIGHT, VOID]);
+    assert_eq!(node.notary_requests(), []);
+    assert_eq!(node.sent("You")[1..], [ABORT]);
+}
+
+#[test]
+fn deposit_is_detached_only_for_an_offer_that_binds_nobody() {
+    let without_submitter = signed(issuance("You", &["Me"]).add_input(state(0)), &["Me"]);
+    for (case, call, tx, peers) in [
+        ("no submitter", Call::Finalise, without_submitter, &["You"][..]),
+        ("no peer", Call::Finalise, signed(payment("Me", &["Me"]), &["Me"]), &[]),
+        ("informed peer", Call::Inform, outgoing_payment(), &["You"]),
+        ("issuance", Call::Finalise, signed(issuance("You", &["Me"]), &["Me"]), &["You"]),
+        ("already notarised", Call::Finalise, notarised(&outgoing_payment()), &["You"]),
+    ] {
+        let node = Node::new().call(call, &tx, peers);
+        assert_eq!(deposits(&node).len(), 1, "{case}");
+        assert!(!detachable(&node).contains(&true), "{case}");
     }
 }
 
@@ -255,6 +345,80 @@ fn offer_is_final_at_once_only_if_all_its_signatures_are_valid() {
     assert_eq!(node.recorded(), [IN_FLIGHT, FINAL]);
     node.receive("You", rejection());
     assert_eq!(node.result::<SignedTransaction>(), notarised(&tx));
+}
+
+/// Returns a payment from "You" that spends the first output of `parent`.
+fn spending(parent: &SignedTransaction) -> SignedTransaction {
+    let draft = issuance("Me", &["You"]).add_input(StateRef::new(parent.id(), 0));
+    signed(draft.submitter(party("You").owning_key), &["You"])
+}
+
+fn offered_with(tx: &SignedTransaction, ancestors: Vec<SignedTransaction>) -> Node {
+    let mut node = Node::new().call(RECEIVE, tx, &["You"]);
+    node.receive("You", offer_with_ancestors(tx, ancestors));
+    node
+}
+
+fn has_asked_for_missing(node: &Node) -> bool {
+    node.requests.iter().any(|it| matches!(it, HostRequest::MissingTransactions { .. }))
+}
+
+/// The host has every backchain, so this also covers an issuance that the receiver already has.
+#[test]
+fn fresh_issuance_is_verified_and_recorded_without_a_lookup() {
+    let parent = signed(issuance("You", &["You"]), &["You"]);
+    let tx = spending(&parent);
+    let mut node = offered_with(&tx, vec![parent.clone()]);
+    assert!(!has_asked_for_missing(&node));
+    assert!(node.requests.iter().any(|request| match request {
+        HostRequest::Verify { dependencies, .. } => dependencies.contains(&parent),
+        _ => false,
+    }));
+    assert_eq!(deposits(&node)[0], Deposit::new(&parent, StatesToRecord::None));
+    node.receive("You", data(encode_signatures(&[signature("Notary", &tx)])));
+    assert_eq!(node.result::<SignedTransaction>(), notarised(&tx));
+    assert_eq!(node.recorded(), [(Finality::Final, StatesToRecord::None), IN_FLIGHT, FINAL]);
+}
+
+#[test]
+fn any_other_backchain_is_looked_up() {
+    let draft = || issuance("You", &["You"]);
+    let fresh = signed(draft(), &["You"]);
+    let referring = issuance("Me", &["You"]).add_reference(StateRef::new(fresh.id(), 0));
+    let spent = |parent: SignedTransaction| (spending(&parent), vec![parent]);
+    for (case, (tx, ancestors)) in [
+        ("two outputs", spent(signed(draft().add_output(output("Other", "Notary")), &["You"]))),
+        ("own state", spent(signed(issuance("Me", &["You"]), &["You"]))),
+        ("own issuance", spent(signed(issuance("You", &["Me"]), &["Me"]))),
+        ("no issuance", spent(notarised(&signed(payment("You", &["You"]), &["You"])))),
+        ("not in the offer", (spending(&fresh), Vec::new())),
+        ("reference", (signed(referring, &["You"]), vec![fresh.clone()])),
+    ] {
+        let node = offered_with(&tx, ancestors);
+        assert!(has_asked_for_missing(&node), "{case}");
+        assert_eq!(node.recorded(), [IN_FLIGHT], "{case}");
+    }
+}
+
+// The store merges the signatures of all copies of a transaction. Two copies with different padding
+// could exceed the limit together, which would hospitalise the flow.
+
+#[test]
+fn backchain_and_final_offer_are_recorded_without_unrequired_signatures() {
+    let padded = |tx: &SignedTransaction| tx.sign(&key("Other")).unwrap();
+    let parent = signed(issuance("You", &["You"]), &["You"]);
+    let tx = notarised(&spending(&parent));
+    let node = offered_with(&padded(&tx), vec![padded(&parent)]);
+    assert_eq!(recorded_transactions(&node), [parent, tx.clone(), tx]);
+}
+
+#[test]
+fn notarised_transaction_is_recorded_without_unrequired_signatures() {
+    let tx = incoming_payment();
+    let mut node = Node::new().offered(RECEIVE, &tx);
+    let signatures = [signature("Notary", &tx), signature("Other", &tx)];
+    node.receive("You", data(encode_signatures(&signatures)));
+    assert_eq!(recorded_transactions(&node), [tx.clone(), notarised(&tx)]);
 }
 
 #[test]

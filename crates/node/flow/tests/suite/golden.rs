@@ -115,6 +115,7 @@ fn replies() -> Vec<Reply> {
         Reply::Page(page),
         Reply::Json("{\"any\":[1,2]}".into()),
         Reply::Unavailable("no worker responds".into()),
+        Reply::Pending,
     ];
     replies.extend(failures.map(Reply::Failed));
     replies

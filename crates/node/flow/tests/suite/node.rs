@@ -118,6 +118,13 @@ impl App for CallerApp {
     }
 }
 
+fn registry() -> FlowRegistry {
+    let mut registry = FlowRegistry::new();
+    registry.install(&CallerApp).unwrap();
+    registry.install(&StandardApp).unwrap();
+    registry
+}
+
 type Host = Box<dyn Fn(&HostRequest) -> Option<Reply>>;
 
 pub(crate) struct Node {
@@ -131,10 +138,7 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn new() -> Self {
-        let mut registry = FlowRegistry::new();
-        registry.install(&CallerApp).unwrap();
-        registry.install(&StandardApp).unwrap();
-        let mut harness = Harness::with_limits(registry, LIMITS);
+        let mut harness = Harness::with_limits(registry(), LIMITS);
         harness.auto_deposit = false;
         Self { harness, requests: Vec::new(), host: Box::new(|_| None), delivered: BTreeMap::new() }
     }
@@ -173,6 +177,16 @@ impl Node {
         };
         let event = Event::Start { flow: FLOW, start, trace: None, seed: [1; 32] };
         let actions = self.harness.run_event(event);
+        self.serve(actions);
+        self
+    }
+
+    /// Restores the flow from its checkpoint on a new machine, as after a crash.
+    pub(crate) fn restarted(mut self) -> Self {
+        let steps = std::mem::take(&mut self.harness.steps);
+        self.harness = self.harness.restarted_with(registry());
+        self.harness.steps = steps;
+        let actions = self.harness.run_restore(FLOW);
         self.serve(actions);
         self
     }
@@ -390,7 +404,14 @@ pub(crate) fn encode_signatures(signatures: &[TransactionSignature]) -> Vec<u8> 
 }
 
 pub(crate) fn offer(tx: &SignedTransaction) -> SessionMessage {
-    data(canonical::encode(&(OFFER, tx, Vec::<SignedTransaction>::new())))
+    offer_with_ancestors(tx, Vec::new())
+}
+
+pub(crate) fn offer_with_ancestors(
+    tx: &SignedTransaction,
+    ancestors: Vec<SignedTransaction>,
+) -> SessionMessage {
+    data(canonical::encode(&(OFFER, tx, ancestors)))
 }
 
 pub(crate) fn acceptance() -> SessionMessage {

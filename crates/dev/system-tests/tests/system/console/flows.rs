@@ -10,6 +10,7 @@ use serde_json::json;
 use super::client::{ConsoleClient, ConsoleResponse};
 use super::{VIEWER, log_in};
 use crate::faults::support::network::{Network, with_peers};
+use crate::faults::support::wait_for_synchronous_deposits;
 
 const CLERK: &str = r#"rpcUsers += { user = clerk, password = clerk, permissions = [
     "StartFlow.cash.Issue", "InvokeRpc.transactionDetails"] }"#;
@@ -156,6 +157,7 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
     let in_doubt = started.header("location");
     wait_for(&second, in_doubt, "<strong>Waiting for a message from O=Notary").await?;
     network.node("Notary").wait_for_exit().await?;
+    wait_for_synchronous_deposits().await;
     let waiting = "Waiting to deposit with the notary";
     let early = start(&first, "cash.Payment", &payee).await?;
     wait_for(&second, &early, waiting).await?;

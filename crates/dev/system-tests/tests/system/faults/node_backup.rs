@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::command::CommandOutput;
 use crate::faults::support::network::{Network, with_peers};
-use crate::faults::support::{TIMEOUT, ensure_contains};
+use crate::faults::support::{TIMEOUT, ensure_contains, wait_for_synchronous_deposits};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
@@ -44,9 +44,10 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     ensure!(exit_code(&mut network, &["ping", "PartyZ"])? == 2);
     let recipient = network.node("PartyA").name.clone();
     let payment = json!({ "amount": "1", "currency": "GBP", "recipient": recipient });
+    wait_for_synchronous_deposits().await;
     client.start_flow("cash.Payment", payment.clone()).await?;
     let node = network.node("PartyB");
-    // Any slow step of any flow is logged. A payment waits for its payee only after its deposit.
+    // Any slow step of any flow is logged. This payment waits for its payee only after its deposit.
     let wait = format!("a message from {recipient}");
     let parts = ["a flow has been waiting for a long time", "cash.Payment", wait.as_str()];
     until("the stuck payment is logged", async || {

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, party_b_pair, with_peers};
 use crate::faults::support::payments::{CURRENCY, Payer};
-use crate::faults::support::{TIMEOUT, ensure_contains};
+use crate::faults::support::{TIMEOUT, ensure_contains, wait_for_synchronous_deposits};
 
 /// Runs a node that must fail to start, with an error that contains all of `expected`.
 async fn expect_startup_failure(node: &LocalNode, expected: &[&str]) -> Result<()> {
@@ -280,6 +280,7 @@ async fn forced_kill_names_the_transaction_in_doubt() -> Result<()> {
     network.start().await?;
     let payer = Payer::new(&network, "PartyB", "PartyA", 1).await?;
     let arguments = json!({ "amount": "1", "currency": CURRENCY, "recipient": payer.recipient });
+    wait_for_synchronous_deposits().await;
     payer.client.start_flow(Payment::NAME, arguments).await?;
     network.node("PartyA").wait_for_exit().await?;
     network.node("Notary").kill()?;

@@ -12,6 +12,7 @@ use std::mem;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::Party;
 use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::possession::Possession;
@@ -65,6 +66,21 @@ impl Page {
             named.extend(dependencies_of(transaction));
         }
         Ok(Self { requested, transactions, named })
+    }
+
+    /// Returns whether the whole backchain of `offered` is in this page, and is another party's
+    /// issuance of the only state that `offered` spends.
+    ///
+    /// No other final transaction descends from such an issuance, so asking the store for it is not
+    /// worth a round trip. Recording it twice does no harm.
+    pub(super) fn has_only_fresh_issuance(&self, offered: &SignedTransaction, me: &Party) -> bool {
+        let [parent] = &self.transactions[..] else { return false };
+        self.named.len() == 1
+            && parent.wire().outputs().len() == 1
+            && !offered.wire().inputs().is_empty()
+            && parent.wire().outputs()[0].participants.iter().all(|key| *key != me.owning_key)
+            && !parent.is_signed_by(&me.owning_key)
+            && !offered.is_signed_by(&me.owning_key)
     }
 
     /// Keeps the transactions that can be reached from the requested ones through `missing` ones.
@@ -520,7 +536,9 @@ impl Download {
         if self.state.recorded == self.state.verified {
             self.staging.finish();
         }
-        self.ctx.record_in_round(transactions).await
+        let transactions =
+            transactions.iter().map(SignedTransaction::without_unrequired_signatures);
+        self.ctx.record_in_round(transactions.collect()).await
     }
 }
 

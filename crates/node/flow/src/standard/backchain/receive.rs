@@ -92,7 +92,8 @@ pub(in crate::standard) async fn resolve_backchain(
 ) -> Result<ResolvedOffer, FlowError> {
     let mut page = Page::new(session, dependencies_of(&transaction), ancestors)?;
     let mut missing = Vec::from_iter(page.named.iter().copied());
-    if !missing.is_empty() {
+    let is_member = matches!(sender, Sender::Member(_));
+    if !(missing.is_empty() || is_member && page.has_only_fresh_issuance(&transaction, &ctx.me())) {
         missing = ctx.missing_transactions(missing).await?;
     }
     let boundary = page.keep_needed(&missing.into_iter().collect());
@@ -185,6 +186,8 @@ impl ResolvedOffer {
             Backchain::Held(held) => held,
             Backchain::Staged(mut download) => return Box::pin(download.record()).await,
         };
+        // Two copies that peers have padded could together have too many signatures.
+        let held = held.iter().map(SignedTransaction::without_unrequired_signatures).collect();
         ctx.record_deposited(held, StatesToRecord::None, Finality::Final).await
     }
 }

@@ -23,6 +23,12 @@ pub(crate) fn choose_victim(rng: &mut Xoshiro256PlusPlus, round: usize, count: u
     if round < count { round } else { rng.random_range(0..count) }
 }
 
+/// Waits until an idle node's next payment deposits before its offer. For one second after a
+/// successful deposit, it would deposit in the background. No API shows when that second ends.
+pub(crate) async fn wait_for_synchronous_deposits() {
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
 pub(crate) fn ensure_contains(text: &str, fragments: &[&str]) -> Result<()> {
     for fragment in fragments {
         ensure!(text.contains(fragment), "no {fragment:?} in: {text}");
