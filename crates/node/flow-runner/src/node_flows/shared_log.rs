@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_storage::{CoveredStore, Error as StoreError, Topic, Writer};
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::RETRY_DELAY;
 use crate::change_log::{FlowChangeLog, decode_change};
@@ -15,8 +15,12 @@ use crate::change_log::{FlowChangeLog, decode_change};
 /// The shortest interval between background reads. It limits their cost on a busy node.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The interval between background reads while no client waits for the flows of other instances.
-const IDLE_READ_INTERVAL: Duration = Duration::from_millis(100);
+/// Returns the pause after a background read that took `elapsed`, while no client waits for the flows
+/// of other instances. A read polls until the commits in progress have ended. With a slow database,
+/// every instance would otherwise poll all the time.
+fn idle_pause(elapsed: Duration) -> Duration {
+    (elapsed * 9).clamp(Duration::from_millis(100), Duration::from_secs(2))
+}
 
 /// While this value exists, the flow changes of other instances are read without delay.
 pub struct PromptUpdates {
@@ -88,11 +92,13 @@ impl SharedLog {
             let seen = own.latest();
             let has_waiters = self.waiters.receiver_count() > 0;
             let foreign = has_waiters.then(|| writer.changes(Topic::FlowChanges));
+            let started = Instant::now();
             // The writer and the health check report a database outage.
             if self.catch_up().await.is_err() {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
+            let pause = idle_pause(started.elapsed());
             sleep(MIN_READ_INTERVAL).await;
             match foreign {
                 Some(mut foreign) => tokio::select! {
@@ -101,7 +107,7 @@ impl SharedLog {
                 },
                 None => tokio::select! {
                     () = self.new_waiter.notified() => {}
-                    () = sleep(IDLE_READ_INTERVAL) => {}
+                    () = sleep(pause) => {}
                 },
             }
         }
