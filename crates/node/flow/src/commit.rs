@@ -194,6 +194,19 @@ pub struct Recording {
     pub finality: Finality,
 }
 
+impl Recording {
+    /// Creates a recording without the signatures that `transaction` does not require. The store
+    /// merges the signatures of all copies. A peer could otherwise pad its copy up to the limit, and
+    /// leave no space for the notary's signature or for those of another copy.
+    pub fn new(
+        transaction: &SignedTransaction,
+        states: StatesToRecord,
+        finality: Finality,
+    ) -> Self {
+        Self { transaction: transaction.without_unrequired_signatures(), states, finality }
+    }
+}
+
 /// Whether this node sent a transaction to the peer or received it from the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Direction {

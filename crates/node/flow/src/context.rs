@@ -237,7 +237,7 @@ impl Context {
     }
 
     /// Records transactions, along with the attachments that were received for them. They are
-    /// committed atomically with the flow's next checkpoint.
+    /// committed atomically with the flow's next checkpoint, without any unrequired signatures.
     ///
     /// The flow first waits until the notary has stored an encrypted copy.
     pub async fn record(
@@ -271,10 +271,8 @@ impl Context {
                 .filter_map(|id| self.state.lock().received_attachments().remove(id))
                 .collect(),
         };
-        let recordings = transactions
-            .into_iter()
-            .map(|transaction| Recording { transaction, states, finality })
-            .collect();
+        let recordings =
+            transactions.iter().map(|it| Recording::new(it, states, finality)).collect();
         let request = Request::Record { recordings, attachments };
         self.perform(request).await
     }

@@ -415,21 +415,20 @@ async fn verification_waits_for_the_load_budget() {
 #[tokio::test]
 async fn rejected_start_frees_client_id() {
     let node = TestNode::new().await;
-    let unsigned = transaction(&node.me, 1);
-    // The two copies together have more signatures than a transaction may have.
-    let signed = || {
-        (0..=MAX_SIGNATURES / 2).fold(unsigned.clone(), |signed, _| {
-            signed.sign(&KeyPair::generate(SignatureScheme::Ed25519)).unwrap()
-        })
-    };
+    let unsigned = transaction(&notary(), 1);
+    // The stored copy has no space for the flow's signature.
+    let padded = (0..MAX_SIGNATURES).fold(unsigned.clone(), |padded, _| {
+        padded.sign(&KeyPair::generate(SignatureScheme::Ed25519)).unwrap()
+    });
+    let signed = unsigned.sign(&KeyPair::ed25519_from_seed(&[1; 32])).unwrap();
     let mut unit = UnitOfWork::new();
     unit.recordings.push(Recording {
-        transaction: signed(),
+        transaction: padded,
         states: StatesToRecord::None,
         finality: Finality::Final,
     });
     node.writer.commit(unit).await.unwrap();
-    let arguments = Recorder { transactions: vec![signed()] };
+    let arguments = Recorder { transactions: vec![signed] };
     let arguments = serde_json::to_string(&arguments).unwrap();
 
     let before = node.flows.changes().latest();

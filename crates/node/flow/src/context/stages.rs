@@ -79,10 +79,7 @@ impl Context {
     /// peer. The node can then find out its outcome without the peer.
     pub(crate) fn keep_signed(&self, transaction: &SignedTransaction) {
         self.note_shared(transaction);
-        self.state.lock().record_unjournalled(Recording {
-            transaction: transaction.without_unrequired_signatures(),
-            states: StatesToRecord::None,
-            finality: Finality::InFlight,
-        });
+        let recording = Recording::new(transaction, StatesToRecord::None, Finality::InFlight);
+        self.state.lock().record_unjournalled(recording);
     }
 }

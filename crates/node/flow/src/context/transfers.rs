@@ -121,15 +121,9 @@ impl Context {
             let missing = expect_reply!(reply, Reply::Attachments, "attachment ids")?;
             attachments.extend(held.into_iter().filter(|it| missing.contains(&it.id())));
         }
-        let recording = |transaction| Recording {
-            transaction,
-            states: StatesToRecord::None,
-            finality: Finality::Final,
-        };
-        let request = Request::Record {
-            recordings: transactions.into_iter().map(recording).collect(),
-            attachments,
-        };
+        let recording = |it| Recording::new(it, StatesToRecord::None, Finality::Final);
+        let recordings = transactions.iter().map(recording).collect();
+        let request = Request::Record { recordings, attachments };
         self.perform(request).await
     }
 

@@ -242,11 +242,9 @@ pub(super) async fn distribute_final(
     accepted
 }
 
-/// Records a transaction as awaiting notarisation. Unrequired signatures are removed first, because
-/// a peer could otherwise add signatures up to the limit and leave no space for the notary's.
+/// Records a transaction as awaiting notarisation.
 async fn record_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
-    let transactions = vec![transaction.without_unrequired_signatures()];
-    ctx.record_deposited(transactions, StatesToRecord::None, Finality::InFlight).await
+    ctx.record_deposited(vec![transaction.clone()], StatesToRecord::None, Finality::InFlight).await
 }
 
 /// Sends a transaction to all peers and waits until each has accepted it.
@@ -347,8 +345,7 @@ async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
     received.record_receipt(ctx, session, Some(deposit)).await?;
     if states == StatesToRecord::AllVisible {
         // The node must keep all outputs even if this flow ends before the transaction is final.
-        let transactions = vec![transaction.without_unrequired_signatures()];
-        ctx.record_deposited(transactions, states, Finality::InFlight).await?;
+        ctx.record_deposited(vec![transaction.clone()], states, Finality::InFlight).await?;
     } else {
         record_in_flight(ctx, &transaction).await?;
     }
@@ -365,16 +362,14 @@ async fn accept_and_record(
     if transaction.missing_signers().is_empty() && transaction.verify_required_signatures().is_ok()
     {
         // The sender may forget its delivery once it has the acceptance, so commit both together.
-        let required = transaction.without_unrequired_signatures();
-        ctx.record_deposited(vec![required], states, Finality::Final).await?;
+        ctx.record_deposited(vec![transaction.clone()], states, Finality::Final).await?;
         let _ = accept_and_wait(ctx, session, transaction, states).await;
         return Ok(transaction.clone());
     }
     let id = transaction.id();
     match accept_and_wait(ctx, session, transaction, states).await {
         Ok(Some(notarised)) => {
-            let required = notarised.without_unrequired_signatures();
-            ctx.record_deposited(vec![required], states, Finality::Final).await?;
+            ctx.record_deposited(vec![notarised.clone()], states, Finality::Final).await?;
             Ok(notarised)
         }
         Ok(None) => {

@@ -71,9 +71,13 @@ impl Page {
     /// Returns whether the whole backchain of `offered` is in this page, and is another party's
     /// issuance of the only state that `offered` spends.
     ///
-    /// No other final transaction descends from such an issuance, so asking the store for it is not
-    /// worth a round trip. Recording it twice does no harm.
-    pub(super) fn has_only_fresh_issuance(&self, offered: &SignedTransaction, me: &Party) -> bool {
+    /// This node rarely has such an issuance already, so asking the store is not worth a round trip.
+    /// Recording it twice costs only a second deposit.
+    pub(super) fn is_single_foreign_issuance(
+        &self,
+        offered: &SignedTransaction,
+        me: &Party,
+    ) -> bool {
         let [parent] = &self.transactions[..] else { return false };
         self.named.len() == 1
             && parent.wire().outputs().len() == 1
@@ -536,9 +540,7 @@ impl Download {
         if self.state.recorded == self.state.verified {
             self.staging.finish();
         }
-        let transactions =
-            transactions.iter().map(SignedTransaction::without_unrequired_signatures);
-        self.ctx.record_in_round(transactions.collect()).await
+        self.ctx.record_in_round(transactions).await
     }
 }
 

@@ -93,7 +93,8 @@ pub(in crate::standard) async fn resolve_backchain(
     let mut page = Page::new(session, dependencies_of(&transaction), ancestors)?;
     let mut missing = Vec::from_iter(page.named.iter().copied());
     let is_member = matches!(sender, Sender::Member(_));
-    if !(missing.is_empty() || is_member && page.has_only_fresh_issuance(&transaction, &ctx.me())) {
+    let skips_lookup = is_member && page.is_single_foreign_issuance(&transaction, &ctx.me());
+    if !missing.is_empty() && !skips_lookup {
         missing = ctx.missing_transactions(missing).await?;
     }
     let boundary = page.keep_needed(&missing.into_iter().collect());
@@ -186,8 +187,6 @@ impl ResolvedOffer {
             Backchain::Held(held) => held,
             Backchain::Staged(mut download) => return Box::pin(download.record()).await,
         };
-        // Two copies that peers have padded could together have too many signatures.
-        let held = held.iter().map(SignedTransaction::without_unrequired_signatures).collect();
         ctx.record_deposited(held, StatesToRecord::None, Finality::Final).await
     }
 }
