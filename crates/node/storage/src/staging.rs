@@ -84,15 +84,15 @@ impl Store {
     }
 
     /// Returns the staged bytes of the transfers with `peer`, and the number of those transfers
-    /// that are ahead of `transfer`. It waits for commits in progress, which may start more of them.
+    /// that are ahead of `transfer`.
+    ///
+    /// It misses transfers that other writers are committing. Waiting for those commits would let a
+    /// frozen instance delay the downloads of all others.
     pub async fn staging_usage(
         &self,
         peer: &X500Name,
         transfer: Option<TransferId>,
     ) -> Result<StagingUsage, Error> {
-        if transfer.is_some() {
-            self.wait_for_commits().await?;
-        }
         let sql = "SELECT CAST(COALESCE(SUM(t.staged_bytes), 0) AS BIGINT), COUNT(
                        CASE WHEN t.status = 1
                            AND (t.block, t.transfer_id) < (o.block, o.transfer_id)

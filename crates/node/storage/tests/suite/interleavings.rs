@@ -855,9 +855,9 @@ async fn audit_page_skips_no_commit_in_progress() {
     assert_eq!(Vec::from_iter(page.iter().map(|it| it.id[0])), [1, 2]);
 }
 
-/// Otherwise both transfers would be admitted as the first.
+/// A frozen instance must not delay the downloads of another.
 #[tokio::test(flavor = "multi_thread")]
-async fn download_counts_an_earlier_one_whose_commit_is_in_progress() {
+async fn download_does_not_wait_for_a_commit_in_progress() {
     let pair = Pair::new().await;
     let peer = them().name;
     let id = |partition: Partition| TransferId([partition.index(); 16]);
@@ -870,8 +870,14 @@ async fn download_counts_an_earlier_one_whose_commit_is_in_progress() {
         });
         UnitOfWork::step(StepCommit { staged, ..step(flow_in(partition, 0)) })
     });
-    let reading = pair.b.store.staging_usage(&peer, Some(id(B)));
-    assert_eq!(read_after_overtaking(&pair, first, second, reading).await.unwrap().ahead, 1);
+    let meanwhile = async {
+        pair.b.commit(second).await;
+        let usage = pair.b.store.staging_usage(&peer, Some(id(B))).await;
+        pair.resume().await;
+        usage
+    };
+    assert_eq!(pair.while_paused(pair.a.commit(first), meanwhile).await.1.unwrap().ahead, 0);
+    assert_eq!(pair.b.store.staging_usage(&peer, Some(id(B))).await.unwrap().ahead, 1);
     assert_eq!(pair.a.store.staging_usage(&peer, Some(id(A))).await.unwrap().ahead, 0);
 }
 
