@@ -121,7 +121,7 @@ impl Depositor {
     /// Starts one of the node's own deposits in the background, if it is likely to succeed. Returns
     /// whether it has. [`Self::deposit`] waits for the result.
     pub(crate) fn detach(&self, notary: Option<&X500Name>, deposit: &Deposit) -> bool {
-        let Some(sender) = self.sender(notary).filter(SenderHandle::has_just_stored) else {
+        let Some(sender) = self.sender(notary).filter(SenderHandle::is_likely_to_store) else {
             return false;
         };
         let attachments = deposit.transaction.wire().attachments();
@@ -138,16 +138,16 @@ impl Depositor {
         });
         let key = hash(deposit);
         let mut detached = lock(&self.detached);
-        // A flow that fails never asks for its result.
+        // A flow that fails never asks for its result. The keys are hashes, so this evicts at random.
         if detached.len() >= MAX_DETACHED {
-            detached.clear();
+            detached.pop_first();
         }
         detached.insert(key, result);
         true
     }
 
     /// Waits for `deposit` if it was detached, and returns whether that has stored it.
-    async fn is_stored_by_detached(&self, deposit: &Deposit) -> bool {
+    async fn join_detached(&self, deposit: &Deposit) -> bool {
         let key = hash(deposit);
         let Some(result) = lock(&self.detached).remove(&key) else { return false };
         result.await == Ok(true)
@@ -169,7 +169,7 @@ impl Depositor {
             return Box::pin(self.context.survey(&sender)).await;
         }
         if let [deposit] = &deposits[..]
-            && self.is_stored_by_detached(deposit).await
+            && self.join_detached(deposit).await
         {
             return Ok(());
         }

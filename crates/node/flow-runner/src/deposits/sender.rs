@@ -78,9 +78,10 @@ pub(super) struct SenderHandle {
 }
 
 impl SenderHandle {
-    /// Returns whether the last parcels were stored, and only a moment ago.
-    pub(super) fn has_just_stored(&self) -> bool {
-        self.stored_at.borrow().is_some_and(|at| at.elapsed() < RECENT_SUCCESS)
+    /// Returns whether the last parcels were stored a moment ago, and have left space for more.
+    pub(super) fn is_likely_to_store(&self) -> bool {
+        let is_recent = self.stored_at.borrow().is_some_and(|at| at.elapsed() < RECENT_SUCCESS);
+        is_recent && !self.shares.is_full()
     }
 
     /// Waits until `pieces` are stored, or no worker has stored them. Cancellation-safe.

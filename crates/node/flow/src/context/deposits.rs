@@ -64,7 +64,7 @@ impl Context {
     }
 
     /// Deposits a transaction that this flow is about to offer. If only this node can have it
-    /// notarised, the offer binds nobody, and the result may come before the deposit is stored.
+    /// notarised, the offer binds nobody, so this may return before the deposit is stored.
     pub(crate) async fn start_deposit(
         &self,
         deposit: Deposit,
@@ -73,15 +73,17 @@ impl Context {
         if deposit.recipients.is_empty() || !self.is_only_proposed(transaction) {
             return self.deposit(vec![deposit]).await.map(|()| StartedDeposit(None));
         }
+        // The offer follows, and discloses the entropy to the peers.
         *self.state.lock().unshared_entropy() = None;
-        let mut backoff = DepositBackoff::default();
-        loop {
-            match self.attempt_deposit(None, transaction, vec![deposit.clone()], true).await? {
-                Attempt::Stored => return Ok(StartedDeposit(None)),
-                Attempt::Detached => return Ok(StartedDeposit(Some(Box::new(deposit)))),
-                Attempt::Failed => backoff.pause(self).await?,
+        match self.attempt_deposit(None, transaction, vec![deposit.clone()], true).await? {
+            Attempt::Stored => {}
+            Attempt::Detached => return Ok(StartedDeposit(Some(Box::new(deposit)))),
+            Attempt::Failed => {
+                self.sleep(FIRST_RETRY_DELAY).await?;
+                self.deposit(vec![deposit]).await?;
             }
         }
+        Ok(StartedDeposit(None))
     }
 
     /// Like [`Self::deposit`]. `sender` has supplied the backchain in `deposits`, if there is one.
