@@ -173,6 +173,28 @@ async fn holder_of_the_tls_key_cannot_forward_in_a_peers_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn another_node_cannot_forward_even_with_a_known_key() {
+    let node = Node::start();
+    // It accepts the owner's certificate as its own, so only its legal name is wrong.
+    let mut intruder = Party::start_with("Other", forwarding);
+    intruder.kill().await;
+    intruder.options.additional_names = vec![intruder.name.clone()];
+    intruder.options.own_name = node.owner.name.clone();
+    intruder.restart();
+    node.owner.handle.set_instances(vec![describe(&intruder, !1)]);
+    let proxy = Relay::start(node.owner.handle.forwarding_endpoint().unwrap().0).await;
+    let addresses = vec![proxy.address.into()];
+    intruder.handle.set_instances(vec![OtherInstance { addresses, ..describe(&node.owner, 1) }]);
+    node.peer.add_peer(&intruder);
+    until("the owner closes the connection", async || {
+        node.peer.deliver(&intruder.name, 1).await;
+        assert_eq!(node.owner.inbox.count(), 0);
+        proxy.closed.load(Ordering::SeqCst) > 0
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn relay_does_not_reconnect_to_an_instance_whose_lease_has_ended() {
     let node = Node::start();
     let proxy = Relay::start(node.owner.handle.forwarding_endpoint().unwrap().0).await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_flow::{Finality, StatesToRecord};
 use quorate_identity::X500Name;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{Engine, Operation, UnitOfWork};
@@ -100,4 +101,21 @@ async fn expiry_keeps_recent_parcels_and_positions(#[values(Sqlite, Postgres)] e
     node.commit(appending(&idle, &[1])).await;
     assert_eq!(expire().await, 1);
     assert_eq!(account(&node, &idle).await, (2_000, 3_000));
+}
+
+/// A repair deposits an in-flight transaction again, however old its record is.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_is_listed_as_in_flight_until_it_is_final(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let issue = transaction(&[], [coin(1, "USD", &us())]);
+    let states = StatesToRecord::AllVisible;
+    for (finality, is_in_flight) in [(Finality::InFlight, true), (Finality::Final, false)] {
+        node.commit(recording(&issue, states, finality)).await;
+        let page = node.store.transactions_to_deposit(None, 10).await.unwrap();
+        let listed = Vec::from_iter(page.iter().map(|it| (it.id, it.states, it.is_in_flight)));
+        assert_eq!(listed, [(issue.id(), states, is_in_flight)]);
+    }
 }

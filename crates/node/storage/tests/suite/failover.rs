@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Engine, Options, Store, UnitOfWork, lease, migrate};
+use quorate_storage::{Engine, Options, RpcAuditFilter, Store, UnitOfWork, lease, migrate};
 use quorate_testkit::poll::until;
 use quorate_testkit::postgres::{Postgres, PostgresOptions, ReplicationMode, multi_host_url};
 use quorate_testkit::proxy::Proxy;
 use quorate_testkit::{assert_contains, tier};
 use tokio::task::block_in_place;
+use tokio_postgres::NoTls;
 
 use crate::support::*;
 
@@ -284,4 +285,53 @@ async fn pgbouncer_works_only_in_session_mode() {
     let pooler = server.start_pgbouncer("transaction").unwrap();
     let refused = Store::connect(options(&[pooler.port()]), Vec::new()).await;
     assert_contains(&refused.unwrap_err(), "pool_mode = session");
+}
+
+/// A standby can replay a record after the reader's wait for commits, and an older record later.
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_paging_on_a_standby_skips_no_record() {
+    let primary = start_server();
+    // Its commits would advance the standby's replay time.
+    primary.set("autovacuum", "off").unwrap();
+    let standby = primary.start_replica(ReplicationMode::Asynchronous).unwrap();
+    let writable = Store::connect(options(&[primary.port()]), vec![coins()]).await.unwrap();
+    migrate::execute(&writable).await.unwrap();
+    let url = multi_host_url(&[primary.port(), standby.port()], "node");
+    let mut options: Options = url.replace("=primary", "=secondary").parse().unwrap();
+    options.read_only = true;
+    let store = Store::connect(options, vec![coins()]).await.unwrap();
+    let wait_for_row = async |source: &str| {
+        let sql = format!("SELECT EXISTS (SELECT FROM {source})");
+        until(source, async || block_in_place(|| standby.psql("node", &sql)).unwrap() == "t").await;
+    };
+    let insert = |micros: i64, action: &str| {
+        format!(
+            "INSERT INTO rpc_audit VALUES
+                 ({micros}, decode(md5('{action}'), 'hex'), 'ops', 'test', '{action}', '', 1)"
+        )
+    };
+
+    // The standby replays this lock, which stops the reader after its wait for commits.
+    let (session, socket) = tokio_postgres::connect(&primary.url("node"), NoTls).await.unwrap();
+    tokio::spawn(socket);
+    session.batch_execute("BEGIN; LOCK TABLE rpc_audit").await.unwrap();
+    // Only a commit sends the lock to the standby without delay.
+    primary.psql("node", "CREATE TABLE wal_flush ()").unwrap();
+    wait_for_row("pg_tables WHERE tablename = 'wal_flush'").await;
+    let older_at = writable.now().await.unwrap().as_micros();
+    session.batch_execute(&insert(older_at + 1, "newer")).await.unwrap();
+    let all = RpcAuditFilter::default();
+    let meanwhile = async {
+        wait_for_row("pg_locks WHERE NOT granted").await;
+        session.batch_execute("COMMIT").await.unwrap();
+    };
+    let (first_page, ()) = tokio::join!(store.rpc_audit(&all, None, 10), meanwhile);
+    let mut records = first_page.unwrap();
+
+    // This stands for another writer's commit, which has taken its time first but ends last.
+    session.batch_execute(&insert(older_at, "older")).await.unwrap();
+    wait_for_row("rpc_audit WHERE action = 'older'").await;
+    let after = records.last().map(|it| (it.recorded_at, it.id));
+    records.extend(store.rpc_audit(&all, after, 10).await.unwrap());
+    assert_eq!(Vec::from_iter(records.iter().map(|it| it.action.as_str())), ["older", "newer"]);
 }

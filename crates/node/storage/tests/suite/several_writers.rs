@@ -159,6 +159,16 @@ async fn writer_evicts_a_frozen_instance_but_not_another_writer() {
     tokio::join!(node.commit(UnitOfWork::step(slow)), meanwhile);
 }
 
+/// A recovery voids logs by their start time, and must not void only a part of a term.
+#[tokio::test(flavor = "multi_thread")]
+async fn logs_of_one_term_share_their_start_time() {
+    let db = database(Postgres).await;
+    let node = with_writers(&db, Policy::Always, 3).await;
+    let frontier = node.writer.evidence().frontier();
+    let starts = Vec::from_iter(frontier.positions().map(|position| position.started));
+    assert_eq!(starts, [starts[0]; 3]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn takeover_fences_every_writer() {
     let db = database(Postgres).await;
