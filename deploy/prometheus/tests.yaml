@@ -136,6 +136,8 @@ tests:
         values: 0+60x30
       - series: quorate_p2p_sequence_gaps_total{job="node",instance="a",quorate="node",peer="B"}
         values: _x10 1+2x20
+      - series: quorate_p2p_unforwarded_total{job="node",instance="a",quorate="node"}
+        values: 0+10x30
       - series: quorate_database_commit_seconds_bucket{job="node",instance="a",quorate="node",le="1"}
         values: 0+900x30
       - series: quorate_database_commit_seconds_bucket{job="node",instance="a",quorate="node",le="2.5"}
@@ -155,7 +157,18 @@ tests:
           - { labels: '{alertname="QuorateNodeDepositsFailing"}', value: 1 }
           - { labels: '{alertname="QuorateNodeDepositQuota"}', value: 1 }
           - { labels: '{alertname="QuorateNodePeerStalled"}', value: 1 }
+          - { labels: '{alertname="QuorateNodeForwardingFailing"}', value: 1 }
           - { labels: '{alertname="QuorateNodeMessageGap"}', value: 1 }
+
+  - name: forwarding fails only during a failover
+    interval: 1m
+    input_series:
+      - series: quorate_p2p_unforwarded_total{job="node",instance="a",quorate="node"}
+        values: 0+0x4 200+0x25
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 30m
+        exp_samples: []
 
   - name: standby is down
     interval: 1m

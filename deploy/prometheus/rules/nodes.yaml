@@ -116,6 +116,16 @@ groups:
           summary: "{{ $labels.peer }} does not acknowledge messages from {{ $labels.job }}."
           runbook_url: https://book.example/how-to/alerts.html#quoratenodepeerstalled
 
+      # Only in hot-hot. `for` exceeds the range, so that a failover or a rolling restart does not alert.
+      - alert: QuorateNodeForwardingFailing
+        expr: increase(quorate_p2p_unforwarded_total[5m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} keeps failing to forward messages to another instance."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeforwardingfailing
+
       - alert: QuorateNodeMessageGap
         expr: increase(quorate_p2p_sequence_gaps_total[15m]) > 0
         labels:

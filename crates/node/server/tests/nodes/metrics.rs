@@ -5,10 +5,14 @@ use quorate_testkit::poll::until;
 
 use crate::world::*;
 
-/// Metrics that exist only with notary health checks or after a gap. The tests in `lifecycle` and
-/// `witnesses` wait for them.
-const CONDITIONAL_METRICS: [&str; 2] =
-    ["quorate_notary_check_healthy", "quorate_p2p_sequence_gaps_total"];
+/// Metrics that exist only with notary health checks, after a gap or in hot-hot. The tests in
+/// `lifecycle`, `witnesses` and `modes` read them.
+const CONDITIONAL_METRICS: [&str; 4] = [
+    "quorate_notary_check_healthy",
+    "quorate_p2p_sequence_gaps_total",
+    "quorate_p2p_forwarded_total",
+    "quorate_p2p_unforwarded_total",
+];
 
 async fn metrics(node: &ActiveNode) -> String {
     let (status, text) = http(node.operations, "GET", "/metrics", None, "").await;
