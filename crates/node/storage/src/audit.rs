@@ -84,8 +84,8 @@ impl Store {
         rows.iter().map(audit_record).collect()
     }
 
-    /// Returns the time in microseconds up to which the server shows all commits that have started.
-    /// A replica may be behind its clock.
+    /// Returns the server's clock in microseconds. On a replica, which may be behind its clock, it
+    /// returns the time of the last replayed commit, or 0 if there is none yet.
     async fn replayed_until(&self) -> Result<i64, Error> {
         let sql = match self.engine() {
             Engine::Postgres => {

@@ -15,11 +15,15 @@ use crate::change_log::{FlowChangeLog, decode_change};
 /// The shortest interval between background reads. It limits their cost on a busy node.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The limits of [`idle_pause`].
+const MIN_IDLE_PAUSE: Duration = Duration::from_millis(100);
+const MAX_IDLE_PAUSE: Duration = Duration::from_secs(2);
+
 /// Returns the pause after a background read that took `elapsed`, while no client waits for the flows
 /// of other instances. A read polls until the commits in progress have ended. With a slow database,
-/// every instance would otherwise poll all the time.
+/// every instance would otherwise poll all the time. This pause limits it to a tenth of the time.
 fn idle_pause(elapsed: Duration) -> Duration {
-    (elapsed * 9).clamp(Duration::from_millis(100), Duration::from_secs(2))
+    (elapsed * 9).clamp(MIN_IDLE_PAUSE, MAX_IDLE_PAUSE)
 }
 
 /// While this value exists, the flow changes of other instances are read without delay.

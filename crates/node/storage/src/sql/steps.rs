@@ -94,7 +94,7 @@ impl Step {
             parameters.push(Parameter::Scalar(count.cast_signed().into()));
             let returning = if is_query(&sql) { "" } else { " RETURNING 1" };
             let required = parameters.len();
-            // Calling the function has a cost, so only a failure does.
+            // Call the function only on a mismatch, because the call is slow.
             sql = Arc::from(format!(
                 "WITH counted AS ({sql}{returning})
                  SELECT CASE WHEN COUNT(*) <> ${required}
