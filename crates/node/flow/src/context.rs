@@ -447,6 +447,9 @@ impl Context {
 
     /// Selects unconsumed, unlocked vault states and soft-locks them until this flow finishes. It
     /// never waits for locked states, unlike [`select_states`](Self::select_states).
+    ///
+    /// To lock the output of a transaction that this flow has just recorded, before another flow can
+    /// select it, name it in [`LockTarget::References`].
     pub async fn lock_states(
         &self,
         criteria: Criteria,

@@ -414,6 +414,14 @@ pub(crate) struct PreparedLock {
 }
 
 impl PreparedLock {
+    /// Returns the states that the flow has named. A selection has none.
+    pub(crate) fn named(&self) -> &[StateRef] {
+        match &self.target {
+            LockTarget::References(refs) => refs,
+            LockTarget::Sum { .. } | LockTarget::Count(_) => &[],
+        }
+    }
+
     pub(crate) fn new(request: LockRequest, schemas: &Schemas) -> Result<Self, QueryError> {
         let criteria = request.criteria;
         let target = request.target;

@@ -48,8 +48,9 @@ impl Relevance {
 pub struct UnitOfWork {
     /// The flow steps to commit, each with the changes that a flow made since its last checkpoint.
     pub steps: Vec<StepCommit>,
-    /// A soft lock request to attempt with the steps, if they are committed. It cannot select states
-    /// that the unit produces. Its failure does not reject the unit. See [`Committed::locked`].
+    /// A soft lock request to attempt with the steps, if they are committed. It gets a state that the
+    /// commit produces only if it names that state. Its failure does not reject the unit.
+    /// See [`Committed::locked`].
     pub lock: Option<LockRequest>,
     /// Messages from peers to add to the inbox. Duplicates are ignored.
     pub received: Vec<Received>,

@@ -24,6 +24,7 @@ use self::grants::{Grants, RequestKey, request_key};
 use super::{Batch, BatchError, ReadHandle, flows};
 use crate::columns::decode_state;
 use crate::error::Error;
+use crate::feed::POSITIONS_PER_BLOCK;
 use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::sql::{Row, Step, batch, values};
 use crate::unit::{CommitError, LockError, RejectionError};
@@ -197,13 +198,9 @@ impl<'a> Selections<'a> {
         let selections = requests.iter().filter(|request| request.is_selection);
         let keys: BTreeSet<_> = selections.map(|request| (request.flow, request.seq)).collect();
         let keys = keys.iter().flat_map(|(flow, seq)| values![flow, *seq]).collect();
-        let mut references: BTreeSet<&StateRef> = BTreeSet::new();
-        for request in requests.iter().filter(|request| request.by_reference_only) {
-            if let LockTarget::References(refs) = &request.target {
-                references.extend(refs);
-            }
-        }
-        let references = references.iter().flat_map(|state| values![&state.tx, state.index]);
+        let plain = requests.iter().filter(|request| request.by_reference_only);
+        let references = BTreeSet::from_iter(plain.flat_map(|request| request.named()));
+        let named = references.iter().flat_map(|state| values![&state.tx, state.index]).collect();
         let mut order = Vec::from_iter(0..requests.len());
         order.retain(|index| batch.owns(requests[*index].flow));
         order.sort_by_key(|index| requests[*index].is_selection);
@@ -225,12 +222,7 @@ impl<'a> Selections<'a> {
             requests,
             unfinished: batch.read(unfinished),
             existing: batch.read(Step::batch("reading soft locks", &READ_LOCKS, Vec::new(), keys)),
-            referenced: batch.read(Step::batch(
-                READING_NAMED,
-                &READ_NAMED,
-                vec![],
-                references.collect(),
-            )),
+            referenced: batch.read(Step::batch(READING_NAMED, &READ_NAMED, Vec::new(), named)),
             groups: groups.into_iter().map(|it| Group::new(batch, requests, it)).collect(),
         }
     }
@@ -252,7 +244,12 @@ impl<'a> Selections<'a> {
             };
         }
         let mut choices = existing_locks(batch.rows(self.existing).await?)?;
-        let referenced = referenced_states(batch.rows(self.referenced).await?)?;
+        let mut referenced = referenced_states(batch.rows(self.referenced).await?)?;
+        let mut produced = produced_states(batch, units, self.requests);
+        referenced.extend(produced.clone());
+        // A request with criteria has no lock to undo if its flow holds the state already.
+        produced.retain(|_, (state, _)| !state.is_held);
+        let mut unchecked = Vec::new();
         let mut taken = std::mem::take(&mut batch.consumed);
         let mut locks = BTreeMap::new();
         for mut group in self.groups {
@@ -264,7 +261,10 @@ impl<'a> Selections<'a> {
                     continue;
                 }
                 if request.by_reference_only {
-                    group.by_age.use_referenced(&referenced);
+                    group.by_age.add_named(&referenced);
+                    group.by_age.is_exhausted = true;
+                } else if group.by_age.add_named(&produced) > 0 {
+                    unchecked.push(request);
                 }
                 let choice = group.select(batch, request, &taken).await?;
                 for state in choice.iter().flatten() {
@@ -290,7 +290,7 @@ impl<'a> Selections<'a> {
             };
             results.push((Arc::clone(request), result));
         }
-        Ok(PendingLocks { results, grants: Grants::write(batch, &locks) })
+        Ok(PendingLocks { results, grants: Grants::write(batch, &locks, &unchecked) })
     }
 }
 
@@ -351,6 +351,30 @@ fn referenced_states(rows: Vec<Row>) -> Result<Referenced, Error> {
     Ok(found)
 }
 
+/// Returns the states that `requests` name and the batch itself produces. A flow must be able to lock
+/// its new output in the same commit, because another flow could select it before the next one.
+fn produced_states(
+    batch: &Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    requests: &[Arc<PreparedLock>],
+) -> Referenced {
+    let references = BTreeSet::from_iter(requests.iter().flat_map(|request| request.named()));
+    let outputs = units.iter().flat_map(|unit| &unit.recordings).flat_map(|it| &it.outputs);
+    let named = outputs.filter(|output| references.contains(&output.state.reference));
+    let states = named.filter_map(|output| {
+        let reference = output.state.reference;
+        // The block is not drawn yet, but it follows that of every stored state.
+        let position = i64::MAX - POSITIONS_PER_BLOCK + batch.produced.get(&reference)?;
+        let order = (position, reference.index);
+        let state = output.bytes.clone();
+        let mut steps = units.iter().flat_map(|unit| &unit.steps);
+        let holder = steps.find(|step| step.locked.contains_key(&reference)).map(|step| step.flow);
+        let is_held = holder.is_some();
+        Some((reference, (LockableState { order, amount: 1, reference, state, is_held }, holder)))
+    });
+    states.collect()
+}
+
 /// The vault states that match one soft lock query condition, read lazily in pages.
 ///
 /// It scans about [`MAX_WALKED`] unconsumed states of the matching types in production order. For a
@@ -389,16 +413,16 @@ impl<'a> CandidatesByAge<'a> {
         }
     }
 
-    /// Collects the states that a soft lock request names and that no other flow has locked.
-    fn use_referenced(&mut self, referenced: &Referenced) {
-        self.is_exhausted = true;
+    /// Adds those of `states` that the request names and that no other flow has locked. Returns their
+    /// number.
+    fn add_named(&mut self, states: &Referenced) -> usize {
         let request = self.template;
-        if let LockTarget::References(refs) = &request.target {
-            let refs: BTreeSet<&StateRef> = refs.iter().collect();
-            let found = refs.into_iter().filter_map(|state| referenced.get(state));
-            let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
-            self.candidates.extend(free.map(|(candidate, _)| candidate.clone()));
-        }
+        let refs = BTreeSet::from_iter(request.named());
+        let found = refs.into_iter().filter_map(|state| states.get(state));
+        let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
+        let before = self.candidates.len();
+        self.candidates.extend(free.map(|(candidate, _)| candidate.clone()));
+        self.candidates.len() - before
     }
 
     /// Queues the read of the next page, unless one is queued or there is none.

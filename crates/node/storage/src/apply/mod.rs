@@ -109,6 +109,8 @@ struct Batch<'a> {
     topics: Topics,
     /// The states that the commit consumes, which no soft lock request may get.
     consumed: BTreeSet<StateRef>,
+    /// The states that the commit produces, with their offsets in its block. No read finds them.
+    produced: BTreeMap<StateRef, i64>,
     queued_reads: Vec<Step>,
     /// The rows of each read that has run, in the order in which the reads were queued.
     read_rows: Vec<Vec<Row>>,
@@ -300,6 +302,7 @@ pub(crate) async fn plan(
         learned: Learned::default(),
         topics: Topics::of(units),
         consumed: BTreeSet::new(),
+        produced: BTreeMap::new(),
         queued_reads: Vec::new(),
         read_rows: Vec::new(),
         writes: Vec::new(),

@@ -105,6 +105,7 @@ pub(super) fn apply(batch: &mut Batch<'_>, effects: &[VaultEffect<'_>]) -> Resul
         for output in &effect.outputs {
             let change = changes.entry(output.state.reference).or_default();
             change.produced = Some((offset, *output));
+            batch.produced.insert(output.state.reference, offset);
             if let Some((consumed, _)) = &mut change.consumed {
                 *consumed = offset + LATE_OFFSET;
             }

@@ -207,17 +207,56 @@ async fn step_cannot_lock_its_output_once_that_is_in_the_vault(
 #[tokio::test(flavor = "multi_thread")]
 async fn named_state_is_locked_before_an_earlier_request_can_select_it(
     #[values(Sqlite, Postgres)] engine: Engine,
+    #[values(false, true)] is_produced_in_same_step: bool,
+    #[values(false, true)] has_criteria: bool,
 ) {
     let db = database(engine).await;
-    let issued = node(&db).await.issue("USD", &[5]).await;
-    let named = LockTarget::References(vec![output(&issued, 0)]);
+    // This migrates the database.
+    db.store().await;
+    let mut issuer = start(flow(2), None);
+    let issued = if is_produced_in_same_step {
+        let issued = transaction(&[], [coin(5, "USD", &us())]);
+        issuer.recordings =
+            recording(&issued, StatesToRecord::AllVisible, Finality::Final).recordings;
+        issued
+    } else {
+        node(&db).await.issue("USD", &[5]).await
+    };
+    let mut named = lock_request(2, 0, LockTarget::References(vec![output(&issued, 0)]));
+    if !has_criteria {
+        named.criteria = Criteria::unconsumed();
+    }
     let with_lock = |step, request| UnitOfWork { lock: Some(request), ..UnitOfWork::step(step) };
-    let units = vec![
-        with_lock(start(flow(1), None), lock_request(1, 0, sum(5))),
-        with_lock(start(flow(2), None), lock_request(2, 0, named)),
-    ];
+    let units =
+        vec![with_lock(start(flow(1), None), lock_request(1, 0, sum(5))), with_lock(issuer, named)];
     let results = commit_backlog(&db, &Metrics::new(), units).await;
     let locked = Vec::from_iter(results.into_iter().map(|result| result.unwrap().locked));
     assert_eq!(locked[0], None);
     assert_eq!(amounts(locked[1].as_ref().unwrap()), [5]);
+}
+
+/// A state is spent from the start if its consumer was recorded first.
+#[rstest]
+#[case::spent("USD", true)]
+#[case::other_currency("GBP", false)]
+#[tokio::test(flavor = "multi_thread")]
+async fn unsuitable_state_is_not_locked_in_the_commit_that_produces_it(
+    #[values(Sqlite, Postgres)] engine: Engine,
+    #[case] currency: &str,
+    #[case] is_spent: bool,
+) {
+    let node = new_node(engine).await;
+    let issued = transaction(&[], [coin(5, "USD", &us()), coin(6, currency, &us())]);
+    let record = |it: &_| recording(it, StatesToRecord::OnlyRelevant, Finality::Final);
+    if is_spent {
+        node.commit(record(&transaction(&[output(&issued, 1)], []))).await;
+    }
+
+    let mut issuer = start(flow(1), None);
+    issuer.recordings = record(&issued).recordings;
+    let both = LockTarget::References(vec![output(&issued, 0), output(&issued, 1)]);
+    let lock = Some(lock_request(1, 0, both));
+    assert_eq!(node.commit(UnitOfWork { lock, ..UnitOfWork::step(issuer) }).await.locked, None);
+    node.commit(UnitOfWork::step(start(flow(2), None))).await;
+    assert_eq!(amounts(&node.lock(lock_request(2, 0, sum(5))).await), [5]);
 }

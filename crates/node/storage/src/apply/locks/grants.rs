@@ -10,6 +10,8 @@ use quorate_ledger::StateRef;
 
 use crate::apply::Batch;
 use crate::error::Error;
+use crate::prepare::PreparedLock;
+use crate::schemas::Schemas;
 use crate::sql::{Row, Step, batch, values};
 
 const WRITING: &str = "writing soft locks";
@@ -46,13 +48,22 @@ pub(in crate::apply) struct Grants(BTreeSet<RequestKey>);
 
 impl Grants {
     /// Queues the writes. They must be the batch's last, because other writers may wait for them.
-    pub(super) fn write(batch: &mut Batch<'_>, locks: &BTreeMap<StateRef, RequestKey>) -> Self {
+    ///
+    /// The `unchecked` requests name states that the batch produces, so no read has checked their criteria.
+    pub(super) fn write(
+        batch: &mut Batch<'_>,
+        locks: &BTreeMap<StateRef, RequestKey>,
+        unchecked: &[&PreparedLock],
+    ) -> Self {
         let mut rows = Vec::new();
         for (state, (flow, seq)) in locks {
             rows.extend(values![&state.tx, state.index, flow, *seq]);
         }
         batch.write(Step::batch(WRITING, &INSERT, Vec::new(), rows.clone()));
         batch.write(Step::batch(WRITING, &UNDO_INCOMPLETE, Vec::new(), rows));
+        for request in unchecked {
+            batch.write(undo_unless_matching(batch.schemas, request));
+        }
         Self(locks.values().copied().collect())
     }
 
@@ -71,6 +82,21 @@ impl Grants {
         }
         Ok(lost)
     }
+}
+
+/// Returns the step that removes the locks of `request`, unless all its named states meet its criteria.
+fn undo_unless_matching(schemas: &Schemas, request: &PreparedLock) -> Step {
+    let mut filter = request.filter.clone();
+    let states = filter.named_states(schemas, request.named());
+    let matching = filter.scan(schemas, "v.idx", &states, "v.status < 1");
+    let count = filter.bind(BTreeSet::from_iter(request.named()).len() as i64);
+    let flow = schemas.engine.expand(&format!("{{key {}}}", filter.bind(request.flow.as_bytes())));
+    let seq = filter.bind(request.seq);
+    let sql = format!(
+        "DELETE FROM vault_locks WHERE flow_id = {flow} AND seq = {seq}
+             AND (SELECT COUNT(*) FROM ({matching}) AS matching) <> {count}"
+    );
+    Step::dynamic(WRITING, sql, filter.into_values())
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
