@@ -20,6 +20,9 @@ use crate::{Store, commit_log};
 const FENCING: &str = "checking the fence";
 
 /// Locks the log's row, which the end of the term has to wait for.
+///
+/// An update alone would share the row with another session's `FOR KEY SHARE`. Its `xmax` would then
+/// not be a transaction id, and feeds would skip the commit.
 const COUNT: &str = "UPDATE commit_logs SET commits = $3,
         inbox = CASE WHEN $4 = 1 THEN $3 ELSE inbox END,
         outbox = CASE WHEN $5 = 1 THEN $3 ELSE outbox END,
@@ -27,7 +30,8 @@ const COUNT: &str = "UPDATE commit_logs SET commits = $3,
         flow_changes = CASE WHEN $7 = 1 THEN $3 ELSE flow_changes END,
         requests = CASE WHEN $8 = 1 THEN $3 ELSE requests END,
         settings = CASE WHEN $9 = 1 THEN $3 ELSE settings END
-    WHERE id = $1 AND term = $2 AND commits = $3 - 1";
+    WHERE id = $1 AND term = $2 AND commits = $3 - 1
+        {postgres AND EXISTS (SELECT FROM commit_logs WHERE id = $1 FOR UPDATE)}";
 
 /// Expands to the statement that draws the commit's block, given the SQL for the next block. It
 /// also checks the rows that [`COUNT`] would have read before its wait, and any further `$clause`.

@@ -1022,3 +1022,36 @@ async fn commit_takes_one_round_trip_and_two_with_a_selection() {
     let expected = payments[2..].iter().filter(|trips| matches!(trips[..], [1, 1 | 2, 1, 1]));
     assert!(expected.count() >= 7, "{payments:?}");
 }
+
+/// A second locker would replace the transaction id in the row's `xmax`, and feeds would skip the commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_in_progress_shares_its_log_with_no_other_lock() {
+    let pair = Pair::new().await;
+    let slot = pair.a.position().slot;
+    let meanwhile = async {
+        let lockable = format!(
+            "(SELECT FROM commit_logs WHERE slot = {slot} AND is_latest = 1
+              FOR KEY SHARE SKIP LOCKED) AS logs"
+        );
+        let count = pair.count(&lockable).await;
+        pair.resume().await;
+        count
+    };
+    let commit = pair.a.commit(recording_as(&new_coin(), Finality::Final));
+    assert_eq!(pair.while_paused(commit, meanwhile).await.1, 0);
+}
+
+/// No writer would wait for this lock, so no health check would report it.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_on_a_closed_log_does_not_hold_feeds_back() {
+    let pair = Pair::new().await;
+    let slot = pair.a.position().slot;
+    let closing = format!("UPDATE commit_logs SET term = NULL WHERE slot = {slot}");
+    pair.session.batch_execute(&closing).await.unwrap();
+    let locking = format!("BEGIN; SELECT FROM commit_logs WHERE slot = {slot} FOR UPDATE");
+    pair.session.batch_execute(&locking).await.unwrap();
+
+    let issued = new_coin();
+    pair.b.commit(recording_as(&issued, Finality::Final)).await;
+    assert_eq!(pair.feed().await, [Change::Produced(output(&issued, 0))]);
+}
