@@ -514,6 +514,12 @@ impl FlowDriver {
             }
             Action::EndSessions { inbox, messages } => {
                 tracing::debug!(peer = %inbox.stream.peer, "ending the sessions that a peer has lost");
+                // A restore sends a reset on every stream, and one warning is enough.
+                if inbox.stream.partition == Partition::FIRST {
+                    tracing::warn!(peer = %inbox.stream.peer,
+                        "the peer's database was restored, so the flow sessions that were open \
+                         with that peer fail");
+                }
                 self.queue_commit(None, StepSummary::default(), move || {
                     let mut unit = UnitOfWork::new();
                     unit.consumed.push(inbox.clone());

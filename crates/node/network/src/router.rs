@@ -34,6 +34,7 @@ use quorate_messaging::{
     QueueError, StreamNumber,
 };
 use quorate_runtime::tasks::error_chain;
+use quorate_runtime::telemetry::LogLimiter;
 use quorate_runtime::{Backoff, Shutdown, Tasks};
 use quorate_storage::{
     BufferedBatch, CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store,
@@ -69,6 +70,10 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 /// The delay before retrying a failed delivery of messages from the node to itself.
 const LOOPBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The minimum interval between warnings that a stream starts after its first message. One restore
+/// can affect every stream of every peer.
+const LATE_START_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 pub struct RouterContext {
     pub store: Store,
     pub writer: Writer,
@@ -94,6 +99,7 @@ pub struct MessageRouter {
     /// Notified when messages that this instance has stored could not be dispatched.
     dispatch_failed: Notify,
     gap_found: Notify,
+    late_start_warnings: LogLimiter,
     /// Notified when accepted messages may still have to be deleted from the outbox.
     settlement_pending: Notify,
     /// The signal through which the router stops all services of the active instance.
@@ -125,6 +131,7 @@ impl MessageRouter {
             opened: watch::Sender::new(false),
             dispatch_failed: Notify::new(),
             gap_found: Notify::new(),
+            late_start_warnings: LogLimiter::new(1, LATE_START_WARNING_INTERVAL),
             settlement_pending: Notify::new(),
             shutdown: tasks.shutdown().clone(),
         });
@@ -336,6 +343,14 @@ impl MessageRouter {
             if is_first && arrived.messages[0].sequence > 1 {
                 // The database may have lost the whole stream.
                 self.gap_found.notify_one();
+                if let Some(suppressed) = self.late_start_warnings.admit() {
+                    let Received { stream, sequence, .. } = &arrived.messages[0];
+                    tracing::warn!(peer = %stream.peer, partition = %stream.partition, sequence,
+                        "accepted a peer's message although this node's database has none of the \
+                         earlier messages of its stream; this is expected after a recovery or \
+                         with a new database, but otherwise the database may have lost \
+                         messages{suppressed}");
+                }
             }
             if let Err(error) = cursors.dispatch_stored(arrived, outcomes).await {
                 // The messages are durable, so they are acknowledged and dispatched later.
