@@ -491,36 +491,72 @@ async fn link_to_wrong_inbox_is_rejected() {
     assert_served(&good, &node).await;
 }
 
-/// A peer leaves such connections behind when it dials several of our addresses and uses another
-/// one.
-#[tokio::test(start_paused = true)]
-async fn connection_without_link_does_not_replace_older() {
-    pace_clock();
-    let (good, node) =
-        pair_with(|options| options.handshake_timeout = Duration::from_secs(1)).await;
-    assert_served(&good, &node).await;
-    let mut events = good.handle.events();
-    drop(tls_to(&node, &good.keys).await);
-    assert_closed(&mut tls_to(&node, &good.keys).await).await;
-    assert_served(&good, &node).await;
-    assert!(events.try_recv().is_err(), "the older connection has ended");
+/// Leaves replacement as the only reason for the node to close a connection.
+fn long_timeouts(options: &mut Options) {
+    options.handshake_timeout = 10 * TIMEOUT;
+    options.idle_timeout = 10 * TIMEOUT;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seventeenth_connection_replaces_the_oldest() {
-    let (good, node) = pair().await;
-    let own = name("Many");
-    let keys = keys(&own);
+/// Opens as many links as one peer may have, oldest first, and sends messages 1 to 16 on them.
+async fn open_sixteen_links(node: &Party, own: &X500Name, keys: &NodeKeys) -> Vec<RawClient> {
     let mut clients = Vec::new();
-    for sequence in 1..=17 {
-        let mut client = raw_client(&node, &keys).await;
-        let outcome = client.send(properties(&own, &node.name, sequence), b"x").await;
+    for sequence in 1..=16 {
+        let mut client = raw_client(node, keys).await;
+        // The outcome shows that the node has counted this link before the next one opens.
+        let outcome = client.send(properties(own, &node.name, sequence), b"x").await;
         assert!(matches!(outcome, Outcome::Accepted(_)));
         clients.push(client);
     }
+    clients
+}
+
+/// A peer leaves such connections behind when it dials several of our addresses and uses another
+/// one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_without_link_does_not_replace_older() {
+    let node = Party::start_with("Receiver", long_timeouts);
+    let own = name("Many");
+    let keys = keys(&own);
+    let mut clients = open_sixteen_links(&node, &own, &keys).await;
+    for bytes in [b"".as_slice(), SASL_HEADER] {
+        let mut tls = tls_to(&node, &keys).await;
+        tls.write_all(bytes).await.unwrap();
+        tls.shutdown().await.unwrap();
+        assert_closed(&mut tls).await;
+    }
+    let repeated = clients[0].send(properties(&own, &node.name, 2), b"x").await;
+    assert!(matches!(repeated, Outcome::Accepted(_)), "the oldest link is still open");
+}
+
+// The node has only 50 ms to close a replaced connection, which a busy machine can miss on the real
+// clock.
+#[tokio::test(start_paused = true)]
+async fn seventeenth_connection_replaces_the_oldest() {
+    pace_clock();
+    let (good, node) = pair_with(long_timeouts).await;
+    let own = name("Many");
+    let keys = keys(&own);
+    let mut clients = open_sixteen_links(&node, &own, &keys).await;
+    // Each link must continue its own sequence, so this repeats message 2.
+    node.inbox.open_gate(false);
+    let gated = message(properties(&own, &node.name, 2), b"x");
+    let gated = clients[0].sender.send_batchable(gated).await.unwrap();
+    until("the message is being delivered", async || node.inbox.waiting() > 0).await;
+
+    // The node publishes the new connection after it has marked the oldest as replaced.
+    let mut events = node.handle.events();
+    let mut newest = raw_client(&node, &keys).await;
+    let connected = async { while events.recv().await.unwrap().peer != own {} };
+    timeout(TIMEOUT, connected).await.expect("the newest link is counted");
+    node.inbox.open_gate(true);
+    let outcome = timeout(TIMEOUT, gated).await.unwrap().unwrap();
+    assert!(matches!(outcome, Outcome::Accepted(_)), "the message in delivery is accepted");
+
     let closed = timeout(TIMEOUT, clients[0].connection.on_close()).await;
     let closed = closed.expect("the oldest connection is closed");
     assert!(closed.is_err_and(|error| error.to_string().contains("newer connection")));
+    let last = newest.send(properties(&own, &node.name, 17), b"x").await;
+    assert!(matches!(last, Outcome::Accepted(_)));
     let repeated = clients[1].send(properties(&own, &node.name, 3), b"x").await;
     assert!(matches!(repeated, Outcome::Accepted(_)));
     assert_served(&good, &node).await;

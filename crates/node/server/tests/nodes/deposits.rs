@@ -405,6 +405,43 @@ async fn issuance_and_acceptance_wait_for_the_notary() {
     stop_all([a, b, notary]).await;
 }
 
+/// The payment follows a successful deposit, so its own deposit is normally detached. On a busy
+/// machine it may wait before its offer instead. The notary refuses only PartyA's deposits, because
+/// a payee that cannot deposit would itself keep the payer from asking the notary.
+#[tokio::test(flavor = "multi_thread")]
+async fn payment_is_not_notarised_while_its_detached_deposit_fails() {
+    let mut specs = two_parties_and_notary();
+    // Each member gets 1 MiB.
+    specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
+    let world = TestNetwork::new(specs).await;
+    let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    let a = start_repaired(&world, 1).await;
+    let payer = a.client().await;
+    let payee = b.client().await;
+    // A stream keeps its row after its messages have left the outbox.
+    let requests = "SELECT 1 FROM outbound_streams WHERE peer LIKE '%Notary%'";
+    let spent = "SELECT 1 FROM notary_states";
+
+    issue(&payer, "10").await;
+    let fill = "UPDATE deposits SET ends_at = ends_at + 1048576 WHERE member LIKE '%PartyA%'";
+    edit_notary(&world, fill).await;
+    let paying = start_flow(&payer, "cash.Payment", payment("4", "PartyB")).await;
+    wait_until_deposit_fails(&payer).await;
+    assert!(rows(&world, "PartyA", requests).await.is_empty());
+    assert!(rows(&world, "Notary", spent).await.is_empty());
+    assert_eq!(balance(&payee).await, 0);
+
+    let free = "UPDATE deposits SET ends_at = ends_at - 1048576 WHERE member LIKE '%PartyA%'";
+    edit_notary(&world, free).await;
+    let paid = paying.result(TIMEOUT).await.unwrap();
+    wait_until_idle([&payer, &payee]).await;
+    assert_eq!((balance(&payer).await, balance(&payee).await), (600, 400));
+    assert!(!rows(&world, "PartyA", requests).await.is_empty());
+    assert!(!rows(&world, "Notary", spent).await.is_empty());
+    wait_until_deposited(&world, "Notary", paid["tx"].as_str().unwrap().parse().unwrap()).await;
+    stop_all([a, b, notary]).await;
+}
+
 /// Starts PartyA and a flow whose issuance is then in flight, but not deposited. The notary is down.
 async fn start_undeposited_issuance(
     world: &TestNetwork,

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use quorate_identity::{PublicKey, Signature};
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_rpc::Client;
-use quorate_storage::Store;
+use quorate_storage::{Frontier, Position, Store};
 use quorate_testkit::poll::{until, within};
 use quorate_testkit::{assert_contains, directory};
 use serde_json::{Value, json};
@@ -241,6 +242,21 @@ async fn restored_notary_does_not_serve_a_member_without_witness() {
     stop_all([a, b, c]).await;
 }
 
+/// Returns a well-formed copy of `witness` that claims later commits, but has the old signature.
+fn forge_later_commits(witness: &[u8]) -> Vec<u8> {
+    // The wire format, whose type is private: the variant, the term's key, its certificate, the
+    // serial number, the own and shared frontiers, the number of pages and the signature.
+    type Fields = (u8, PublicKey, Signature, u64, Frontier, Frontier, u64, Signature);
+    let mut fields: Fields = borsh::from_slice(witness).expect("the genuine witness decodes");
+    let own = &mut fields.4;
+    assert!(!own.is_empty());
+    let later = |it: &Position| Position { commit: it.commit + 1_000_000, ..it.clone() };
+    *own = own.positions().map(later).collect();
+    let forged = borsh::to_vec(&fields).unwrap();
+    borsh::from_slice::<Fields>(&forged).expect("the forged witness decodes");
+    forged
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_and_foreign_witnesses_are_ignored() {
     let specs = vec![node_spec("PartyA").notary(), node_spec("PartyB").on_postgres()];
@@ -250,11 +266,8 @@ async fn forged_and_foreign_witnesses_are_ignored() {
     let store_a = connect_store(&world.directory("PartyA")).await;
     let store_b = connect_store(&world.directory("PartyB")).await;
     let foreign = store_a.received_from(&name("PartyB")).await.unwrap().witnesses.remove(0);
-    let mut forged = store_b.received_from(&name("PartyA")).await.unwrap().witnesses.remove(0);
-    // Raise the batch number, which precedes an empty position, the number of pages and a
-    // signature of 64 bytes.
-    let index = forged.len() - 75;
-    forged[index] = 1;
+    let genuine = store_b.received_from(&name("PartyA")).await.unwrap().witnesses.remove(0);
+    let forged = forge_later_commits(&genuine);
     for witness in [forged, foreign, vec![0xff; 5_000]] {
         a.stop().await;
         let witness = hex::encode(witness);
