@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use quorate_identity::{KeyPair, PublicKey, SignatureScheme};
+use quorate_identity::{KeyPair, PublicKey};
 use quorate_messaging::{ForwardingOptions, Handle as Messaging, OtherInstance};
 use quorate_runtime::net;
 use quorate_storage::Fence;
@@ -68,7 +68,8 @@ pub(super) fn options(
     };
     Ok(Some(ForwardingOptions {
         listen,
-        key: KeyPair::generate(SignatureScheme::Ed25519),
+        // The order of the keys affects that of events, so a simulation must be able to seed them.
+        key: KeyPair::ed25519_from_seed(&prepared.entropy.bytes()),
         forwarded: prepared.metrics.counter(
             "quorate_p2p_forwarded_total",
             "Messages from peers that this instance has forwarded to the owner of their partition.",
