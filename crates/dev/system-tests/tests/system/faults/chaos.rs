@@ -8,6 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use futures::future::try_join_all;
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec};
 use quorate_testkit::poll::until;
 use quorate_testkit::postgres::ReplicationMode::{Asynchronous, Synchronous};
@@ -35,6 +36,10 @@ const MERGING_QUANTITY: i64 = 5_000;
 const MAX_MERGING_PAYMENTS: u64 = 200;
 const COINS: usize = 12;
 const IN_FLIGHT: usize = 3;
+/// The payments that each load starts after a wait. They take at least a second, which includes the
+/// next fault. A notary's recovery reads the whole ledger, so its size must not depend on how long a
+/// busy machine takes to copy the databases.
+const PAYMENTS_AFTER_WAIT: u64 = 10;
 /// How soon payments must resume after the promotion of a synchronous replica.
 const RESUME_LIMIT: Duration = Duration::from_secs(2);
 
@@ -148,8 +153,8 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
                     results.push(merge_dust(node, payer, round).await?);
                 }
             }
-            wait_for_payments(&loads).await?;
         }
+        wait_for_payments(&loads).await?;
         sleep(Duration::from_millis(rng.random_range(0..500))).await;
         inject(&mut network, *step).await.with_context(|| format!("{step:?}"))?;
         wait_for_payments(&loads).await?;
@@ -183,7 +188,7 @@ async fn merge_dust(
     let prefix: &str = format!("merging {round}:").leak();
     let payer = Payer { issued: DUST_STATES, ..payer.paying(&node.name, prefix) };
     let issue = |number| issue_coin(&payer.client, format!("dust {round}: {number}"), 1);
-    let dust = futures::future::try_join_all((0..DUST_STATES).map(issue)).await?;
+    let dust = try_join_all((0..DUST_STATES).map(issue)).await?;
     let mut database = NodeDatabase::open(&node.database).await?;
     let mut settled = Vec::new();
     for number in 0..MAX_MERGING_PAYMENTS {
@@ -261,11 +266,12 @@ async fn wait_for_repair(node: &LocalNode) {
     .await;
 }
 
-/// Waits until each load has completed a payment that it started after this call.
+/// Waits until each load has completed a payment that it started after this call. The loads then
+/// pause after [`PAYMENTS_AFTER_WAIT`].
 async fn wait_for_payments(loads: &[Load]) -> Result<()> {
-    for load in loads {
-        load.wait_for_payments(IN_FLIGHT as u64 + 1).await?;
-    }
+    loads.iter().for_each(Load::resume);
+    try_join_all(loads.iter().map(|load| load.wait_for_payments(IN_FLIGHT as u64 + 1))).await?;
+    loads.iter().for_each(|load| load.pause_after(PAYMENTS_AFTER_WAIT));
     Ok(())
 }
 

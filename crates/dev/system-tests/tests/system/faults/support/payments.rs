@@ -264,6 +264,8 @@ async fn wait_before_retry(error: ClientError, started_at: Instant) -> Result<()
 #[derive(Debug, Default)]
 struct Progress {
     started: u64,
+    /// The number of the last payment that may start for now.
+    limit: Option<u64>,
     running: BTreeSet<u64>,
     settled: u64,
     slowest: Duration,
@@ -334,8 +336,11 @@ impl Load {
                         }
                     }
                     _ = tick.tick(), if more && payments.len() < in_flight => {
-                        number += 1;
                         let mut progress = reported.lock().unwrap();
+                        if progress.limit.is_some_and(|limit| number >= limit) {
+                            continue;
+                        }
+                        number += 1;
                         progress.started = number;
                         progress.running.insert(number);
                         let payer = payer.clone();
@@ -350,6 +355,17 @@ impl Load {
             }
         });
         Self { stop, progress, task }
+    }
+
+    /// Lets `more` further payments start, and then none until [`Self::resume`].
+    pub(crate) fn pause_after(&self, more: u64) {
+        let mut progress = self.progress.lock().unwrap();
+        progress.limit = Some(progress.started + more);
+    }
+
+    /// Ends the effect of [`Self::pause_after`].
+    pub(crate) fn resume(&self) {
+        self.progress.lock().unwrap().limit = None;
     }
 
     /// Returns the number of payments settled so far.
