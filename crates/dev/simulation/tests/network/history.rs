@@ -141,6 +141,16 @@ impl History {
             }
         }
         let is_reset = writer.is_command || changes.iter().any(|it| matches!(it, Change::Reset));
+        // Messages of another epoch in between would explain the inbox numbers.
+        if !is_reset && !changes.iter().any(|it| matches!(it, Change::EpochEnded)) {
+            for change in &changes {
+                if let Change::Overcounted(((partition, _), sequence)) = change {
+                    panic!(
+                        "{node} has accepted a duplicate in stream {partition}, up to message {sequence}"
+                    );
+                }
+            }
+        }
         // A node's messages to itself are received and settled in one transaction.
         let (settled, others): (Vec<_>, _) =
             changes.into_iter().partition(|change| matches!(change, Change::Settled(_)));
@@ -173,7 +183,7 @@ impl Record {
     fn apply(&mut self, name: &'static str, number: u64, change: Change) {
         let node = self.nodes.get_mut(name).unwrap();
         match change {
-            Change::Reset | Change::Other => {}
+            Change::Reset | Change::Overcounted(_) | Change::EpochEnded | Change::Other => {}
             Change::Logged { commit, .. } => drop(node.numbers.insert(commit, number)),
             Change::Granted(partition) => drop(node.granted.insert(partition, number)),
             Change::Flow(row) => node.write_flow(name, row, number),

@@ -45,6 +45,10 @@ pub(crate) enum Change {
     Settled(MessageId),
     /// All messages up to this one have been accepted.
     Received(MessageId),
+    /// The stream of this message has taken more inbox numbers than it has received messages.
+    Overcounted(MessageId),
+    /// A stream has changed its epoch.
+    EpochEnded,
     /// The inbox has this new envelope.
     Stored(Vec<u8>),
     /// Another table has changed that only a lease holder may write.
@@ -87,7 +91,7 @@ const LOGGED: &str = "'logged', NEW.id, NEW.commits, NEW.term";
 const RECEIVED: &str = "'received', NEW.partition_id, NEW.epoch, NEW.sequence";
 
 /// The event of each trigger, and the arguments with which it calls `observe`.
-const TRIGGERS: [(&str, &str); 25] = [
+const TRIGGERS: [(&str, &str); 27] = [
     // The copy of a closed log repeats an earlier commit.
     ("INSERT ON commit_logs WHEN NEW.is_latest = 1", LOGGED),
     ("UPDATE ON commit_logs WHEN NEW.commits > OLD.commits", LOGGED),
@@ -103,6 +107,12 @@ const TRIGGERS: [(&str, &str); 25] = [
     ("UPDATE OF sequence ON inbound_streams", RECEIVED),
     // One transaction can receive the last messages of an epoch and the first of the next.
     ("INSERT ON former_epochs", RECEIVED),
+    ("INSERT ON former_epochs", "'epoch ended'"),
+    (
+        "UPDATE ON inbound_streams WHEN NEW.epoch = OLD.epoch
+            AND NEW.last_number - OLD.last_number > NEW.sequence - OLD.sequence",
+        "'overcounted', NEW.partition_id, NEW.epoch, NEW.sequence",
+    ),
     ("INSERT ON inbox", "'stored', NEW.envelope"),
     ("DELETE ON inbox", "'other'"),
     ("INSERT ON vault_states", "'other'"),
@@ -169,6 +179,8 @@ fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
         "queued" => Change::Queued(message_id(row)?),
         "settled" => Change::Settled(message_id(row)?),
         "received" => Change::Received(message_id(row)?),
+        "overcounted" => Change::Overcounted(message_id(row)?),
+        "epoch ended" => Change::EpochEnded,
         "stored" => Change::Stored(row.get(1)?),
         _ => Change::Other,
     })
