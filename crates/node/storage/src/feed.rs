@@ -34,11 +34,12 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 /// A row's `xmax` is the last transaction that has locked this version of it. It has only 32 bits,
 /// so it is widened by its distance from the oldest running transaction. `$1` is 1 if the server may
 /// be a replica, whose snapshots do not list the running transactions. A closed log has no commit in
-/// progress, so a lock on it does not count.
+/// progress, so a lock on it does not count. Nor does the fence's lock, which stays on the row that its
+/// own commit has made.
 const POSTGRES_END: &str = "SELECT MAX(block), MIN(CASE
-        WHEN locker = 0 OR term IS NULL OR distance >= 2147483648 THEN NULL
+        WHEN locker = 0 OR is_own OR term IS NULL OR distance >= 2147483648 THEN NULL
         WHEN $1 = 1 OR NOT txid_visible_in_snapshot(oldest + distance, snapshot) THEN block END)
-    FROM (SELECT block, term, CAST(CAST(xmax AS TEXT) AS BIGINT) AS locker
+    FROM (SELECT block, term, xmax = xmin AS is_own, CAST(CAST(xmax AS TEXT) AS BIGINT) AS locker
           FROM commit_logs WHERE is_latest = 1) AS logs,
         txid_current_snapshot() AS snapshot, txid_snapshot_xmin(snapshot) AS oldest,
         LATERAL (SELECT (locker - oldest) & 4294967295 AS distance) AS widened";

@@ -665,7 +665,7 @@ async fn feeds_on_a_standby_stop_at_a_commit_with_a_lower_block() {
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     let pair = Pair::on(db, coins()).await;
 
-    let issues = [new_coin(), new_coin(), new_coin()];
+    let issues = [(); 5].map(|()| new_coin());
     let unit = |number: u8| UnitOfWork {
         flow_changes: vec![vec![number]],
         ..recording_as(&issues[usize::from(number)], Finality::Final)
@@ -689,6 +689,12 @@ async fn feeds_on_a_standby_stop_at_a_commit_with_a_lower_block() {
     };
     pair.while_paused(pair.a.commit(unit(1)), meanwhile).await;
     assert_feeds_show(3).await;
+
+    // An older transaction that changes no log must not hold the feeds back.
+    pair.session.batch_execute("BEGIN; SELECT txid_current()").await.unwrap();
+    pair.a.commit(unit(3)).await;
+    pair.b.commit(unit(4)).await;
+    assert_feeds_show(5).await;
 }
 
 /// Follows both feeds, and reads each page through the next instance's store.
