@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_flow::FlowId;
 use quorate_ledger::StateRef;
 use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN, is_external_id};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
@@ -39,6 +40,8 @@ pub(crate) struct Filter {
     joins: Vec<usize>,
     /// The joined tables in which a state must have a row.
     required: Vec<usize>,
+    /// A further condition for the soft locks that count.
+    locks: String,
     values: Vec<Value>,
 }
 
@@ -59,6 +62,7 @@ impl Filter {
             condition: String::new(),
             joins: Vec::new(),
             required: Vec::new(),
+            locks: String::new(),
             values: Vec::new(),
         };
         filter.condition = filter.translate(schemas, criteria)?;
@@ -272,15 +276,23 @@ impl Filter {
         Ok(format!("({column} IS NOT NULL AND {comparison})"))
     }
 
+    /// Makes the states that request `seq` of `flow` has locked count as unlocked.
+    pub(crate) fn ignore_locks_of(&mut self, flow: FlowId, seq: u32) {
+        let flow = self.bind(flow.as_bytes());
+        let seq = self.bind(seq);
+        self.locks = format!(" AND (l.flow_id <> {flow} OR l.seq <> {seq})");
+    }
+
     /// Builds the `FROM` clause, which joins `states` (alias `v`) with the tables that the
     /// condition uses. With `by_key`, PostgreSQL must look up each state in those tables, instead
     /// of choosing a join order from its statistics.
     fn tables(&self, schemas: &Schemas, states: &str, by_key: bool) -> String {
         let tx_id = schemas.engine.expand(if by_key { "{key v.tx_id}" } else { "v.tx_id" });
+        let locks = &self.locks;
         // A soft lock on a consumed state is ignored. It is deleted when its flow finishes.
         let mut from = format!(
             "{states} v LEFT JOIN vault_locks l ON l.tx_id = {tx_id} AND l.idx = v.idx
-                 AND v.status = 0"
+                 AND v.status = 0{locks}"
         );
         for index in &self.joins {
             let table = schemas.mapped[*index].table.name;

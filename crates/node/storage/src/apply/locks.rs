@@ -245,10 +245,11 @@ impl<'a> Selections<'a> {
         }
         let mut choices = existing_locks(batch.rows(self.existing).await?)?;
         let mut referenced = referenced_states(batch.rows(self.referenced).await?)?;
-        let mut produced = produced_states(batch, units, self.requests);
+        let produced = produced_states(batch, units, self.requests);
         referenced.extend(produced.clone());
-        // A request with criteria has no lock to undo if its flow holds the state already.
-        produced.retain(|_, (state, _)| !state.is_held);
+        // The criteria for a produced state are checked by undoing its new lock. A state that its flow
+        // holds already gets no new lock.
+        let needs_lock = |state| produced.get(state).is_some_and(|(it, _)| !it.is_held);
         let mut unchecked = Vec::new();
         let mut taken = std::mem::take(&mut batch.consumed);
         let mut locks = BTreeMap::new();
@@ -263,7 +264,8 @@ impl<'a> Selections<'a> {
                 if request.by_reference_only {
                     group.by_age.add_named(&referenced);
                     group.by_age.is_exhausted = true;
-                } else if group.by_age.add_named(&produced) > 0 {
+                } else if request.named().iter().any(needs_lock) {
+                    group.by_age.add_named(&produced);
                     unchecked.push(request);
                 }
                 let choice = group.select(batch, request, &taken).await?;
@@ -336,8 +338,8 @@ fn existing_locks(rows: Vec<Row>) -> Result<BTreeMap<RequestKey, Choice>, Error>
     Ok(found.into_iter().map(|(key, states)| (key, Ok(states))).collect())
 }
 
-/// The unconsumed states that requests name by reference with no further criteria, each with the
-/// flow that has locked it, if any.
+/// The unconsumed states that requests name by reference, each with the flow that has locked it, if
+/// any.
 type Referenced = BTreeMap<StateRef, (LockableState, Option<FlowId>)>;
 
 /// Decodes the rows of [`READ_NAMED`].
@@ -413,16 +415,13 @@ impl<'a> CandidatesByAge<'a> {
         }
     }
 
-    /// Adds those of `states` that the request names and that no other flow has locked. Returns their
-    /// number.
-    fn add_named(&mut self, states: &Referenced) -> usize {
+    /// Adds those of `states` that the request names and that no other flow has locked.
+    fn add_named(&mut self, states: &Referenced) {
         let request = self.template;
         let refs = BTreeSet::from_iter(request.named());
         let found = refs.into_iter().filter_map(|state| states.get(state));
         let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
-        let before = self.candidates.len();
         self.candidates.extend(free.map(|(candidate, _)| candidate.clone()));
-        self.candidates.len() - before
     }
 
     /// Queues the read of the next page, unless one is queued or there is none.

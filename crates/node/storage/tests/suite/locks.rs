@@ -208,7 +208,12 @@ async fn step_cannot_lock_its_output_once_that_is_in_the_vault(
 async fn named_state_is_locked_before_an_earlier_request_can_select_it(
     #[values(Sqlite, Postgres)] engine: Engine,
     #[values(false, true)] is_produced_in_same_step: bool,
-    #[values(false, true)] has_criteria: bool,
+    #[values(
+        None,
+        Some(Criteria::unconsumed()),
+        Some(Criteria::SoftLocked(SoftLockFilter::Unlocked))
+    )]
+    criteria: Option<Criteria>,
 ) {
     let db = database(engine).await;
     // This migrates the database.
@@ -223,9 +228,7 @@ async fn named_state_is_locked_before_an_earlier_request_can_select_it(
         node(&db).await.issue("USD", &[5]).await
     };
     let mut named = lock_request(2, 0, LockTarget::References(vec![output(&issued, 0)]));
-    if !has_criteria {
-        named.criteria = Criteria::unconsumed();
-    }
+    named.criteria = criteria.unwrap_or(named.criteria);
     let with_lock = |step, request| UnitOfWork { lock: Some(request), ..UnitOfWork::step(step) };
     let units =
         vec![with_lock(start(flow(1), None), lock_request(1, 0, sum(5))), with_lock(issuer, named)];

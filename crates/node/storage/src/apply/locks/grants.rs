@@ -87,6 +87,8 @@ impl Grants {
 /// Returns the step that removes the locks of `request`, unless all its named states meet its criteria.
 fn undo_unless_matching(schemas: &Schemas, request: &PreparedLock) -> Step {
     let mut filter = request.filter.clone();
+    // The criteria apply to the states as they were before the request.
+    filter.ignore_locks_of(request.flow, request.seq);
     let states = filter.named_states(schemas, request.named());
     let matching = filter.scan(schemas, "v.idx", &states, "v.status < 1");
     let count = filter.bind(BTreeSet::from_iter(request.named()).len() as i64);
