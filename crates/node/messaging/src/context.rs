@@ -14,6 +14,7 @@ use crate::peers::Peers;
 use crate::queues::{Inbound, OutboundQueue};
 use crate::revocation::OpenConnections;
 use crate::security::Security;
+use crate::streams::OwnedStreams;
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel::hub::Hub;
 
@@ -26,6 +27,7 @@ pub(crate) struct Context {
     pub(crate) address: SocketAddr,
     pub(crate) peers: Peers,
     pub(crate) instances: Instances,
+    pub(crate) streams: OwnedStreams,
     /// Limits concurrent outbound connection attempts, across all peers.
     pub(crate) dialing: Semaphore,
     /// The inbound connections whose TLS handshake is in progress.

@@ -30,7 +30,7 @@
 //! | `forwarding` | Passes messages to the instance that owns their stream |
 //! | `query` | Requests and responses that bypass the queues |
 //! | `outbound` | One sending task per peer |
-//! | `context`, `peers` | The state that those tasks share |
+//! | `context`, `peers`, `streams` | The state that those tasks share |
 //! | `revocation` | Closes the open connections of revoked peers |
 //! | `tunnel` | The protocol between float, bridge and node |
 //! | `security` | TLS credentials, and the way in which peers reach the node |
@@ -57,6 +57,7 @@ mod revocation;
 mod security;
 mod service;
 mod status;
+mod streams;
 mod transport;
 mod tunnel;
 

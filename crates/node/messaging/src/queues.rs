@@ -43,6 +43,11 @@ impl StreamNumber {
     pub fn get(self) -> u8 {
         self.0
     }
+
+    /// Returns the streams whose bits are set in `bits`.
+    pub(crate) fn each_in(bits: u64) -> impl Iterator<Item = Self> {
+        (0..STREAMS as u8).filter(move |number| bits >> number & 1 == 1).map(Self)
+    }
 }
 
 /// One value for each stream of a peer.
@@ -184,6 +189,7 @@ impl DeliveryError {
 pub trait OutboundQueue: Send + Sync + 'static {
     /// Returns up to `limit` messages for `peer` that are not settled, and whose sequence numbers
     /// exceed their stream's number in `after`. Those of one stream are in order and have no gaps.
+    /// A number of `u64::MAX` skips its stream.
     ///
     /// An empty result means that the queues are drained until the next
     /// [`Handle::notify`](crate::Handle::notify). The future may be dropped before it completes.

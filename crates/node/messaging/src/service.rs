@@ -21,13 +21,11 @@ use crate::query::{QueryClient, QueryHandler, QueryServer};
 use crate::queues::{Inbound, OutboundQueue};
 use crate::revocation::OpenConnections;
 use crate::security::Security;
-use crate::status::{Change, Direction, Event, OutboundState, PeerStatus, Status};
+use crate::status::{Event, PeerStatus, Status};
+use crate::streams::OwnedStreams;
 use crate::transport::HostAndPort;
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel;
-
-/// How long [`Handle::stop_sending`] waits for acknowledgements. It delays a planned handover.
-const STOP_SENDING_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An error from setting up the messaging service.
 #[derive(Debug, thiserror::Error)]
@@ -96,6 +94,7 @@ impl Messaging {
             bridges: tunnel::node::hub(&security),
             peers: Peers::new(),
             instances: Instances::default(),
+            streams: OwnedStreams::default(),
             open: OpenConnections::default(),
             options,
             security,
@@ -168,27 +167,19 @@ impl Handle {
         });
     }
 
-    /// Ends the task that sends to `peer` and closes its connection, so that another instance can
-    /// take the queue over. Messages that are not acknowledged within 100 ms stay in the queue.
+    /// Takes `streams` over from another instance. It has one bit for each
+    /// [`StreamNumber`](crate::StreamNumber). Call it before the queue returns their messages.
     ///
-    /// The next [`Handle::notify`] starts again at the queue's first message. It must not be called
-    /// for this peer before this method has returned.
-    pub async fn stop_sending(&self, peer: &X500Name) {
-        let peer = self.context.peers.get_or_insert(peer);
-        let Some(sender) = peer.sender().take() else {
-            return;
-        };
-        sender.stop(STOP_SENDING_TIMEOUT).await;
-        let previous = {
-            let mut state = peer.state();
-            state.unsettled = 0;
-            state.last_error = None;
-            std::mem::take(&mut state.outbound)
-        };
-        if matches!(previous, OutboundState::Connected(_)) {
-            let change = Change::Disconnected("this instance has stopped sending".to_owned());
-            self.context.peers.publish(&peer.name, Direction::Outbound, change);
-        }
+    /// After the next [`Handle::notify`], they wait for a new connection to the peer. The other
+    /// streams use the old one meanwhile.
+    pub fn adopt_streams(&self, streams: u64) {
+        self.context.streams.adopt(streams);
+    }
+
+    /// Stops sending `streams`, so that another instance can take them over. Waits up to 100 ms until
+    /// their sent messages are settled. The connections stay open for the other streams.
+    pub async fn release_streams(&self, streams: u64) {
+        self.context.streams.release(streams).await;
     }
 
     /// Replaces the addresses of `peer`, which are tried round-robin in the given order. A sender

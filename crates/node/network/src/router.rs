@@ -182,8 +182,8 @@ impl MessageRouter {
         self.inbox.adopt(partitions).await
     }
 
-    /// Returns when no more messages of `partitions` are dispatched or sent to peers, and those that
-    /// were dispatched are in the database.
+    /// Stops dispatching and sending the messages of `partitions`. Returns when those that were
+    /// dispatched are in the database.
     pub async fn release(&self, partitions: PartitionSet) {
         tokio::join!(self.inbox.release(partitions), self.outboxes.release(partitions));
         self.spans.finish_released_spans(partitions);
@@ -412,9 +412,10 @@ impl MessageRouter {
     ) -> Result<(), QueueError> {
         let failure = format!("cannot replace message {id} to {peer} with an error");
         let sequence = id.sequence;
+        let stream = stream_of(peer, id.stream);
         let found = self
             .outboxes
-            .read_stored(&stream_of(peer, id.stream), sequence..=sequence, 1)
+            .read_stored(&stream, sequence..=sequence, 1)
             .await
             .map_err(|error| QueueError::with_source(failure.clone(), error))?;
         let envelope = match found.first() {
@@ -424,6 +425,9 @@ impl MessageRouter {
         };
         if matches!(envelope.body, SessionMessage::Error { .. }) {
             return Err(QueueError::new(format!("{failure}: it is already an error message")));
+        }
+        if !self.outboxes.owns(&stream) {
+            return Err(QueueError::new(format!("{failure}: another instance has taken it over")));
         }
         let session = envelope.session;
         let description = format!("a message from {} is too large: {reason}", envelope.sender);

@@ -20,6 +20,7 @@ use crate::amqp::stream::{GuardedStream, StreamMonitor};
 use crate::amqp::{CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_close};
 use crate::context::Context;
 use crate::queues::QueueError;
+use crate::streams::Generation;
 use crate::transport::accept::{peer_path, with_readable_reason};
 use crate::transport::{BoxStream, ConnectError, HostAndPort, connect_to_node};
 use crate::tunnel::frame::{DialRequest, OpenRequest};
@@ -37,6 +38,7 @@ pub(super) struct Link {
     _session: SessionHandle<()>,
     pub(super) connection: ConnectionHandle<()>,
     pub(super) monitor: StreamMonitor,
+    pub(super) generation: Generation,
 }
 
 /// An error from opening a connection to a peer.
@@ -105,6 +107,8 @@ async fn open_link(
         .begin(&mut connection)
         .await
         .map_err(|error| amqp_error("session", error_chain(&error)))?;
+    // The peer reads its witnesses and stored messages when the link attaches.
+    let generation = context.streams.generation();
     let attached = Sender::builder()
         .name(format!("{own_id}-to-{}", peer.sni_hash()))
         .target(address_of(peer))
@@ -117,7 +121,7 @@ async fn open_link(
             let witness = sender.properties(|properties| returned_witness(properties.as_ref()));
             let checked = context.queue.check_witnesses(peer.clone(), witness).await;
             checked.map_err(DialError::Witness)?;
-            Ok(Link { sender, _session: session, connection, monitor })
+            Ok(Link { sender, _session: session, connection, monitor, generation })
         }
         Err(error) => {
             // A receiver reports its reason by closing the connection with an error.

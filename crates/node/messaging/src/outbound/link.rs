@@ -18,6 +18,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_runtime::tasks::error_chain;
 use tokio::time::{Instant, Interval, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::PeerSender;
 use super::dial::Link;
@@ -26,6 +27,7 @@ use crate::amqp::{describe_amqp_error, describe_close, idle_check};
 use crate::options::MESSAGE_OVERHEAD_BYTES;
 use crate::peers::Peer;
 use crate::queues::{MessageId, OutboundQueue, Outgoing, PerStream, QueueError};
+use crate::streams::SendPermit;
 
 /// Maximum number of messages per fetch from a peer's outbound queue.
 const FETCH_LIMIT: usize = 128;
@@ -61,6 +63,10 @@ pub(super) enum CloseReason {
     /// unacknowledged.
     #[error("this node is stopping")]
     Stopped,
+    /// This instance has adopted streams that need a newer connection, and no sent message is
+    /// unacknowledged.
+    #[error("this instance has adopted partitions, which need a new connection")]
+    Superseded,
     /// The connection failed, or the peer closed it.
     #[error("{0}")]
     Lost(String),
@@ -85,11 +91,21 @@ pub(super) struct RejectedMessage {
     pub(super) too_large: bool,
 }
 
+/// The signals for replacing a connection that is older than the adoption of a stream.
+#[derive(Default)]
+pub(super) struct Renewal {
+    /// Cancelled by the old connection when there are messages. An idle one is not worth a dial.
+    pub(super) requested: CancellationToken,
+    /// Cancelled when the dial has ended. The old connection then drains and closes.
+    pub(super) finished: CancellationToken,
+}
+
 /// The state machine that sends queued messages over one connection to a peer.
 pub(super) struct SenderLink<'a> {
     owner: &'a PeerSender,
     queue: &'a dyn OutboundQueue,
     link: Link,
+    renewal: &'a Renewal,
     /// Messages that were sent and await the peer's acknowledgement, in order.
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
@@ -108,13 +124,15 @@ pub(super) struct SenderLink<'a> {
     no_credit_since: Option<Instant>,
     idle_since: Instant,
     idle_check: Interval,
-    stopping: bool,
+    /// Set once the connection sends nothing more. It closes for this reason when all is settled.
+    draining: Option<CloseReason>,
 }
 
 struct InFlight {
     id: MessageId,
     bytes: usize,
     disposition: DeliveryFut<Disposition>,
+    _permit: SendPermit,
 }
 
 type Disposition = Result<Outcome, SendError>;
@@ -129,7 +147,7 @@ enum SenderEvent {
     /// The delay before retrying a failed queue operation, or a send without AMQP credit, elapsed.
     Retry,
     IdleCheck,
-    StopRequested,
+    Drain(CloseReason),
     /// The peer closed the link or the connection, or the connection broke.
     Closed(String),
 }
@@ -145,13 +163,14 @@ enum TransferResult {
 }
 
 impl<'a> SenderLink<'a> {
-    pub(super) fn new(owner: &'a PeerSender, queue: &'a dyn OutboundQueue, link: Link) -> Self {
+    pub(super) fn new(owner: &'a PeerSender, link: Link, renewal: &'a Renewal) -> Self {
         let idle_check = idle_check(owner.context.options.idle_timeout);
         Self {
             fetched_up_to: PerStream::default(),
             owner,
-            queue,
+            queue: &*owner.context.queue,
             link,
+            renewal,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             unsent: VecDeque::new(),
@@ -164,7 +183,7 @@ impl<'a> SenderLink<'a> {
             no_credit_since: None,
             idle_since: Instant::now(),
             idle_check,
-            stopping: false,
+            draining: None,
         }
     }
 
@@ -182,8 +201,8 @@ impl<'a> SenderLink<'a> {
         self.close(reason).await
     }
 
-    /// Processes the peer's acknowledgements, starts any due fetch from the outbound queue,
-    /// and sends messages. Returns a reason if the connection must be closed.
+    /// Processes the peer's acknowledgements, sends messages, and starts any due fetch from the
+    /// outbound queue. Returns a reason if the connection must be closed.
     async fn advance(&mut self) -> Option<CloseReason> {
         // Process all available dispositions in one wake-up.
         while let Some(first) = self.in_flight.front_mut()
@@ -193,21 +212,25 @@ impl<'a> SenderLink<'a> {
                 return Some(close_reason);
             }
         }
-        self.queue_retry_at.take_if(|until| *until <= Instant::now());
-        let peer = &self.owner.peer.name;
-        let should_fetch =
-            self.may_have_more && self.unsent.len() < self.fetch_limit && !self.stopping;
-        if self.fetching.is_none() && should_fetch && self.queue_retry_at.is_none() {
-            let after = self.fetched_up_to.clone();
-            self.fetching = Some(self.queue.fetch(peer, after, self.fetch_limit));
+        if self.may_have_more && self.link.generation < self.owner.context.streams.generation() {
+            self.renewal.requested.cancel();
         }
         let close_reason = self.send().await;
         self.owner.peer.state().unsettled = self.in_flight.len();
         if close_reason.is_some() {
             return close_reason;
         }
-        if self.stopping && self.in_flight.is_empty() {
-            return Some(CloseReason::Stopped);
+        self.queue_retry_at.take_if(|until| *until <= Instant::now());
+        let peer = &self.owner.peer.name;
+        let should_fetch =
+            self.may_have_more && self.unsent.len() < self.fetch_limit && self.draining.is_none();
+        if self.fetching.is_none() && should_fetch && self.queue_retry_at.is_none() {
+            let mut after = self.fetched_up_to.clone();
+            self.owner.context.streams.skip_unusable(&mut after, self.link.generation);
+            self.fetching = Some(self.queue.fetch(peer, after, self.fetch_limit));
+        }
+        if self.draining.is_some() && self.in_flight.is_empty() {
+            return self.draining.take();
         }
         if self.is_busy() {
             self.idle_since = Instant::now();
@@ -222,6 +245,7 @@ impl<'a> SenderLink<'a> {
             || self.fetching.is_some()
             || !self.unsent.is_empty()
             || !self.in_flight.is_empty()
+            || self.renewal.requested.is_cancelled()
     }
 
     /// Sends queued messages as far as the unacknowledged-message limit and AMQP link credit allow.
@@ -229,9 +253,16 @@ impl<'a> SenderLink<'a> {
         let options = &self.owner.context.options;
         let window = options.window;
         let window_bytes = options.window_bytes;
-        while let Some(outgoing) = self.unsent.front().filter(|_| !self.stopping) {
+        while let Some(outgoing) = self.unsent.front().filter(|_| self.draining.is_none()) {
             let id = outgoing.id;
             let bytes = outgoing.body.len();
+            let Some(permit) = self.owner.context.streams.permit(id.stream, self.link.generation)
+            else {
+                // The stream has changed its owner since the fetch.
+                self.unsent.pop_front();
+                self.no_credit_since = None;
+                continue;
+            };
             let full =
                 self.in_flight.len() >= window || self.in_flight_bytes + bytes > window_bytes;
             if full && !self.in_flight.is_empty() {
@@ -245,7 +276,7 @@ impl<'a> SenderLink<'a> {
             match self.transfer_next().await {
                 TransferResult::Sent(disposition) => {
                     self.unsent.pop_front();
-                    self.in_flight.push_back(InFlight { id, bytes, disposition });
+                    self.in_flight.push_back(InFlight { id, bytes, disposition, _permit: permit });
                     self.in_flight_bytes += bytes;
                     self.transfers += bytes as u64 / TRANSFER_BYTES + 1;
                     self.no_credit_since = None;
@@ -327,10 +358,10 @@ impl<'a> SenderLink<'a> {
 
     /// Waits for the next event on the outbound connection. This method is cancellation-safe.
     async fn next_event(&mut self) -> SenderEvent {
-        let Self { owner, link, in_flight, fetching, idle_check, .. } = self;
+        let Self { owner, link, renewal, in_flight, fetching, idle_check, .. } = self;
         let needs_credit = self.no_credit_since.is_some();
         let is_fetching = fetching.is_some();
-        let stopping = self.stopping;
+        let is_draining = self.draining.is_some();
         let retry_at = self.queue_retry_at;
         let oldest = in_flight.front_mut().map(|first| &mut first.disposition);
         let retry = retry_at.map(|until| Box::pin(sleep_until(until)));
@@ -338,7 +369,8 @@ impl<'a> SenderLink<'a> {
             biased;
             disposition = await_or_pending(oldest) => SenderEvent::Disposition(disposition),
             fetched = await_or_pending(fetching.as_mut()) => SenderEvent::Fetched(fetched),
-            () = owner.shutdown.requested(), if !stopping => SenderEvent::StopRequested,
+            () = owner.shutdown.requested(), if !is_draining => SenderEvent::Drain(CloseReason::Stopped),
+            () = renewal.finished.cancelled(), if !is_draining => SenderEvent::Drain(CloseReason::Superseded),
             ended = link.connection.on_close() => SenderEvent::Closed(match ended {
                 Ok(()) => "the peer has closed the connection".to_owned(),
                 Err(error) => describe_close(&error),
@@ -365,8 +397,8 @@ impl<'a> SenderLink<'a> {
             }
             SenderEvent::Woken => self.may_have_more = true,
             SenderEvent::Retry => {}
-            SenderEvent::StopRequested => {
-                self.stopping = true;
+            SenderEvent::Drain(reason) => {
+                self.draining = Some(reason);
                 self.fetching = None;
             }
             SenderEvent::IdleCheck => {

@@ -6,7 +6,8 @@
 //! or reordered, but some may be sent twice.
 //!
 //! An unreachable peer is retried indefinitely with exponential backoff, and immediately when that
-//! peer connects to this node. A connection that goes silent is replaced ([`silence`]).
+//! peer connects to this node. A connection that goes silent is replaced ([`silence`]). So is one
+//! that is older than the adoption of a stream ([`crate::streams`]).
 //!
 //! Only a stop timeout cancels the task. The unacknowledged messages then stay in the queue.
 
@@ -16,23 +17,26 @@ mod dialer;
 mod link;
 mod silence;
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
 use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::peers::Peer;
-use crate::queues::{MessageId, QueueError};
+use crate::queues::{MessageId, PerStream, QueueError};
 use crate::status::{Change, Direction, OutboundState};
 use crate::transport::HostAndPort;
 use backoff::Failure;
 use dial::Link;
 use dialer::{DialOutcome, Dialer};
-use link::{CloseReason, RejectedMessage, SenderLink};
+use link::{CloseReason, RejectedMessage, Renewal, SenderLink};
 
 /// The task that delivers one peer's queue, across any number of connections.
 pub(crate) struct PeerSender {
@@ -40,7 +44,7 @@ pub(crate) struct PeerSender {
     peer: Arc<Peer>,
     shutdown: Shutdown,
     dialer: Dialer,
-    /// The connection that was opened while the previous one was silent.
+    /// The connection that was opened while the previous one was silent or outdated.
     replacement: Option<(Box<Link>, HostAndPort)>,
     /// The number of consecutive connections that were replaced before they delivered anything.
     silent_connections: u32,
@@ -78,6 +82,7 @@ impl PeerSender {
     /// Connects to the peer and sends queued messages, reconnecting as needed, until the sender is
     /// idle or shutdown is requested.
     async fn deliver_queue(&mut self) {
+        let mut ownership_changes = self.context.streams.changes();
         loop {
             let (delay, is_unreachable) = match self.dial_round().await {
                 DialOutcome::Stopped => return,
@@ -88,11 +93,7 @@ impl PeerSender {
                          network map",
                         self.peer.name
                     ));
-                    tokio::select! {
-                        biased;
-                        () = self.shutdown.requested() => return,
-                        () = self.peer.addresses_changed.notified() => continue,
-                    }
+                    (Duration::MAX, false)
                 }
                 DialOutcome::Failed => (self.dialer.next_delay(Failure::Unreachable), true),
                 DialOutcome::Connected(link, address) => {
@@ -106,6 +107,12 @@ impl PeerSender {
             tokio::select! {
                 biased;
                 () = self.shutdown.requested() => return,
+                () = ownership_changes.next() => {
+                    if self.is_queue_empty().await {
+                        self.peer.state().last_error = None;
+                        return;
+                    }
+                }
                 () = self.peer.addresses_changed.notified() => {}
                 // An inbound connection does not shorten the delay after a rejection. Otherwise two
                 // nodes that reject each other's messages would trigger each other's retries
@@ -114,6 +121,14 @@ impl PeerSender {
                 () = sleep(delay) => {}
             }
         }
+    }
+
+    /// Returns whether no message is waiting, as when other instances have taken all of them over.
+    async fn is_queue_empty(&self) -> bool {
+        // The fetch covers an earlier wake-up, which would otherwise start another dial.
+        let _ = self.peer.wake.notified().now_or_never();
+        let fetched = self.context.queue.fetch(&self.peer.name, PerStream::default(), 1).await;
+        fetched.is_ok_and(|messages| messages.is_empty())
     }
 
     /// Sends messages over one connection until it closes. Returns the delay before the next
@@ -127,22 +142,8 @@ impl PeerSender {
         self.publish(Change::Connected(address));
         let started = Instant::now();
         let accepted_before = self.peer.accepted.load(Ordering::Relaxed);
-        let queue = self.context.queue.clone();
-        let peer = self.peer.clone();
-        let idle = link.monitor.idle_clock();
-        let mut dialer = self.dialer.clone();
-        let doublings = self.silent_connections;
-        let replacing = silence::find_replacement(&mut dialer, &peer, idle, doublings);
-        // Dropping the link aborts its connection.
-        let (reason, replacement) = tokio::select! {
-            biased;
-            reason = SenderLink::new(self, &*queue, link).run() => (reason, None),
-            replacement = replacing => (CloseReason::Silent, Some(replacement)),
-        };
-        if replacement.is_some() {
-            self.dialer = dialer;
-            self.replacement = replacement;
-        }
+        let generation = link.generation;
+        let reason = self.send_until_replaced(link).await;
         self.peer.state().unsettled = 0;
         self.publish(Change::Disconnected(reason.to_string()));
         // After a healthy connection, the peer's next address is tried immediately. A connection
@@ -162,7 +163,7 @@ impl PeerSender {
                 self.set_state(OutboundState::Idle);
                 None
             }
-            CloseReason::Stopped => None,
+            CloseReason::Stopped | CloseReason::Superseded => None,
             CloseReason::Silent => {
                 self.silent_connections += u32::from(!made_progress);
                 None
@@ -174,7 +175,10 @@ impl PeerSender {
                 is_backing_off.then(|| (self.dialer.next_delay(Failure::Unreachable), true))
             }
             CloseReason::Rejected(rejected) => {
-                if rejected.too_large && self.replace_oversized(&rejected).await {
+                // Without a permit, the message is now another instance's problem.
+                let permit = self.context.streams.permit(rejected.id.stream, generation);
+                if permit.is_none() || rejected.too_large && self.replace_oversized(&rejected).await
+                {
                     self.set_state(OutboundState::Waiting);
                     return None;
                 }
@@ -199,7 +203,49 @@ impl PeerSender {
         }
     }
 
-    /// Returns the connection that has replaced a silent one, or tries the peer's addresses.
+    /// Sends messages over `link`, and opens a replacement if it goes silent or becomes outdated.
+    async fn send_until_replaced(&mut self, link: Link) -> CloseReason {
+        let peer = self.peer.clone();
+        let idle = link.monitor.idle_clock();
+        let mut dialer = self.dialer.clone();
+        let replacing =
+            silence::find_replacement(&mut dialer, &peer, idle, self.silent_connections);
+        let renewal = Renewal::default();
+        let mut renewing_dialer = self.dialer.clone();
+        let mut successor = None;
+        let renewing = async {
+            renewal.requested.cancelled().await;
+            // The link ends after a failure too, because the peer may be at its connection limit.
+            if let DialOutcome::Connected(link, address) = renewing_dialer.round(false).await {
+                peer.state().last_error = None;
+                successor = Some((link, address));
+            }
+            renewal.finished.cancel();
+            pending::<Infallible>().await
+        };
+        // Dropping the link aborts its connection.
+        let (reason, replacement) = tokio::select! {
+            biased;
+            reason = SenderLink::new(self, link, &renewal).run() => (reason, None),
+            replacement = replacing => (CloseReason::Silent, Some(replacement)),
+            never = renewing => match never {},
+        };
+        match reason {
+            CloseReason::Silent => {
+                self.dialer = dialer;
+                self.replacement = replacement;
+            }
+            CloseReason::Superseded => {
+                self.dialer = renewing_dialer;
+                self.replacement = successor;
+            }
+            // A successor would resend messages that the peer has stored since it opened.
+            _ => {}
+        }
+        reason
+    }
+
+    /// Returns the connection that has replaced the previous one, or tries the peer's addresses.
     async fn dial_round(&mut self) -> DialOutcome {
         if let Some((link, address)) = self.replacement.take() {
             return DialOutcome::Connected(link, address);

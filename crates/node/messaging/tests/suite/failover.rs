@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_messaging::{MessageId, Options, OutboundQueue, OutboundState};
+use quorate_messaging::{MessageId, Options, OutboundQueue, OutboundState, StreamNumber};
 use quorate_testkit::poll::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::support::{Party, Relay, TIMEOUT, localhost, no_connect_timeout};
+use crate::support::{Party, Relay, TIMEOUT, free_address, localhost, name, no_connect_timeout};
 
 /// Timeouts that never expire, so that only the early detection of silence can pass a test.
 fn patient(options: &mut Options) {
@@ -25,26 +25,88 @@ async fn assert_settles(sender: &Party, receiver: &Party) {
     settled.await.expect("the messages are delivered");
 }
 
+/// The bits of the streams 0 and 1.
+const FIRST: u64 = 0b01;
+const SECOND: u64 = 0b10;
+
+fn send_in_second_stream(sender: &Party, receiver: &Party) {
+    sender.queue.put_in(&receiver.name, StreamNumber::new(1).unwrap(), b"second".to_vec());
+    sender.handle.notify(&receiver.name);
+}
+
+/// Sends some messages in stream 0, each after the previous one has arrived.
+async fn assert_first_stream_flows(sender: &Party, receiver: &Party) {
+    for _ in 0..3 {
+        let count = receiver.inbox.count();
+        sender.send_many(&receiver.name, 1);
+        until("the message arrives", async || receiver.inbox.count() > count).await;
+    }
+}
+
+fn has_second_stream(receiver: &Party) -> bool {
+    receiver.inbox.seen().iter().any(|message| message.body == b"second")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopped_sender_disconnects_and_resumes_at_first_queued_message() {
+async fn released_stream_resumes_at_first_queued_message() {
     let a = Party::start("PartyA");
     let b = Party::start("PartyB");
     a.add_peer(&b);
     a.deliver(&b.name, 3).await;
-    // The receiver does not acknowledge, and that must not hold the sender up.
+    // The receiver does not acknowledge, and that must not hold the release up.
     b.inbox.open_gate(false);
     a.send_many(&b.name, 1);
     until("a message is in flight", async || b.inbox.waiting() == 1).await;
-    a.handle.stop_sending(&b.name).await;
-    assert_eq!(a.bridge(&b.name), OutboundState::Idle);
-    assert!(!a.tasks.running().iter().any(|task| task.contains("sender")));
-    assert!(!a.tasks.shutdown().is_requested());
+    a.handle.release_streams(FIRST).await;
     b.inbox.open_gate(true);
-    until("the connection is closed", async || b.handle.status().inbound_connections == 0).await;
     // Another instance learns that message 4 has arrived, and then the queue moves back.
     a.queue.settled(&b.name, MessageId { sequence: 4, ..MessageId::default() });
+    a.handle.adopt_streams(FIRST);
     a.deliver(&b.name, 2).await;
     assert_eq!(b.inbox.sequences(), [1, 2, 3, 4, 5, 6]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_adopted_streams_wait_for_a_new_connection() {
+    let a = Party::start_with("PartyA", patient);
+    let b = Party::start_with("PartyB", patient);
+    a.add_peer(&b);
+    a.deliver(&b.name, 1).await;
+    a.queue.holds_dials.send_replace(true);
+
+    a.handle.release_streams(SECOND).await;
+    send_in_second_stream(&a, &b);
+    assert_first_stream_flows(&a, &b).await;
+    assert!(!has_second_stream(&b), "a released stream was sent");
+
+    a.handle.adopt_streams(SECOND);
+    a.handle.notify(&b.name);
+    until("a new connection opens", async || a.queue.holds_dials.receiver_count() == 1).await;
+    assert_first_stream_flows(&a, &b).await;
+    assert!(!has_second_stream(&b), "an adopted stream was sent on the old connection");
+
+    // The old connection has an unacknowledged message when the new one is ready.
+    b.inbox.open_gate(false);
+    a.send_many(&b.name, 1);
+    until("a message is in flight", async || b.inbox.waiting() == 1).await;
+    a.queue.holds_dials.send_replace(false);
+    until("the connection is open", async || a.queue.holds_dials.receiver_count() == 0).await;
+    b.inbox.open_gate(true);
+    assert_settles(&a, &b).await;
+    assert!(has_second_stream(&b));
+    assert!(b.inbox.duplicates.lock().unwrap().is_empty());
+    until("the old connection closes", async || b.handle.status().inbound_connections == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sender_stops_dialling_when_its_messages_have_moved() {
+    let a = Party::start("PartyA");
+    let peer = name("PartyB");
+    a.enter_backoff(&peer, &[free_address()]).await;
+    a.queue.settled(&peer, MessageId { sequence: 1, ..MessageId::default() });
+    a.handle.release_streams(FIRST).await;
+    a.wait_for_state(&peer, OutboundState::Idle).await;
+    assert_eq!(a.last_error(&peer), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,7 +116,7 @@ async fn sender_skips_messages_that_another_instance_has_settled() {
     other.add_peer(&b);
     a.deliver(&b.name, 1).await;
     other.deliver(&b.name, 2).await;
-    other.handle.stop_sending(&b.name).await;
+    other.handle.release_streams(FIRST).await;
     a.queue.put(&b.name, Vec::new());
     a.queue.settled(&b.name, MessageId { sequence: 2, ..MessageId::default() });
     a.deliver(&b.name, 1).await;

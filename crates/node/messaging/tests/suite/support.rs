@@ -96,6 +96,8 @@ pub(crate) struct Queue {
     rng: Entropy,
     /// The number of fetches that have started their delay.
     pub(crate) delayed: AtomicUsize,
+    /// While it is set, new connections do not finish opening.
+    pub(crate) holds_dials: watch::Sender<bool>,
 }
 
 impl Default for Queue {
@@ -108,6 +110,7 @@ impl Default for Queue {
             delay: Mutex::default(),
             rng: Entropy::seeded(1),
             delayed: AtomicUsize::new(0),
+            holds_dials: watch::Sender::default(),
         }
     }
 }
@@ -199,6 +202,18 @@ impl OutboundQueue for Queue {
             }
         };
         async move { outcome }.boxed()
+    }
+
+    fn check_witnesses(
+        &self,
+        _: X500Name,
+        _: Option<Vec<u8>>,
+    ) -> BoxFuture<'_, Result<(), QueueError>> {
+        async {
+            self.holds_dials.subscribe().wait_for(|holds| !holds).await.unwrap();
+            Ok(())
+        }
+        .boxed()
     }
 }
 

@@ -72,19 +72,16 @@ impl TailCache {
         })
     }
 
-    /// Forgets the streams of `partitions`, and returns their peers.
-    pub(super) fn remove(&mut self, partitions: PartitionSet) -> Vec<X500Name> {
-        let mut peers = Vec::new();
-        for (peer, tails) in &mut self.by_peer {
+    /// Forgets the streams of `partitions`.
+    pub(super) fn remove(&mut self, partitions: PartitionSet) {
+        for tails in self.by_peer.values_mut() {
             if tails.streams.keys().any(|partition| partitions.contains(*partition)) {
                 self.bytes -= tails.clear();
                 tails.streams.retain(|partition, _| !partitions.contains(*partition));
                 tails.since = tails.since.filter(|_| tails.length() > 0);
-                peers.push(peer.clone());
             }
         }
         self.by_peer.retain(|_, tails| !tails.streams.is_empty());
-        peers
     }
 
     /// Returns each peer, the number of its waiting messages, and the time without an acknowledgement.
@@ -102,7 +99,8 @@ impl TailCache {
     ) -> Vec<(Partition, RangeInclusive<u64>)> {
         let Some(tails) = self.by_peer.get(peer) else { return Vec::new() };
         let ranges = tails.streams.iter().map(|(partition, progress)| {
-            (*partition, after(*partition).max(progress.settled) + 1..=progress.newest)
+            let first = after(*partition).max(progress.settled).saturating_add(1);
+            (*partition, first..=progress.newest)
         });
         let mut ranges = Vec::from_iter(ranges.filter(|(_, range)| !range.is_empty()));
         let served = ranges.partition_point(|(partition, _)| Some(*partition) <= tails.last_read);

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
-use futures::future::join_all;
 use quorate_flow::{Partition, PartitionSet, StreamId};
 use quorate_identity::X500Name;
 use quorate_messaging::{Handle, OutboundState, PeerStatus};
 use quorate_runtime::tasks::lock;
-use quorate_storage::{Error, OutboxHead, Queued, Store, StoredBy};
+use quorate_storage::{Error, Queued, Store, StoredBy};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -29,7 +28,6 @@ const MAX_FETCH_BYTES: usize = 8 * 1024 * 1024;
 pub(super) struct Outboxes {
     store: Store,
     own_names: BTreeSet<X500Name>,
-    /// Senders are woken under this lock, so that none starts while it is being stopped.
     state: Mutex<State>,
     loopback: Notify,
 }
@@ -39,8 +37,6 @@ struct State {
     owned: PartitionSet,
     /// Holds only streams of the owned partitions.
     tails: TailCache,
-    /// The peers whose senders are being stopped.
-    stopping: BTreeSet<X500Name>,
     /// The peers for which there are metrics.
     reported: BTreeSet<X500Name>,
     /// The handle of the P2P messaging service, present while the router is sending. That service
@@ -72,42 +68,31 @@ impl Outboxes {
         // its sender.
         {
             let mut state = lock(&self.state);
+            if let Some(messaging) = &state.messaging {
+                messaging.adopt_streams(partitions.bits());
+            }
             state.owned = state.owned.union(partitions);
         }
         let heads = self.store.outbox_heads(partitions, StoredBy::Anyone).await?;
-        // The previous owner may have sent messages and witnesses to any peer. Only a new connection
-        // returns those witnesses, and accepts duplicates of those messages.
-        let peers = lock(&self.state).tails.depths().map(|(peer, ..)| peer.clone()).collect();
-        self.restart_senders(peers, heads).await;
-        Ok(())
-    }
-
-    /// Returns when no more messages of `partitions` are sent.
-    pub(super) async fn release(&self, partitions: PartitionSet) {
-        let peers = {
-            let mut state = lock(&self.state);
-            state.owned = state.owned.difference(partitions);
-            state.tails.remove(partitions)
-        };
-        self.restart_senders(peers.into_iter().collect(), Vec::new()).await;
-    }
-
-    /// Closes the connections to `peers`, records `heads`, and sends all waiting messages.
-    async fn restart_senders(&self, peers: BTreeSet<X500Name>, heads: Vec<OutboxHead>) {
-        let messaging = {
-            let mut state = lock(&self.state);
-            state.stopping.extend(peers.iter().cloned());
-            state.messaging.clone()
-        };
-        if let Some(messaging) = messaging {
-            join_all(peers.iter().map(|peer| messaging.stop_sending(peer))).await;
-        }
         let mut state = lock(&self.state);
-        state.stopping.retain(|peer| !peers.contains(peer));
         for head in heads {
             state.tails.extend_to(&head);
         }
         self.wake_all(&state);
+        Ok(())
+    }
+
+    /// Stops sending the messages of `partitions`.
+    pub(super) async fn release(&self, partitions: PartitionSet) {
+        let messaging = {
+            let mut state = lock(&self.state);
+            state.owned = state.owned.difference(partitions);
+            state.tails.remove(partitions);
+            state.messaging.clone()
+        };
+        if let Some(messaging) = messaging {
+            messaging.release_streams(partitions.bits()).await;
+        }
     }
 
     /// Returns whether this instance is responsible for the messages of `stream`.
@@ -155,7 +140,7 @@ impl Outboxes {
         let Some(messaging) = &state.messaging else { return };
         if self.own_names.contains(peer) {
             self.loopback.notify_one();
-        } else if !state.stopping.contains(peer) {
+        } else {
             messaging.notify(peer);
         }
     }
