@@ -79,7 +79,7 @@ impl Context {
             Attempt::Stored => {}
             Attempt::Detached => return Ok(StartedDeposit(Some(Box::new(deposit)))),
             Attempt::Failed => {
-                self.sleep(FIRST_RETRY_DELAY).await?;
+                DepositBackoff::default().pause(self).await?;
                 self.deposit(vec![deposit]).await?;
             }
         }

@@ -442,6 +442,33 @@ async fn payment_is_not_notarised_while_its_detached_deposit_fails() {
     stop_all([a, b, notary]).await;
 }
 
+/// The payment follows a successful deposit, but the receipt shows that its own deposit must fail.
+/// An offer would leave the payee in doubt until the notary has space again.
+#[tokio::test(flavor = "multi_thread")]
+async fn payment_is_not_offered_after_a_deposit_has_used_up_the_quota() {
+    const QUOTA: u64 = 1 << 20;
+    let mut specs = two_parties_and_notary();
+    specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
+    let world = TestNetwork::new(specs).await;
+    let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    let a = world.start("PartyA").await;
+    // The repair mark could otherwise take the last byte.
+    let marks = "SELECT 1 FROM settings WHERE name LIKE 'depositsRepaired %'";
+    until("the repair is complete", async || rows(&world, "PartyA", marks).await.len() == 1).await;
+    let payer = a.client().await;
+    issue(&payer, "10").await;
+
+    // A worker accepts a deposit while one byte is free, so the next issuance uses up the quota.
+    let fill = format!("UPDATE deposits SET ends_at = {} WHERE member LIKE '%PartyA%'", QUOTA - 1);
+    edit_notary(&world, &fill).await;
+    issue(&payer, "1").await;
+    start_flow(&payer, "cash.Payment", payment("4", "PartyB")).await;
+    wait_until_deposit_fails(&payer).await;
+    assert!(rows(&world, "PartyB", "SELECT 1 FROM transactions").await.is_empty());
+    assert!(b.client().await.flows().await.unwrap().is_empty());
+    stop_all([a, b, notary]).await;
+}
+
 /// Starts PartyA and a flow whose issuance is then in flight, but not deposited. The notary is down.
 async fn start_undeposited_issuance(
     world: &TestNetwork,
