@@ -6,7 +6,8 @@ use quorate_testkit::poll::until;
 use crate::world::*;
 
 /// Metrics that exist only with notary health checks, after a gap or in hot-hot. The tests in
-/// `lifecycle`, `witnesses` and `modes` read them.
+/// `lifecycle`, `witnesses` and `modes` read the first three. Only the system test `slow_instance`
+/// reads `quorate_p2p_unforwarded_total`.
 const CONDITIONAL_METRICS: [&str; 4] = [
     "quorate_notary_check_healthy",
     "quorate_p2p_sequence_gaps_total",

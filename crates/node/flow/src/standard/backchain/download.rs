@@ -31,8 +31,9 @@ use crate::transfer::TransferStatus;
 /// Minimum number of ancestors that a page request asks for beyond the transactions that it names.
 const MIN_READ_AHEAD: usize = 8;
 
-/// Maximum number of long backchains that a node receives from one peer at once. It limits the
-/// memory for verification. Also, a later transfer often finds that an earlier one did its work.
+/// The number of long backchains that a node normally receives from one peer at once, and the
+/// maximum for each writer. It limits the memory for verification. Also, a later transfer often
+/// finds that an earlier one did its work.
 const MAX_CONCURRENT_DOWNLOADS: u64 = 2;
 
 /// Poll interval while waiting for earlier transfers from the same peer.
