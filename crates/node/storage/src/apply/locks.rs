@@ -198,6 +198,7 @@ impl<'a> Selections<'a> {
         let selections = requests.iter().filter(|request| request.is_selection);
         let keys: BTreeSet<_> = selections.map(|request| (request.flow, request.seq)).collect();
         let keys = keys.iter().flat_map(|(flow, seq)| values![flow, *seq]).collect();
+        batch.named.extend(requests.iter().flat_map(|request| request.named()));
         let plain = requests.iter().filter(|request| request.by_reference_only);
         let references = BTreeSet::from_iter(plain.flat_map(|request| request.named()));
         let named = references.iter().flat_map(|state| values![&state.tx, state.index]).collect();
@@ -245,7 +246,7 @@ impl<'a> Selections<'a> {
         }
         let mut choices = existing_locks(batch.rows(self.existing).await?)?;
         let mut referenced = referenced_states(batch.rows(self.referenced).await?)?;
-        let produced = produced_states(batch, units, self.requests);
+        let produced = produced_states(batch, units);
         referenced.extend(produced.clone());
         // The criteria for a produced state are checked by undoing its new lock. A state that its flow
         // holds already gets no new lock.
@@ -353,26 +354,17 @@ fn referenced_states(rows: Vec<Row>) -> Result<Referenced, Error> {
     Ok(found)
 }
 
-/// Returns the states that `requests` name and the batch itself produces. A flow must be able to lock
+/// Returns the states that requests name and the batch itself produces. A flow must be able to lock
 /// its new output in the same commit, because another flow could select it before the next one.
-fn produced_states(
-    batch: &Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    requests: &[Arc<PreparedLock>],
-) -> Referenced {
-    let references = BTreeSet::from_iter(requests.iter().flat_map(|request| request.named()));
-    let outputs = units.iter().flat_map(|unit| &unit.recordings).flat_map(|it| &it.outputs);
-    let named = outputs.filter(|output| references.contains(&output.state.reference));
-    let states = named.filter_map(|output| {
-        let reference = output.state.reference;
+fn produced_states(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Referenced {
+    let produced = std::mem::take(&mut batch.produced).into_iter();
+    let states = produced.map(|(reference, (offset, state))| {
         // The block is not drawn yet, but it follows that of every stored state.
-        let position = i64::MAX - POSITIONS_PER_BLOCK + batch.produced.get(&reference)?;
-        let order = (position, reference.index);
-        let state = output.bytes.clone();
+        let order = (i64::MAX - POSITIONS_PER_BLOCK + offset, reference.index);
         let mut steps = units.iter().flat_map(|unit| &unit.steps);
         let holder = steps.find(|step| step.locked.contains_key(&reference)).map(|step| step.flow);
         let is_held = holder.is_some();
-        Some((reference, (LockableState { order, amount: 1, reference, state, is_held }, holder)))
+        (reference, (LockableState { order, amount: 1, reference, state, is_held }, holder))
     });
     states.collect()
 }

@@ -109,8 +109,11 @@ struct Batch<'a> {
     topics: Topics,
     /// The states that the commit consumes, which no soft lock request may get.
     consumed: BTreeSet<StateRef>,
-    /// The states that the commit produces, with their offsets in its block. No read finds them.
-    produced: BTreeMap<StateRef, i64>,
+    /// The states that the batch's soft lock requests name.
+    named: BTreeSet<StateRef>,
+    /// Those of the named states that the commit produces, encoded and with their offsets in its
+    /// block. No read finds them.
+    produced: BTreeMap<StateRef, (i64, Vec<u8>)>,
     queued_reads: Vec<Step>,
     /// The rows of each read that has run, in the order in which the reads were queued.
     read_rows: Vec<Vec<Row>>,
@@ -302,6 +305,7 @@ pub(crate) async fn plan(
         learned: Learned::default(),
         topics: Topics::of(units),
         consumed: BTreeSet::new(),
+        named: BTreeSet::new(),
         produced: BTreeMap::new(),
         queued_reads: Vec::new(),
         read_rows: Vec::new(),

@@ -105,7 +105,9 @@ pub(super) fn apply(batch: &mut Batch<'_>, effects: &[VaultEffect<'_>]) -> Resul
         for output in &effect.outputs {
             let change = changes.entry(output.state.reference).or_default();
             change.produced = Some((offset, *output));
-            batch.produced.insert(output.state.reference, offset);
+            if batch.named.contains(&output.state.reference) {
+                batch.produced.insert(output.state.reference, (offset, output.bytes.clone()));
+            }
             if let Some((consumed, _)) = &mut change.consumed {
                 *consumed = offset + LATE_OFFSET;
             }

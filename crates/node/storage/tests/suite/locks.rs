@@ -238,6 +238,22 @@ async fn named_state_is_locked_before_an_earlier_request_can_select_it(
     assert_eq!(amounts(locked[1].as_ref().unwrap()), [5]);
 }
 
+/// The final recording alone would not put this output into the vault.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn accepted_output_is_locked_in_the_commit_that_produces_it(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let issued = transaction(&[], [coin(5, "USD", &them())]);
+    node.commit(recording(&issued, StatesToRecord::AllVisible, Finality::InFlight)).await;
+    let mut step = start(flow(1), None);
+    step.recordings = recording(&issued, StatesToRecord::None, Finality::Final).recordings;
+    let named = lock_request(1, 0, LockTarget::References(vec![output(&issued, 0)]));
+    let committed = node.commit(UnitOfWork { lock: Some(named), ..UnitOfWork::step(step) }).await;
+    assert_eq!(amounts(committed.locked.as_ref().unwrap()), [5]);
+}
+
 /// A state is spent from the start if its consumer was recorded first.
 #[rstest]
 #[case::spent("USD", true)]
