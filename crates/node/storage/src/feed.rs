@@ -35,7 +35,7 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 /// so it is widened by its distance from the oldest running transaction. `$1` is 1 if the server may
 /// be a replica, whose snapshots do not list the running transactions. A closed log has no commit in
 /// progress, so a lock on it does not count. Nor does the fence's lock, which stays on the row that its
-/// own commit has made.
+/// own commit has written.
 const POSTGRES_END: &str = "SELECT MAX(block), MIN(CASE
         WHEN locker = 0 OR is_own OR term IS NULL OR distance >= 2147483648 THEN NULL
         WHEN $1 = 1 OR NOT txid_visible_in_snapshot(oldest + distance, snapshot) THEN block END)

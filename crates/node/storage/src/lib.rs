@@ -158,7 +158,7 @@ pub use unit::{
 };
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;
-pub use write_health::{Outage, WriteHealth};
+pub use write_health::{Outage, StalledFeeds, WriteHealth};
 pub use writer::{BufferedBatch, Writer, WriterExit, WriterService};
 
 use database::Database;

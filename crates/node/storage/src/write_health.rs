@@ -1,4 +1,5 @@
-//! Tracks whether the database accepts writes, from the writer's commits and from probes.
+//! Tracks whether the database accepts writes and feeds show them, from the writer's commits and
+//! from probes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,6 +12,7 @@ use tracing::{info, warn};
 
 use crate::database::ConnectionPurpose;
 use crate::error::Error;
+use crate::feed::FeedEnd;
 use crate::lease::{self, Fence};
 use crate::sql::values;
 use crate::{DatabaseUrl, Engine, Store};
@@ -45,6 +47,8 @@ const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const DISK_FULL: &str = "the database's disk is full; free some space or enlarge the disk";
 
+const REMEDY: &str = "wait for it, or end it with pg_terminate_backend";
+
 const HANGING: &str = "a commit does not finish; check the server's disk, its locks and its \
                        synchronous standby";
 
@@ -73,6 +77,14 @@ impl Outage {
     }
 }
 
+/// A database session keeps a commit log locked, so that no feed shows later commits. Writers with
+/// other logs continue.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("feeds are stalled: {holder} locks a row of table commit_logs; {REMEDY}")]
+pub struct StalledFeeds {
+    holder: String,
+}
+
 /// Reports whether the database is accepting writes. It is cheap to clone and does not keep the
 /// [`Writer`](crate::Writer) alive.
 #[derive(Debug, Clone, Default)]
@@ -93,6 +105,7 @@ struct State {
     full_disk: Option<Outage>,
     /// Set while a table lock delays the write that is in progress.
     table_lock: Option<Outage>,
+    stalled_feeds: Option<StalledFeeds>,
     /// When each busy writer began the database transaction that is in progress.
     writing: BTreeMap<usize, Instant>,
 }
@@ -126,6 +139,11 @@ impl WriteHealth {
             is_table_locked: false,
             last_attempt: since,
         }))
+    }
+
+    /// Returns the cause if feeds have not shown a finished commit for several seconds.
+    pub fn stalled_feeds(&self) -> Option<StalledFeeds> {
+        lock(&self.state).stalled_feeds.clone()
     }
 
     /// Returns a handle that records the commits of the writer with this index.
@@ -219,6 +237,38 @@ impl WriteHealth {
         }
     }
 
+    /// Checks periodically that the feeds' watermark moves. A lock on the log of an idle writer
+    /// stops it without blocking any commit. Never returns on PostgreSQL.
+    pub(crate) async fn watch_feeds(self, store: Store) {
+        if store.engine() == Engine::Sqlite {
+            return;
+        }
+        let mut held: Option<(i64, Instant)> = None;
+        loop {
+            tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
+            // The other checks report a database that cannot be read.
+            let end = async { FeedEnd::read(&mut store.reader().await?, &store).await };
+            let end = end.await.ok().filter(|end| end.watermark < end.highest);
+            held = end.map(|FeedEnd { watermark, .. }| {
+                let unchanged = held.filter(|(earlier, _)| *earlier == watermark);
+                unchanged.unwrap_or((watermark, Instant::now()))
+            });
+            let mut stalled = None;
+            if let Some((block, _)) = held.filter(|(_, since)| since.elapsed() >= HANG_TIMEOUT) {
+                let holder = log_holder(&store, block).await.ok().flatten();
+                let holder = holder.unwrap_or_else(|| "a PostgreSQL transaction".to_owned());
+                stalled = Some(StalledFeeds { holder });
+            }
+            let known = &mut lock(&self.state).stalled_feeds;
+            match &stalled {
+                _ if stalled == *known => {}
+                Some(stalled) => warn!("{stalled}"),
+                None => info!("feeds continue"),
+            }
+            *known = stalled;
+        }
+    }
+
     /// Renews the lease whenever `heartbeats` shows no recent commit, and records the result. A
     /// renewal is a real commit, but it does not advance the database's position. Never returns.
     pub(crate) async fn probe(
@@ -283,8 +333,19 @@ impl Store {
         let row = connection.fetch_one(operation, sql, values![]).await?;
         connection.close().await;
         let session = row.map(|row| row.text(0)).transpose()?;
-        Ok(session.map(|it| format!("{it}; wait for it, or end it with pg_terminate_backend")))
+        Ok(session.map(|it| format!("{it}; {REMEDY}")))
     }
+}
+
+/// Describes the PostgreSQL session that locks the log whose last commit has `block`. There is none
+/// if the lock is shared, or if a prepared transaction holds it.
+async fn log_holder(store: &Store, block: i64) -> Result<Option<String>, Error> {
+    let sql = "SELECT format('PostgreSQL session %s (user %s, application %L)',
+                   a.pid, a.usename, a.application_name)
+               FROM commit_logs l JOIN pg_stat_activity a ON a.backend_xid = l.xmax
+               WHERE l.is_latest = 1 AND l.block = $1 ORDER BY a.pid LIMIT 1";
+    let rows = store.fetch_rows("searching for a locked commit log", sql, values![block]).await?;
+    rows.first().map(|row| row.text(0)).transpose()
 }
 
 async fn is_disk_full(store: &Store) -> Result<bool, Error> {

@@ -499,17 +499,18 @@ impl WriterService {
         self
     }
 
-    /// Returns a future that checks the free disk space, and tests the database with a lease
-    /// renewal whenever the writer is idle, so that [`Writer::health`] also reports the outages of
-    /// an idle node. It runs until it is dropped.
+    /// Returns a future that checks the free disk space, locks and feeds, and tests the database with
+    /// a lease renewal whenever the writer is idle, so that [`Writer::health`] also reports the
+    /// outages of an idle node. It runs until it is dropped.
     pub fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
         let store = self.store.clone();
         let fence = self.fence.clone();
         let space = self.health.clone().watch_space(store.clone());
         let locks = Box::pin(self.health.clone().watch_locks(store.clone()));
+        let feeds = Box::pin(self.health.clone().watch_feeds(store.clone()));
         let renewals = self.health.clone().probe(store, fence, self.heartbeats.clone());
         async move {
-            tokio::join!(space, locks, renewals);
+            tokio::join!(space, locks, feeds, renewals);
         }
     }
 

@@ -24,7 +24,7 @@ use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
     DatabaseUrl, DumpError, FlowChangePage, InstanceRequest, LockError, LockRequest, MAX_ROWS,
     NewAttachment, NotaryEntry, NotaryResult, Operation, Options, ReceiveOutcome, Received,
-    RejectionError, ReplicaCommit, ReplicaUpdate, ResponseBuilder, RestoreConditions,
+    RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, ResponseBuilder, RestoreConditions,
     RpcAuditFilter, RpcInvocation, Store, UnitOfWork, migrate,
 };
 use quorate_testkit::poll::until;
@@ -1047,7 +1047,32 @@ async fn commit_in_progress_shares_its_log_with_no_other_lock() {
     assert_eq!(pair.while_paused(commit, meanwhile).await.1, 0);
 }
 
-/// No writer would wait for this lock, so no health check would report it.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_on_the_log_of_an_idle_writer_is_reported() {
+    let pair = Pair::new().await;
+    let fence = acquired(candidate(&pair.b.store, "c", SHARED).try_acquire().await);
+    let (writer, service) = pair.b.store.writer(fence, Relevance::default());
+    let health = writer.health();
+    let slot = pair.a.position().slot;
+    let locking = format!("BEGIN; SELECT FROM commit_logs WHERE slot = {slot} FOR UPDATE");
+    pair.session.batch_execute(&locking).await.unwrap();
+    let backend = pair.session.query_one("SELECT pg_backend_pid()", &[]).await.unwrap();
+    let session = format!("session {} ", backend.get::<_, i32>(0));
+    pair.b.commit(recording_as(&new_coin(), Finality::Final)).await;
+
+    let checks = async {
+        let stalled = until("the lock is reported", async || health.stalled_feeds()).await;
+        assert!(stalled.to_string().contains(&session), "{stalled}");
+        assert_eq!(health.outage(), None);
+        pair.session.batch_execute("ROLLBACK").await.unwrap();
+        until("the report ends", async || health.stalled_feeds().is_none()).await;
+    };
+    tokio::select! {
+        () = service.probe() => unreachable!("a probe never ends"),
+        () = checks => {}
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_on_a_closed_log_does_not_hold_feeds_back() {
     let pair = Pair::new().await;

@@ -213,8 +213,10 @@ impl Reporter {
             async move {
                 store.ping().await?;
                 // A database that responds may still reject writes, as when its disk is full.
-                let outage = writes.outage();
-                outage.map_or(Ok(()), |outage| Err(outage.into()))
+                if let Some(outage) = writes.outage() {
+                    return Err(outage.into());
+                }
+                writes.stalled_feeds().map_or(Ok(()), |stalled| Err(stalled.into()))
             }
         });
         if let Some(notary_database) = &prepared.notary_database {
