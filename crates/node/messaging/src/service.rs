@@ -43,6 +43,18 @@ pub enum BindError {
         #[source]
         source: std::io::Error,
     },
+    /// The address in [`Options::forwarding`] cannot be bound.
+    #[error(
+        "cannot listen for this node's other instances on {address}; check \
+         highAvailability.forwardingAddress, and whether another process uses the port"
+    )]
+    ListenForInstances {
+        /// The address that could not be bound.
+        address: SocketAddr,
+        /// The operating system's error.
+        #[source]
+        source: std::io::Error,
+    },
 }
 
 /// A messaging service that has bound its port but is not running yet.
@@ -55,12 +67,11 @@ pub struct Messaging {
 }
 
 /// Opens a port, and returns its actual address.
-fn bind(endpoint: &'static str, address: SocketAddr) -> Result<(SocketAddr, Port), BindError> {
-    let failed = |source| BindError::Listen { address, source };
+fn bind(endpoint: &'static str, address: SocketAddr) -> std::io::Result<(SocketAddr, Port)> {
     if let Some(system) = simulation::current() {
-        return Ok((address, Port::Simulated(system.listen(address.port()).map_err(failed)?)));
+        return Ok((address, Port::Simulated(system.listen(address.port())?)));
     }
-    let listener = Listener::bind_resolved(endpoint, address).map_err(failed)?;
+    let listener = Listener::bind_resolved(endpoint, address)?;
     Ok((listener.address(), Port::Tcp(listener)))
 }
 
@@ -69,7 +80,7 @@ impl Messaging {
     /// succeeds, but no connection is served until [`Messaging::start`].
     ///
     /// # Errors
-    /// Returns an error if an option is invalid or the port cannot be bound.
+    /// Returns an error if an option is invalid or a port cannot be bound.
     pub fn bind(
         options: Options,
         security: Security,
@@ -81,9 +92,14 @@ impl Messaging {
         let address = options.listen;
         let (address, port) = match security.broker.clone() {
             Some(broker) => (SocketAddr::new(address.ip(), 0), Port::Broker(broker)),
-            None => bind("messaging port", address)?,
+            None => bind("messaging port", address)
+                .map_err(|source| BindError::Listen { address, source })?,
         };
-        let forwarding = options.forwarding.as_ref().map(|it| bind("forwarding port", it.listen));
+        let forwarding = options.forwarding.as_ref().map(|forwarding| {
+            let address = forwarding.listen;
+            bind("forwarding port", address)
+                .map_err(|source| BindError::ListenForInstances { address, source })
+        });
         let forwarding = forwarding.transpose()?;
         let context = Context {
             address,
@@ -167,11 +183,11 @@ impl Handle {
         });
     }
 
-    /// Takes `streams` over from another instance. It has one bit for each
-    /// [`StreamNumber`](crate::StreamNumber). Call it before the queue returns their messages.
+    /// Takes `streams` over from another instance. `streams` has one bit for each
+    /// [`StreamNumber`](crate::StreamNumber). Call this before the queue returns their messages.
     ///
-    /// After the next [`Handle::notify`], they wait for a new connection to the peer. The other
-    /// streams use the old one meanwhile.
+    /// The next [`Handle::notify`] for a peer opens a new connection, and the adopted streams wait
+    /// for it. The other streams use the old connection meanwhile.
     pub fn adopt_streams(&self, streams: u64) {
         self.context.streams.adopt(streams);
     }

@@ -65,7 +65,7 @@ pub enum NodeError {
     /// A database write failed while this node instance was active (held the lease).
     #[error("cannot write to the database")]
     Commit(#[from] CommitError),
-    /// The P2P port cannot be bound.
+    /// The P2P port or the forwarding port cannot be bound.
     #[error(transparent)]
     Messaging(#[from] quorate_messaging::BindError),
     /// The RPC or web port cannot be bound.

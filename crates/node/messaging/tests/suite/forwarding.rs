@@ -1,11 +1,12 @@
 //! Tests the forwarding of a peer's messages to the instance that owns their stream.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_identity::{KeyPair, SignatureScheme};
-use quorate_messaging::{ForwardingOptions, Options, OtherInstance, StreamNumber};
-use quorate_runtime::Metrics;
+use quorate_messaging::{ForwardingOptions, Messaging, Options, OtherInstance, StreamNumber};
+use quorate_runtime::{Entropy, Metrics};
 use quorate_testkit::poll::until;
 
 use crate::support::*;
@@ -211,4 +212,20 @@ async fn relay_does_not_reconnect_to_an_instance_whose_lease_has_ended() {
     node.front.kill().await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(closed(), 1);
+}
+
+#[tokio::test]
+async fn bind_error_names_the_forwarding_address() {
+    let occupant = std::net::TcpListener::bind(localhost()).unwrap();
+    let address = occupant.local_addr().unwrap();
+    let mut options = Options::new(name("Bank"), localhost());
+    forwarding(&mut options);
+    options.forwarding.as_mut().unwrap().listen = address;
+    let security = security(&keys(&name("Bank")));
+    let inbox = Arc::new(Inbox::default());
+    let queue = Arc::new(Queue::default());
+    let bound = Messaging::bind(options, security, inbox, queue, Entropy::seeded(1));
+    let error = bound.unwrap_err().to_string();
+    assert!(error.contains(&address.to_string()), "{error}");
+    assert!(error.contains("highAvailability.forwardingAddress"), "{error}");
 }
