@@ -19,7 +19,8 @@ use crate::transport::HostAndPort;
 /// Number of connection events that are buffered for a slow subscriber.
 const EVENT_BUFFER: usize = 256;
 
-/// Maximum number of one peer's open inbound links. Each of its instances has one.
+/// Maximum number of one peer's open inbound links. Each of its instances has one, or two while it
+/// replaces a connection.
 const MAX_LINKS_PER_PEER: usize = 16;
 
 /// The size in bytes of one peer's messages that may wait for other instances. One batch may exceed

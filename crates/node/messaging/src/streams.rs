@@ -1,7 +1,9 @@
 //! Tracks which streams this instance may send, and on which connections (decision 0064).
 //!
-//! A connection checks the peer's witnesses and learns its stored messages only when it opens. So it
-//! may carry only the streams that this instance has owned ever since.
+//! A stream's previous owner may have sent messages and witnesses to any peer. The sender checks
+//! those witnesses only when a connection opens, and the peer accepts duplicates only of messages
+//! that it had stored by then. A connection may therefore carry only the streams that this instance
+//! has owned since the connection opened.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::queues::{PerStream, StreamNumber};
 /// How long a release waits for acknowledgements. It delays a planned handover.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The number of adoptions so far. Each connection keeps the one in which it opened.
+/// The number of adoptions so far. Each connection records this number when it opens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Generation(u64);
 
@@ -23,7 +25,7 @@ pub(crate) struct SendPermit {
     _unsettled: watch::Receiver<()>,
 }
 
-/// The streams that this instance sends, to all peers. At first, it sends all.
+/// The streams that this instance sends, to all peers. Initially, it sends every stream.
 #[derive(Default)]
 pub(crate) struct OwnedStreams(watch::Sender<Ownership>);
 
@@ -37,7 +39,7 @@ struct Ownership {
 struct Stream {
     adopted_in: Generation,
     is_released: bool,
-    /// Each of the stream's permits holds a receiver.
+    /// Each permit holds a receiver, so the channel is closed when no message is unsettled.
     unsettled: watch::Sender<()>,
 }
 
@@ -48,7 +50,7 @@ impl Stream {
 }
 
 impl OwnedStreams {
-    /// Allows connections that open from now on to send `streams`, which has one bit for each.
+    /// Allows connections that open from now on to send `streams`, which has one bit per stream.
     pub(crate) fn adopt(&self, streams: u64) {
         self.0.send_modify(|ownership| {
             ownership.generation.0 += 1;
@@ -90,8 +92,8 @@ impl OwnedStreams {
             .then(|| SendPermit { _unsettled: stream.unsettled.subscribe() })
     }
 
-    /// Changes the argument of a [fetch](crate::OutboundQueue::fetch), so that it skips the streams
-    /// that a connection of this generation must not send.
+    /// Changes `after`, so that a [fetch](crate::OutboundQueue::fetch) skips the streams that a
+    /// connection of this generation must not send.
     pub(crate) fn skip_unusable(&self, after: &mut PerStream<u64>, connection: Generation) {
         let ownership = self.0.borrow();
         for number in StreamNumber::each_in(u64::MAX) {
@@ -113,5 +115,25 @@ impl OwnershipChanges {
     /// Waits for a change that no earlier call has reported. Cancellation-safe.
     pub(crate) async fn next(&mut self) {
         let _ = self.0.changed().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn release_waits_until_sent_messages_are_settled() {
+        let streams = OwnedStreams::default();
+        let permit = streams.permit(StreamNumber::default(), streams.generation()).unwrap();
+        let mut release = pin!(streams.release(1));
+        assert!(release.as_mut().now_or_never().is_none());
+        assert!(streams.permit(StreamNumber::default(), streams.generation()).is_none());
+        drop(permit);
+        assert!(release.now_or_never().is_some());
     }
 }

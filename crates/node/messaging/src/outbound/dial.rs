@@ -38,6 +38,7 @@ pub(super) struct Link {
     _session: SessionHandle<()>,
     pub(super) connection: ConnectionHandle<()>,
     pub(super) monitor: StreamMonitor,
+    /// Determines which streams the link may carry.
     pub(super) generation: Generation,
 }
 
@@ -107,7 +108,8 @@ async fn open_link(
         .begin(&mut connection)
         .await
         .map_err(|error| amqp_error("session", error_chain(&error)))?;
-    // The peer reads its witnesses and stored messages when the link attaches.
+    // Read this before the link attaches, which is when the peer reads its witnesses and stored
+    // messages.
     let generation = context.streams.generation();
     let attached = Sender::builder()
         .name(format!("{own_id}-to-{}", peer.sni_hash()))

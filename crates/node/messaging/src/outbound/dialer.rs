@@ -43,6 +43,12 @@ impl Dialer {
         Self { context, peer, shutdown, next_address: 0, backoff: ReconnectBackoff::default() }
     }
 
+    /// Returns a copy that starts at the address that last succeeded. Use it to replace a healthy
+    /// connection, because the next address may belong to a standby that drops packets.
+    pub(super) fn at_last_address(&self) -> Self {
+        Self { next_address: self.next_address.saturating_sub(1), ..self.clone() }
+    }
+
     /// Tries each address of the peer, starting after the one that last succeeded. Attempts are
     /// staggered and the first to succeed wins, so an address that hangs, such as a powered-off
     /// host, does not block the others until its timeout. While one hangs, the failed addresses are

@@ -66,7 +66,7 @@ pub(super) enum CloseReason {
     /// This instance has adopted streams that need a newer connection, and no sent message is
     /// unacknowledged.
     #[error("this instance has adopted partitions, which need a new connection")]
-    Superseded,
+    Outdated,
     /// The connection failed, or the peer closed it.
     #[error("{0}")]
     Lost(String),
@@ -91,12 +91,12 @@ pub(super) struct RejectedMessage {
     pub(super) too_large: bool,
 }
 
-/// The signals for replacing a connection that is older than the adoption of a stream.
+/// The signals for replacing an outdated connection: one that opened before the last adoption.
 #[derive(Default)]
 pub(super) struct Renewal {
-    /// Cancelled by the old connection when there are messages. An idle one is not worth a dial.
+    /// The old connection triggers this when it has messages to send. An idle one is not replaced.
     pub(super) requested: CancellationToken,
-    /// Cancelled when the dial has ended. The old connection then drains and closes.
+    /// Triggered when the dial has succeeded or failed. The old connection then drains and closes.
     pub(super) finished: CancellationToken,
 }
 
@@ -124,7 +124,7 @@ pub(super) struct SenderLink<'a> {
     no_credit_since: Option<Instant>,
     idle_since: Instant,
     idle_check: Interval,
-    /// Set once the connection sends nothing more. It closes for this reason when all is settled.
+    /// Set once the connection stops sending. It closes for this reason when `in_flight` is empty.
     draining: Option<CloseReason>,
 }
 
@@ -258,7 +258,7 @@ impl<'a> SenderLink<'a> {
             let bytes = outgoing.body.len();
             let Some(permit) = self.owner.context.streams.permit(id.stream, self.link.generation)
             else {
-                // The stream has changed its owner since the fetch.
+                // The stream has been released or adopted since the fetch.
                 self.unsent.pop_front();
                 self.no_credit_since = None;
                 continue;
@@ -370,7 +370,7 @@ impl<'a> SenderLink<'a> {
             disposition = await_or_pending(oldest) => SenderEvent::Disposition(disposition),
             fetched = await_or_pending(fetching.as_mut()) => SenderEvent::Fetched(fetched),
             () = owner.shutdown.requested(), if !is_draining => SenderEvent::Drain(CloseReason::Stopped),
-            () = renewal.finished.cancelled(), if !is_draining => SenderEvent::Drain(CloseReason::Superseded),
+            () = renewal.finished.cancelled(), if !is_draining => SenderEvent::Drain(CloseReason::Outdated),
             ended = link.connection.on_close() => SenderEvent::Closed(match ended {
                 Ok(()) => "the peer has closed the connection".to_owned(),
                 Err(error) => describe_close(&error),

@@ -7,7 +7,7 @@
 //!
 //! An unreachable peer is retried indefinitely with exponential backoff, and immediately when that
 //! peer connects to this node. A connection that goes silent is replaced ([`silence`]). So is one
-//! that is older than the adoption of a stream ([`crate::streams`]).
+//! that opened before this instance adopted a stream ([`crate::streams`]).
 //!
 //! Only a stop timeout cancels the task. The unacknowledged messages then stay in the queue.
 
@@ -110,6 +110,7 @@ impl PeerSender {
                 () = ownership_changes.next() => {
                     if self.is_queue_empty().await {
                         self.peer.state().last_error = None;
+                        self.dialer.reset_backoff();
                         return;
                     }
                 }
@@ -127,8 +128,8 @@ impl PeerSender {
     async fn is_queue_empty(&self) -> bool {
         // The fetch covers an earlier wake-up, which would otherwise start another dial.
         let _ = self.peer.wake.notified().now_or_never();
-        let fetched = self.context.queue.fetch(&self.peer.name, PerStream::default(), 1).await;
-        fetched.is_ok_and(|messages| messages.is_empty())
+        let fetch = self.context.queue.fetch(&self.peer.name, PerStream::default(), 1);
+        matches!(self.shutdown.run(fetch).await, Some(Ok(messages)) if messages.is_empty())
     }
 
     /// Sends messages over one connection until it closes. Returns the delay before the next
@@ -163,7 +164,7 @@ impl PeerSender {
                 self.set_state(OutboundState::Idle);
                 None
             }
-            CloseReason::Stopped | CloseReason::Superseded => None,
+            CloseReason::Stopped | CloseReason::Outdated => None,
             CloseReason::Silent => {
                 self.silent_connections += u32::from(!made_progress);
                 None
@@ -175,7 +176,7 @@ impl PeerSender {
                 is_backing_off.then(|| (self.dialer.next_delay(Failure::Unreachable), true))
             }
             CloseReason::Rejected(rejected) => {
-                // Without a permit, the message is now another instance's problem.
+                // Without a permit, the stream has moved, and its owner sends the message again.
                 let permit = self.context.streams.permit(rejected.id.stream, generation);
                 if permit.is_none() || rejected.too_large && self.replace_oversized(&rejected).await
                 {
@@ -211,11 +212,12 @@ impl PeerSender {
         let replacing =
             silence::find_replacement(&mut dialer, &peer, idle, self.silent_connections);
         let renewal = Renewal::default();
-        let mut renewing_dialer = self.dialer.clone();
+        let mut renewing_dialer = self.dialer.at_last_address();
         let mut successor = None;
         let renewing = async {
             renewal.requested.cancelled().await;
-            // The link ends after a failure too, because the peer may be at its connection limit.
+            // The old connection closes even if this fails, because the peer may be at its
+            // connection limit.
             if let DialOutcome::Connected(link, address) = renewing_dialer.round(false).await {
                 peer.state().last_error = None;
                 successor = Some((link, address));
@@ -235,11 +237,12 @@ impl PeerSender {
                 self.dialer = dialer;
                 self.replacement = replacement;
             }
-            CloseReason::Superseded => {
+            CloseReason::Outdated => {
                 self.dialer = renewing_dialer;
                 self.replacement = successor;
             }
-            // A successor would resend messages that the peer has stored since it opened.
+            // Drop any successor. It would resend unacknowledged messages that the peer stored after
+            // the successor opened, and the peer rejects such duplicates.
             _ => {}
         }
         reason

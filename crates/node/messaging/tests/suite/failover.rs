@@ -99,6 +99,18 @@ async fn only_adopted_streams_wait_for_a_new_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adopted_stream_uses_the_address_that_works() {
+    let [a, b, other] = ["PartyA", "PartyB", "PartyB"].map(Party::start);
+    a.add_peer_at(&b.name, &[b.address, other.address]);
+    a.deliver(&b.name, 1).await;
+    let used = a.bridge(&b.name);
+    a.handle.adopt_streams(SECOND);
+    send_in_second_stream(&a, &b);
+    assert_settles(&a, &b).await;
+    assert_eq!(a.bridge(&b.name), used);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sender_stops_dialling_when_its_messages_have_moved() {
     let a = Party::start("PartyA");
     let peer = name("PartyB");
