@@ -141,7 +141,7 @@ impl History {
             }
         }
         let is_reset = writer.is_command || changes.iter().any(|it| matches!(it, Change::Reset));
-        // Messages of another epoch in between would explain the inbox numbers.
+        // A reset or a change of epoch can also use more inbox numbers than the sequence advances.
         if !is_reset && !changes.iter().any(|it| matches!(it, Change::EpochEnded)) {
             for change in &changes {
                 if let Change::Overcounted(((partition, _), sequence)) = change {

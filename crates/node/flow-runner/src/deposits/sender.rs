@@ -78,7 +78,7 @@ pub(super) struct SenderHandle {
 }
 
 impl SenderHandle {
-    /// Returns whether the last parcels were stored a moment ago, and have left space for more.
+    /// Returns whether the last deposit succeeded a moment ago, and the quota is not used up.
     pub(super) fn is_likely_to_store(&self) -> bool {
         let is_recent = self.stored_at.borrow().is_some_and(|at| at.elapsed() < RECENT_SUCCESS);
         is_recent && !self.shares.is_full()

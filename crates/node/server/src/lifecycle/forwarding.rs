@@ -68,7 +68,7 @@ pub(super) fn options(
     };
     Ok(Some(ForwardingOptions {
         listen,
-        // The order of the keys affects that of events, so a simulation must be able to seed them.
+        // The instances' keys affect the order of events, so a simulation must seed them.
         key: KeyPair::ed25519_from_seed(&prepared.entropy.bytes()),
         forwarded: prepared.metrics.counter(
             "quorate_p2p_forwarded_total",

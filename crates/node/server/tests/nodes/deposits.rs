@@ -446,6 +446,7 @@ async fn payment_is_not_notarised_while_its_detached_deposit_fails() {
 /// An offer would leave the payee in doubt until the notary has space again.
 #[tokio::test(flavor = "multi_thread")]
 async fn payment_is_not_offered_after_a_deposit_has_used_up_the_quota() {
+    // PartyA's share of `maxDepositSize`.
     const QUOTA: u64 = 1 << 20;
     let mut specs = two_parties_and_notary();
     specs[2] = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");

@@ -45,7 +45,7 @@ pub(crate) enum Change {
     Settled(MessageId),
     /// All messages up to this one have been accepted.
     Received(MessageId),
-    /// The stream of this message has taken more inbox numbers than it has received messages.
+    /// The stream of this message has used more inbox numbers than it has received new messages.
     Overcounted(MessageId),
     /// A stream has changed its epoch.
     EpochEnded,

@@ -36,9 +36,9 @@ const MERGING_QUANTITY: i64 = 5_000;
 const MAX_MERGING_PAYMENTS: u64 = 200;
 const COINS: usize = 12;
 const IN_FLIGHT: usize = 3;
-/// The payments that each load starts after a wait. They take at least a second, which includes the
-/// next fault. A notary's recovery reads the whole ledger, so its size must not depend on how long a
-/// busy machine takes to copy the databases.
+/// The number of payments that each load starts after a wait, before it pauses. They take at least a
+/// second, so the next fault begins while they run. The pause bounds the ledger, all of which a
+/// notary's recovery reads, however long a busy machine takes to copy the databases.
 const PAYMENTS_AFTER_WAIT: u64 = 10;
 /// How soon payments must resume after the promotion of a synchronous replica.
 const RESUME_LIMIT: Duration = Duration::from_secs(2);
