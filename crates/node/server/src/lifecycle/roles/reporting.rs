@@ -213,10 +213,13 @@ impl Reporter {
             async move {
                 store.ping().await?;
                 // A database that responds may still reject writes, as when its disk is full.
-                if let Some(outage) = writes.outage() {
-                    return Err(outage.into());
+                match (writes.outage(), writes.stalled_feeds()) {
+                    (None, None) => Ok(()),
+                    (Some(outage), None) => Err(outage.into()),
+                    (None, Some(stalled)) => Err(stalled.into()),
+                    // The locked log is probably this instance's, and only `stalled` names the session.
+                    (Some(outage), Some(stalled)) => Err(format!("{stalled}; {outage}").into()),
                 }
-                writes.stalled_feeds().map_or(Ok(()), |stalled| Err(stalled.into()))
             }
         });
         if let Some(notary_database) = &prepared.notary_database {
