@@ -96,7 +96,7 @@ pub(super) struct RejectedMessage {
 pub(super) struct Renewal {
     /// The old connection triggers this when it has messages to send. An idle one is not replaced.
     pub(super) requested: CancellationToken,
-    /// Triggered when the dial has succeeded or failed. The old connection then drains and closes.
+    /// Triggered when the new connection is open or overdue. The old one then drains and closes.
     pub(super) finished: CancellationToken,
 }
 

@@ -26,7 +26,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::Context;
 use crate::peers::Peer;
@@ -37,6 +37,10 @@ use backoff::Failure;
 use dial::Link;
 use dialer::{DialOutcome, Dialer};
 use link::{CloseReason, RejectedMessage, Renewal, SenderLink};
+
+/// How long an outdated connection stays open while no new one opens, in connect timeouts. It must
+/// close eventually, because it may hold the last slot that the peer's `max_connections` allows.
+const RENEWAL_CONNECT_TIMEOUTS: u32 = 3;
 
 /// The task that delivers one peer's queue, across any number of connections.
 pub(crate) struct PeerSender {
@@ -213,14 +217,17 @@ impl PeerSender {
             silence::find_replacement(&mut dialer, &peer, idle, self.silent_connections);
         let renewal = Renewal::default();
         let mut renewing_dialer = self.dialer.at_last_address();
+        let renewal_timeout = self.context.options.connect_timeout * RENEWAL_CONNECT_TIMEOUTS;
         let mut successor = None;
         let renewing = async {
             renewal.requested.cancelled().await;
-            // The old connection closes even if this fails, because the peer may be at its
-            // connection limit.
-            if let DialOutcome::Connected(link, address) = renewing_dialer.round(false).await {
-                peer.state().last_error = None;
-                successor = Some((link, address));
+            renewing_dialer.reset_backoff();
+            successor = timeout(renewal_timeout, renewing_dialer.connect()).await.ok();
+            match successor {
+                Some(_) => peer.state().last_error = None,
+                None => tracing::warn!(peer = %peer.name,
+                    "the messages of adopted partitions need a new connection, but none has opened \
+                     in {renewal_timeout:.0?}; closing the old one and trying again"),
             }
             renewal.finished.cancel();
             pending::<Infallible>().await

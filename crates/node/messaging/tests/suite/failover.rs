@@ -99,6 +99,38 @@ async fn only_adopted_streams_wait_for_a_new_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_streams_continue_while_no_new_connection_opens() {
+    let a = Party::start_with("PartyA", patient);
+    let b = Party::start_with("PartyB", patient);
+    a.add_peer(&b);
+    a.deliver(&b.name, 1).await;
+    let failing_dials = &a.queue.failing_dials;
+    failing_dials.store(usize::MAX, Ordering::SeqCst);
+    a.handle.adopt_streams(SECOND);
+    send_in_second_stream(&a, &b);
+    until("two dials fail", async || failing_dials.load(Ordering::SeqCst) <= usize::MAX - 2).await;
+    assert_first_stream_flows(&a, &b).await;
+    assert!(!has_second_stream(&b));
+
+    failing_dials.store(0, Ordering::SeqCst);
+    assert_settles(&a, &b).await;
+    assert!(has_second_stream(&b));
+}
+
+/// The old connection may hold the last slot that the peer allows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outdated_connection_closes_if_no_new_one_opens_in_time() {
+    let a = Party::start_with("PartyA", |it| it.connect_timeout = Duration::from_secs(1));
+    let b = Party::start("PartyB");
+    a.add_peer(&b);
+    a.deliver(&b.name, 1).await;
+    a.queue.failing_dials.store(usize::MAX, Ordering::SeqCst);
+    a.handle.adopt_streams(SECOND);
+    send_in_second_stream(&a, &b);
+    a.wait_for_state(&b.name, OutboundState::Waiting).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adopted_stream_uses_the_address_that_works() {
     let [a, b, other] = ["PartyA", "PartyB", "PartyB"].map(Party::start);
     a.add_peer_at(&b.name, &[b.address, other.address]);

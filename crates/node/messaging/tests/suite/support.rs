@@ -98,6 +98,8 @@ pub(crate) struct Queue {
     pub(crate) delayed: AtomicUsize,
     /// While it is set, new connections do not finish opening.
     pub(crate) holds_dials: watch::Sender<bool>,
+    /// The number of connections that must still fail to open.
+    pub(crate) failing_dials: AtomicUsize,
 }
 
 impl Default for Queue {
@@ -111,6 +113,7 @@ impl Default for Queue {
             rng: Entropy::seeded(1),
             delayed: AtomicUsize::new(0),
             holds_dials: watch::Sender::default(),
+            failing_dials: AtomicUsize::new(0),
         }
     }
 }
@@ -211,7 +214,11 @@ impl OutboundQueue for Queue {
     ) -> BoxFuture<'_, Result<(), QueueError>> {
         async {
             self.holds_dials.subscribe().wait_for(|holds| !holds).await.unwrap();
-            Ok(())
+            let order = Ordering::SeqCst;
+            match self.failing_dials.fetch_update(order, order, |count| count.checked_sub(1)) {
+                Ok(_) => Err(QueueError::new("the dial must fail")),
+                Err(_) => Ok(()),
+            }
         }
         .boxed()
     }
