@@ -191,6 +191,7 @@ async fn tasks_delete_only_expired_rows() {
             envelope: vec![epoch].into(),
             witness: None,
             is_repeat: false,
+            connection: None,
         };
         let unit = UnitOfWork::receive(vec![message]);
         writer.commit(unit).await.unwrap();

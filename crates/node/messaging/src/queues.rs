@@ -109,9 +109,11 @@ pub struct Incoming {
     pub body: Vec<u8>,
     /// The last [witness](OutboundQueue::witness) that the sender has sent on this connection.
     pub witness: Option<Arc<[u8]>>,
-    /// Whether the id was [stored](Stored::last) when the connection opened. If the id of any other
-    /// message proves to be stored, the sender has not checked the witness that came with it.
+    /// Whether the id was [stored](Stored::last) when the connection opened. If another connection
+    /// has stored it since then, the sender has not checked the witness that came with it.
     pub is_repeat: bool,
+    /// The id that the receiver has drawn at random for the sender's connection. Forwarding keeps it.
+    pub connection: [u8; 8],
 }
 
 /// What a receiver has stored of one peer's messages.

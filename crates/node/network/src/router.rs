@@ -389,8 +389,15 @@ impl MessageRouter {
                 last.insert(stream.clone(), sequence);
                 let arrived = batch.entry(stream.clone()).or_default();
                 arrived.envelopes.push(Envelope::decode(&envelope)?);
-                let message =
-                    Received { stream, epoch, sequence, envelope, witness: None, is_repeat: true };
+                let message = Received {
+                    stream,
+                    epoch,
+                    sequence,
+                    envelope,
+                    witness: None,
+                    is_repeat: true,
+                    connection: None,
+                };
                 arrived.messages.push(message);
             }
             self.receive(batch).await?;
@@ -581,15 +588,22 @@ impl MessageRouter {
         let network = self.network.borrow();
         check_member(from, &network)?;
         let mut streams: BTreeMap<StreamId, Arrived> = BTreeMap::new();
-        for Incoming { id, body, witness, is_repeat } in batch {
+        for Incoming { id, body, witness, is_repeat, connection } in batch {
             let envelope = Envelope::decode(&body)
                 .map_err(|error| DeliveryError::permanent(error_chain(&error)))?;
             check_addresses(&envelope, from, &self.own_names, &network)?;
             let stream = check_stream(&envelope, from, id)?;
             let arrived = streams.entry(stream.clone()).or_default();
             let MessageId { epoch, sequence, .. } = id;
-            let message =
-                Received { stream, epoch, sequence, envelope: body.into(), witness, is_repeat };
+            let message = Received {
+                stream,
+                epoch,
+                sequence,
+                envelope: body.into(),
+                witness,
+                is_repeat,
+                connection: Some(connection),
+            };
             arrived.messages.push(message);
             arrived.envelopes.push(envelope);
         }

@@ -235,8 +235,11 @@ pub struct Received {
     /// [`crate::Store::received_from`].
     pub witness: Option<Arc<[u8]>>,
     /// Whether the message may be a duplicate. If it is one although this is `false`, the unit is
-    /// rejected with [`RejectionError::UnexpectedDuplicate`].
+    /// rejected with [`RejectionError::UnexpectedDuplicate`], unless the original and all later
+    /// messages of the stream have the same `connection` and `epoch`.
     pub is_repeat: bool,
+    /// The random id of the connection on which the message arrived, if there was one.
+    pub connection: Option<[u8; 8]>,
 }
 
 /// The result of adding a peer's message to the inbox: stored, or ignored as a duplicate.
@@ -559,8 +562,8 @@ pub enum RejectionError {
         /// The sequence number of the rejected message.
         found: u64,
     },
-    /// A received message has the number of a stored one, but is not marked as a
-    /// [repeat](Received::is_repeat). A copy of the sender may have used that number.
+    /// A received message has the number of one that was stored from another connection, but is not
+    /// marked as a [repeat](Received::is_repeat). A copy of the sender may have used that number.
     #[error(
         "message {found} of stream {} from {} has meanwhile arrived on another connection; \
          reconnect and send it again",

@@ -693,6 +693,7 @@ async fn evicted_message_is_fetched_from_the_buffer() {
         envelope: envelope.encode().into(),
         witness: None,
         is_repeat: false,
+        connection: None,
     });
     let unit = UnitOfWork::receive(vec![first]);
     node.writer.commit(unit).await.unwrap();

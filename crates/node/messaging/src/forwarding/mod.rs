@@ -31,6 +31,7 @@ struct ForwardedMessage {
     body: Vec<u8>,
     witness: Option<Vec<u8>>,
     is_repeat: bool,
+    connection: [u8; 8],
 }
 
 fn encode_batch(messages: &[Incoming]) -> io::Result<Vec<u8>> {
@@ -41,15 +42,18 @@ fn encode_batch(messages: &[Incoming]) -> io::Result<Vec<u8>> {
         body: message.body.clone(),
         witness: message.witness.as_deref().map(<[u8]>::to_vec),
         is_repeat: message.is_repeat,
+        connection: message.connection,
     };
     borsh::to_vec(&Vec::from_iter(messages.iter().map(encode)))
 }
 
 fn decode_batch(frame: &[u8]) -> io::Result<Vec<Incoming>> {
-    let decode = |ForwardedMessage { stream, epoch, sequence, body, witness, is_repeat }| {
+    let decode = |message| {
+        let ForwardedMessage { stream, epoch, sequence, body, witness, is_repeat, connection } =
+            message;
         let stream = StreamNumber::new(stream).ok_or(ErrorKind::InvalidData)?;
         let id = MessageId { stream, epoch, sequence };
-        Ok(Incoming { id, body, witness: witness.map(Arc::from), is_repeat })
+        Ok(Incoming { id, body, witness: witness.map(Arc::from), is_repeat, connection })
     };
     borsh::from_slice::<Vec<ForwardedMessage>>(frame)?.into_iter().map(decode).collect()
 }
@@ -61,11 +65,13 @@ mod tests {
     #[test]
     fn format_is_stable() {
         let id = MessageId { stream: StreamNumber::new(63).unwrap(), epoch: [1; 16], sequence: 2 };
-        let batch = [Incoming { id, body: vec![3], witness: Some([4].into()), is_repeat: true }];
+        let witness = Some([4].into());
+        let batch = [Incoming { id, body: vec![3], witness, is_repeat: true, connection: [5; 8] }];
         let mut frame = encode_batch(&batch).unwrap();
         assert_eq!(
             hex::encode(&frame),
-            "010000003f010101010101010101010101010101010200000000000000010000000301010000000401"
+            "010000003f010101010101010101010101010101010200000000000000010000000301010000000401\
+             0505050505050505"
         );
         assert_eq!(decode_batch(&frame).unwrap(), batch);
         frame[4] = 64;

@@ -178,6 +178,7 @@ pub(super) async fn serve(
         superseded: &permit.superseded,
         monitor,
         link: opened,
+        connection_id: context.entropy.bytes(),
         previous: PerStream::default(),
         witness: None,
         accepted_since_credit: 0,
@@ -310,6 +311,8 @@ struct ReceiverLink<'a> {
     superseded: &'a CancellationToken,
     monitor: StreamMonitor,
     link: InboundLink,
+    /// See [`Incoming::connection`].
+    connection_id: [u8; 8],
     /// The last message that each stream has had on this connection.
     previous: PerStream<Option<MessageId>>,
     /// The last witness on this connection. The sender repeats none.
@@ -381,7 +384,9 @@ impl ReceiverLink<'_> {
             let is_repeat = stored.is_some_and(|last| id.sequence <= *last);
             batch.bytes += body.len();
             batch.deliveries.push(info);
-            batch.messages.push(Incoming { id, body, witness: self.witness.clone(), is_repeat });
+            let witness = self.witness.clone();
+            let connection = self.connection_id;
+            batch.messages.push(Incoming { id, body, witness, is_repeat, connection });
             let batch_limit = match self.peer.unbatched_remaining.load(Ordering::Relaxed) {
                 0 => MAX_BATCH,
                 _ => 1,

@@ -98,6 +98,23 @@ async fn owner_receives_its_stream_and_decides_the_acknowledgement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn connection_id_survives_forwarding_and_changes_with_the_connection() {
+    let node = Node::connected().await;
+    let last_id = |party: &Party| party.inbox.seen().last().unwrap().connection;
+    node.send(1, vec![1]);
+    node.deliver(1).await;
+    node.peer.wait_until_settled(&node.front.name).await;
+    let first = last_id(&node.front);
+    assert_eq!(last_id(&node.owner), first);
+
+    node.peer.handle.adopt_streams(0b10);
+    node.send(1, vec![2]);
+    node.peer.wait_until_settled(&node.front.name).await;
+    let second = node.front.inbox.seen().into_iter().rfind(|message| message.body == [2]);
+    assert_ne!(second.unwrap().connection, first);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn forwarder_stores_what_a_frozen_or_dead_owner_has_not_acknowledged() {
     for is_dead in [false, true] {
         let node = Node::connected().await;

@@ -228,6 +228,7 @@ impl OutboundQueue for Queue {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReceivedMessage {
     pub(crate) from: X500Name,
+    pub(crate) connection: [u8; 8],
     pub(crate) epoch: Epoch,
     pub(crate) sequence: u64,
     pub(crate) body: Vec<u8>,
@@ -313,7 +314,7 @@ impl Inbound for Inbox {
             }
             let mut last_sequences = self.last_sequences.lock().unwrap();
             let last = batch.last().unwrap().id.sequence;
-            for Incoming { id, body, is_repeat, .. } in batch {
+            for Incoming { id, body, is_repeat, connection, .. } in batch {
                 let MessageId { stream, epoch, sequence } = id;
                 let last_sequence =
                     last_sequences.entry((from.clone(), stream, epoch)).or_default();
@@ -329,6 +330,7 @@ impl Inbound for Inbox {
                 *last_sequence = sequence;
                 self.seen.lock().unwrap().push(ReceivedMessage {
                     from: from.clone(),
+                    connection,
                     epoch,
                     sequence,
                     body,

@@ -154,8 +154,28 @@ async fn new_stream_that_starts_above_one_counts_as_a_gap() {
         let envelope = message("PartyB", "PartyA", partition);
         let stream = stream_number(envelope.partition());
         let id = MessageId { stream, epoch: [1; 16], sequence };
-        let incoming = Incoming { id, body: envelope.encode(), witness: None, is_repeat: false };
+        let incoming = Incoming {
+            id,
+            body: envelope.encode(),
+            witness: None,
+            is_repeat: false,
+            connection: [1; 8],
+        };
         router.deliver(name("PartyB"), vec![incoming]).await.unwrap().await.unwrap();
         assert_eq!(router.wait_for_gap().now_or_never().is_some(), is_gap, "{id}");
+    }
+}
+
+/// The first delivery stands for a slow owner's, and the second for the forwarder's.
+#[tokio::test]
+async fn duplicate_is_acknowledged_only_on_its_own_connection() {
+    let fixture = Fixture::new().await;
+    let envelope = message("PartyB", "PartyA", 0);
+    let id = MessageId { stream: stream_number(envelope.partition()), epoch: [1; 16], sequence: 1 };
+    for (connection, is_acknowledged) in [([1; 8], true), ([1; 8], true), ([2; 8], false)] {
+        let body = envelope.encode();
+        let incoming = Incoming { id, body, witness: None, is_repeat: false, connection };
+        let outcome = async { fixture.router.deliver(name("PartyB"), vec![incoming]).await?.await };
+        assert_eq!(outcome.await.is_ok(), is_acknowledged, "{connection:?}");
     }
 }

@@ -386,6 +386,7 @@ impl TestNotary {
             envelope: envelope.encode().into(),
             witness: None,
             is_repeat: false,
+            connection: None,
         }]);
         let committed = self.writer.commit(unit).await.unwrap();
         let ReceiveOutcome::Accepted(inbox) = committed.received[0].clone() else {

@@ -206,6 +206,7 @@ async fn receive_request(store: &Store) {
         envelope: envelope.encode().into(),
         witness: None,
         is_repeat: false,
+        connection: None,
     }]);
     let holder = Holder::this_process("test", "/");
     let mut candidate = Candidate::new(store, "node", holder, Policy::Always);

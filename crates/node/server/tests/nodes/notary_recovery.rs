@@ -462,6 +462,7 @@ async fn signature_that_is_not_final_is_not_missed() {
         envelope: envelope.encode().into(),
         witness: None,
         is_repeat: false,
+        connection: None,
     };
     let store = connect_store(&lost.world.directory("PartyB")).await;
     commit(&store, UnitOfWork::receive(vec![received])).await;

@@ -22,7 +22,7 @@ const SPREAD_OUTBOUND: &str = "INSERT INTO outbound_streams
     FROM outbound_streams s, partitions p WHERE p.id <> s.partition_id";
 const SPREAD_INBOUND: &str = "INSERT INTO inbound_streams
     SELECT s.peer, p.id, s.last_number, s.epoch, s.sequence, s.resumes, s.witness, s.by_non_owner,
-        s.stored_at
+        s.stored_at, s.run_connection, s.run_start
     FROM inbound_streams s, partitions p WHERE p.id <> s.partition_id";
 
 /// Copies the base directory of a stopped node, including its database.

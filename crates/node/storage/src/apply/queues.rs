@@ -32,7 +32,8 @@ const MAX_EPOCHS_PER_STREAM: usize = 16;
 const SKIPPED_NUMBERS: u64 = 1 << 24;
 
 batch!(READ_INBOUND, 0, [whom: Text],
-    "SELECT s.peer, s.partition_id, s.epoch, s.sequence, s.resumes, s.last_number
+    "SELECT s.peer, s.partition_id, s.epoch, s.sequence, s.resumes, s.last_number,
+         s.run_connection, s.run_start
      FROM {rows} JOIN inbound_streams s ON s.peer = {key d.whom}");
 batch!(READ_FORMER_EPOCHS, 0, [whom: Text],
     "SELECT f.peer, f.partition_id, f.epoch, f.sequence, f.resumes, f.ended_at
@@ -42,16 +43,18 @@ batch!(READ_OUTBOUND, 0, [whom: Text],
      FROM {rows} JOIN outbound_streams s ON s.peer = {key d.whom}");
 
 batch!(INSERT_INBOUND, 0,
-    [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, proof: Bytes, other: Int],
-    "INSERT INTO inbound_streams
-         (peer, partition_id, last_number, epoch, sequence, witness, by_non_owner, resumes, stored_at)
-     SELECT d.whom, d.part, d.number, d.id, d.sent, d.proof, d.other, 0, {start}
+    [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, proof: Bytes, other: Int,
+        link: Bytes, since: Int],
+    "INSERT INTO inbound_streams (peer, partition_id, last_number, epoch, sequence, witness,
+         by_non_owner, resumes, stored_at, run_connection, run_start)
+     SELECT d.whom, d.part, d.number, d.id, d.sent, d.proof, d.other, 0, {start}, d.link, d.since
      FROM {rows} WHERE true ON CONFLICT (peer, partition_id) DO NOTHING");
 batch!(UPDATE_INBOUND, 0,
-    [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, proof: Bytes, other: Int, old: Int],
+    [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, proof: Bytes, other: Int,
+        link: Bytes, since: Int, old: Int],
     "UPDATE inbound_streams SET last_number = d.number, epoch = d.id, sequence = d.sent,
          witness = COALESCE(d.proof, witness), by_non_owner = d.other, resumes = 0,
-         stored_at = {start}
+         stored_at = {start}, run_connection = d.link, run_start = d.since
      FROM {rows} WHERE peer = {key d.whom} AND partition_id = d.part AND last_number = d.old");
 batch!(DELETE_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes],
     delete "former_epochs", ["peer", "partition_id", "epoch"],
@@ -99,6 +102,15 @@ struct InboundStream {
     last_number: u64,
     /// The epochs in the order of their last messages.
     epochs: Vec<EpochEnd>,
+    run: Option<Run>,
+}
+
+/// The last messages of a stream, which are consecutive and were all stored from one connection.
+#[derive(Clone, Copy)]
+struct Run {
+    connection: [u8; 8],
+    /// The sequence number of the first one.
+    start: u64,
 }
 
 /// The last message that was received in one epoch (incarnation) of a peer's stream.
@@ -135,7 +147,7 @@ impl InboundStream {
         let stream = || message.stream.clone();
         let found = message.sequence;
         if found <= end.sequence {
-            return match message.is_repeat {
+            return match message.is_repeat || self.is_in_run(message) {
                 true => Ok(false),
                 false => Err(RejectionError::UnexpectedDuplicate { stream: stream(), found }),
             };
@@ -148,6 +160,18 @@ impl InboundStream {
         }
     }
 
+    /// Returns the stream's run, if that has the connection and the epoch of `message`.
+    fn run_of(&self, message: &Received) -> Option<Run> {
+        let has_epoch = self.epochs.last().is_some_and(|end| end.epoch == message.epoch);
+        self.run.filter(|run| has_epoch && Some(run.connection) == message.connection)
+    }
+
+    /// Returns whether the duplicate `message` was stored from its own connection. That happens when a
+    /// forwarder stores a message because its owner is slow, and both try.
+    fn is_in_run(&self, message: &Received) -> bool {
+        self.run_of(message).is_some_and(|run| message.sequence >= run.start)
+    }
+
     fn is_unknown(&self, message: &Received) -> bool {
         !self
             .epochs
@@ -157,7 +181,14 @@ impl InboundStream {
 
     /// Gives `message` the next inbox number. Adds the epochs whose rows change to `changed`.
     fn append(&mut self, message: &Received, is_owner: bool, changed: &mut BTreeSet<Epoch>) {
-        let Received { epoch, mut sequence, .. } = *message;
+        let Received { epoch, mut sequence, connection, .. } = *message;
+        let last = self.epochs.iter().find(|end| end.epoch == epoch).map(|end| end.sequence);
+        self.run = match self.run_of(message) {
+            Some(run) if last.is_some_and(|last| last + 1 == sequence) => Some(run),
+            // The message is not the stream's last, so it cannot start a run.
+            _ if last >= Some(sequence) => None,
+            _ => connection.map(|connection| Run { connection, start: sequence }),
+        };
         if let Some(ended) = self.epochs.last().filter(|end| end.epoch != epoch) {
             changed.extend([ended.epoch, epoch]);
             if !is_owner {
@@ -239,6 +270,10 @@ impl StreamReads {
             stream.epochs.sort_by_key(|end| end.ended_at.unwrap_or(i64::MAX));
             if is_current {
                 stream.last_number = row.count(5)?;
+                if row.opt_int(7)?.is_some() {
+                    let connection = row.array(6, "connection id")?;
+                    stream.run = Some(Run { connection, start: row.count(7)? });
+                }
             }
         }
         for row in batch.rows(self.outbound).await? {
@@ -309,7 +344,8 @@ pub(super) async fn receive(
                 inserted.extend(values![int(buffered.number)?, &*message.envelope]);
             }
             let is_skipped = overtaken.is_some() && stream.is_unknown(message);
-            if let Some(buffered) = overtaken.filter(|_| !is_skipped) {
+            if let Some(buffered) = overtaken.filter(|_| !is_skipped && !stream.is_in_run(message))
+            {
                 buffered.is_overtaken.store(true, Ordering::Relaxed);
             }
             if !is_new && !is_skipped {
@@ -373,6 +409,8 @@ fn write_inbound_streams(
         rows.extend(key(id));
         rows.extend(values![int(stream.last_number)?, &current.epoch, int(current.sequence)?]);
         rows.extend(values![change.witness.map(<[u8]>::to_vec), by_non_owner]);
+        let run_start = stream.run.map(|run| int(run.start)).transpose()?;
+        rows.extend(values![stream.run.map(|run| run.connection.to_vec()), run_start]);
         if change.previous_number > 0 {
             rows.push(int(change.previous_number)?.into());
         }

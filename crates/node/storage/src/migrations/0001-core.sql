@@ -431,6 +431,8 @@ CREATE TABLE inbox (
 --     numbers.
 -- witness: the last signed position of the peer's database that came with a message.
 -- by_non_owner: 1 if an instance that does not own the partition has stored the message.
+-- run_connection, run_start: the messages from sequence run_start to this one were all stored from
+--     the connection with this id.
 CREATE TABLE inbound_streams (
     peer {text} NOT NULL,
     partition_id BIGINT NOT NULL,
@@ -441,6 +443,8 @@ CREATE TABLE inbound_streams (
     witness {bytes},
     by_non_owner BIGINT NOT NULL,
     stored_at BIGINT NOT NULL,
+    run_connection {bytes},
+    run_start BIGINT,
     PRIMARY KEY (peer, partition_id)
 );
 -- For the owner's poll. The owner's own consecutive updates stay heap-only and add no entries.

@@ -204,7 +204,7 @@ impl Writer {
     ///
     /// # Errors
     /// [`RejectionError::UnexpectedDuplicate`] means that the batch is durable, but must not be
-    /// acknowledged. Another instance has stored a message with the same number first.
+    /// acknowledged. Another instance has first stored that number from another connection.
     pub async fn wait_until_durable(
         &self,
         batch: BufferedBatch,

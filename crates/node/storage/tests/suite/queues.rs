@@ -258,6 +258,41 @@ async fn unexpected_duplicate_is_rejected(#[values(Sqlite, Postgres)] engine: En
     assert_eq!(node.receive(1, &[1, 2]).await, [Duplicate, accepted(2)]);
 }
 
+/// Each case lists the stored messages, and then a duplicate, as connection, epoch and sequence number.
+#[rstest]
+#[case::same_connection(&[(1, 1, 1), (1, 1, 2)], (1, 1, 1), true)]
+#[case::start_of_a_later_run(&[(2, 1, 1), (1, 1, 2), (1, 1, 3)], (1, 1, 2), true)]
+#[case::other_connection(&[(1, 1, 1)], (2, 1, 1), false)]
+#[case::before_the_run(&[(1, 1, 1), (2, 1, 2), (1, 1, 3)], (1, 1, 2), false)]
+#[case::former_epoch(&[(2, 1, 1), (1, 2, 1)], (1, 1, 1), false)]
+#[case::run_of_a_former_epoch(&[(2, 1, 1), (1, 2, 1), (1, 1, 2)], (1, 1, 1), false)]
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicate_from_the_connection_of_the_original_is_ignored(
+    #[values(Sqlite, Postgres)] engine: Engine,
+    #[case] stored: &[(u8, u8, u64)],
+    #[case] duplicate: (u8, u8, u64),
+    #[case] is_ignored: bool,
+) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let owner = join(&store, "a").await;
+    let forwarder = join(&store, "b").await;
+    let receiving = |(connection, epoch, sequence): (u8, u8, u64)| {
+        let connection = Some([connection; 8]);
+        let message = Received { is_repeat: false, connection, ..received(epoch, sequence) };
+        UnitOfWork::receive(vec![message])
+    };
+    for message in stored {
+        owner.commit(receiving(*message)).await;
+    }
+    if is_ignored {
+        assert_eq!(forwarder.commit(receiving(duplicate)).await.received, [Duplicate]);
+    } else {
+        let error = rejection(forwarder.commit_error(receiving(duplicate)).await);
+        assert!(matches!(*error, RejectionError::UnexpectedDuplicate { .. }), "{error}");
+    }
+}
+
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_finds_streams_that_others_have_written(#[values(Sqlite, Postgres)] engine: Engine) {

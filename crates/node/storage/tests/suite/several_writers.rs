@@ -223,6 +223,20 @@ async fn sqlite_file_has_one_writer() {
     assert_eq!(with_writers(&db, Policy::Always, 4).await.writer.fence().writers(), 1);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn message_overtaken_from_its_own_connection_is_acknowledged() {
+    let db = database(Sqlite).await;
+    let owner = with_writers(&db, SHARED, 1).await;
+    let other = join(&owner.store, "b").await;
+    owner.commit(claiming(PartitionSet::ALL)).await;
+    owner.receive(1, &[1]).await;
+    let mut end = StreamEnd { number: 1, last: Some(([1; 16], 1)) };
+    let messages = vec![Received { is_repeat: false, connection: Some([1; 8]), ..received(1, 2) }];
+    let batch = owner.writer.buffer(&messages, &mut end).unwrap();
+    other.commit(UnitOfWork::receive(messages)).await;
+    owner.writer.wait_until_durable(batch, Instant::now()).await.unwrap();
+}
+
 /// A copy of the sender may have used the number, and the original has not checked that witness.
 #[tokio::test(flavor = "multi_thread")]
 async fn overtaken_message_is_not_acknowledged() {

@@ -457,6 +457,7 @@ pub(crate) fn received(epoch: u8, sequence: u64) -> Received {
         envelope: format!("{epoch}/{sequence}").into_bytes().into(),
         witness: None,
         is_repeat: true,
+        connection: None,
     }
 }
 

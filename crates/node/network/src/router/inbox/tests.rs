@@ -54,6 +54,7 @@ fn arrived(partition: u8, sequence: u64) -> Arrived {
         envelope: envelope.encode().into(),
         witness: None,
         is_repeat: true,
+        connection: None,
     };
     Arrived { messages: vec![message], envelopes: vec![envelope] }
 }
