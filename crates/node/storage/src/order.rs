@@ -36,9 +36,16 @@ impl Order {
                 keys.push(Key { column: column.to_owned(), kind, nullable, descending });
             }
         };
+        // The outputs of one recording tie, so that later keys can order them. Without a later key,
+        // their own positions give the same result, and an index serves those.
+        let mut later_keys = sorts.iter().skip_while(|sort| sort.by != SortKey::Recorded);
+        let recording = match later_keys.any(|sort| sort.by != SortKey::Recorded) {
+            true => "(v.produced_seq - v.idx)",
+            false => "v.produced_seq",
+        };
         for Sort { by, descending } in sorts {
             match by {
-                SortKey::Recorded => add("v.produced_seq", BigInt, false, *descending),
+                SortKey::Recorded => add(recording, BigInt, false, *descending),
                 SortKey::ConsumedAt => add("v.consumed_at", BigInt, true, *descending),
                 SortKey::StateType => add("v.state_type", Text, false, *descending),
                 SortKey::Reference => {

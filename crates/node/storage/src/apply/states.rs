@@ -5,7 +5,8 @@
 //! and moves the consumption after the production in the stream of vault updates.
 //!
 //! Each production and each consumption has its own position in the commit's block. The database
-//! draws the block, so the rows carry offsets.
+//! draws the block, so the rows carry offsets. Outputs that the vault does not hold leave gaps, so
+//! that a position minus the output's index identifies the recording, by which queries sort.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -102,16 +103,18 @@ pub(super) fn apply(batch: &mut Batch<'_>, effects: &[VaultEffect<'_>]) -> Resul
             names.extend(values![&input.tx, input.index, &effect.tx, &hashed]);
             offset += 1;
         }
+        let first_output = offset;
         for output in &effect.outputs {
+            let produced = first_output + i64::from(output.state.reference.index);
             let change = changes.entry(output.state.reference).or_default();
-            change.produced = Some((offset, *output));
+            change.produced = Some((produced, *output));
             if batch.named.contains(&output.state.reference) {
-                batch.produced.insert(output.state.reference, (offset, output.bytes.clone()));
+                batch.produced.insert(output.state.reference, (produced, output.bytes.clone()));
             }
             if let Some((consumed, _)) = &mut change.consumed {
-                *consumed = offset + LATE_OFFSET;
+                *consumed = produced + LATE_OFFSET;
             }
-            offset += 1;
+            offset = offset.max(produced + 1);
         }
     }
     if offset > LATE_OFFSET {

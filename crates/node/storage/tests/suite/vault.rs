@@ -691,6 +691,25 @@ fn aggregate_queries(states: Vec<VaultState>) -> impl Strategy<Value = Aggregate
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn outputs_of_a_transaction_tie_on_recording(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let mut expected = Vec::new();
+    for number in 0..3 {
+        // The vault does not hold the second output.
+        let t = transaction(&[], [us(), them(), us()].map(|owner| coin(number, "USD", &owner)));
+        node.record(&t).await;
+        expected.extend([output(&t, 2), output(&t, 0)]);
+    }
+    let sort = vec![
+        Sort { by: SortKey::Recorded, descending: false },
+        Sort { by: SortKey::Reference, descending: true },
+    ];
+    let page = query(&node, &VaultQuery { sort, ..VaultQuery::new(Criteria::All) }).await;
+    assert_eq!(vault_references(&page.states), expected);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let mut created = Vec::new();
