@@ -32,6 +32,12 @@ async fn messages_pass_float_and_bridge_both_ways_in_order() {
         outside.send(&inside.name, format!("in {index}").into_bytes());
         inside.send(&outside.name, format!("out {index}").into_bytes());
     }
+    for (receiver, sender) in [(&inside, &outside), (&outside, &inside)] {
+        sender.wait_until_settled(&receiver.name).await;
+        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), [false; 0]);
+    }
+    // Decoding this can stall an unoptimised receiver for so long that the sender replaces the silent
+    // connection and sends it again.
     let large = vec![7; inside.options.max_message_bytes];
     outside.send(&inside.name, large.clone());
     inside.send(&outside.name, large.clone());
@@ -45,7 +51,6 @@ async fn messages_pass_float_and_bridge_both_ways_in_order() {
             assert_eq!(message.body, format!("{word} {index}").into_bytes());
         }
         assert!(seen[COUNT].body == large);
-        assert_eq!(*receiver.inbox.duplicates.lock().unwrap(), [false; 0]);
     }
     // The float audits inbound connections. The bridge audits both directions.
     let peer = outside.name.to_string();
