@@ -18,7 +18,7 @@ use crate::command::CommandOutput;
 use crate::orderer::single::none;
 use crate::orderer::support::replay::{self, Differences, cases};
 use crate::orderer::support::{
-    GrpcConnection, Identity, Node, bytes, json_fixture, same_text, text,
+    Call, GrpcConnection, Identity, Node, bytes, json_fixture, same_text, text,
 };
 
 const CHANNEL: &str = "fixture";
@@ -286,7 +286,9 @@ fn caller(name: &str) -> Option<Identity> {
     })
 }
 
-async fn step(orderer: &Node, case: &Value) -> Option<String> {
+/// Replays a `Step` call, and returns it with its difference from the recording. Dropping the call
+/// resets its stream, and the orderer then discards the request unless it has read it already.
+async fn step(orderer: &Node, case: &Value) -> (Option<Call>, Option<String>) {
     let mut case = case.clone();
     let name = text(&case, "name").to_owned();
     if name == "submit-no-leader" {
@@ -302,9 +304,10 @@ async fn step(orderer: &Node, case: &Value) -> Option<String> {
     match line.step().await {
         Ok(mut call) => {
             call.send(request);
-            replay::end(&mut call, case).await
+            let difference = replay::end(&mut call, case).await;
+            (Some(call), difference)
         }
-        Err(ended) => replay::compare_end(&ended, case),
+        Err(ended) => (None, replay::compare_end(&ended, case)),
     }
 }
 
@@ -319,10 +322,13 @@ async fn step_responses_match_recording() {
     let (last, before): (Vec<&Value>, Vec<&Value>) =
         recorded.partition(|case| text(case, "name") == "submit-no-leader");
     let mut unordered = 0;
+    let mut open_calls = Vec::new();
     for case in before {
         let name = text(case, "name");
         let to = if text(case, "to") == "leader" { 1 } else { 2 };
-        differences.extend(step(&orderers[to], case).await);
+        let (call, difference) = step(&orderers[to], case).await;
+        open_calls.push(call);
+        differences.extend(difference);
         // Fabric orders a forwarded envelope without validating it. Quorate rejects this one.
         unordered += u64::from(name == "submit-bad-signature");
         let height = case["height_after"].as_u64().unwrap() - unordered;
@@ -341,7 +347,8 @@ async fn step_responses_match_recording() {
     drop(orderers);
     follower.wait_for_leader_loss(CHANNEL, leader).await;
     for case in last {
-        differences.extend(step(&follower, case).await);
+        let (_, difference) = step(&follower, case).await;
+        differences.extend(difference);
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
