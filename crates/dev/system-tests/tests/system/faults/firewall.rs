@@ -237,6 +237,9 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
             loads[0].wait_for_payments(1).await?;
         } else {
             sleep(rng.random_range(KILL_INTERVAL)).await;
+            for load in &loads {
+                load.wait_for_late_payments().await?;
+            }
         }
         let victim = choose_victim(&mut rng, kills, victims);
         let downtime = rng.random_range(DOWNTIME);

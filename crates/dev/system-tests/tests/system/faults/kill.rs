@@ -52,6 +52,7 @@ async fn kills(engine: Engine) -> Result<()> {
             load.wait_for_payments(2).await?;
         } else {
             sleep(rng.random_range(KILL_INTERVAL)).await;
+            load.wait_for_late_payments().await?;
         }
         let victim = network.node(nodes[choose_victim(&mut rng, kills, nodes.len())]);
         victim.kill()?;

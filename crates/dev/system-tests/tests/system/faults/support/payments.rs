@@ -3,7 +3,7 @@
 //! The client retries starting a flow and fetching its result, unaware of the injected faults. A
 //! payment without a result fails the test.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -266,7 +266,8 @@ struct Progress {
     started: u64,
     /// The number of the last payment that may start for now.
     limit: Option<u64>,
-    running: BTreeSet<u64>,
+    /// When each running payment started.
+    running: BTreeMap<u64, Instant>,
     settled: u64,
     slowest: Duration,
 }
@@ -342,7 +343,7 @@ impl Load {
                         }
                         number += 1;
                         progress.started = number;
-                        progress.running.insert(number);
+                        progress.running.insert(number, Instant::now());
                         let payer = payer.clone();
                         // Vary the amounts, so that a lost and a duplicated payment do not cancel
                         // out, and so that payments produce change.
@@ -388,8 +389,22 @@ impl Load {
         let waited = within(super::TIMEOUT, "payments settle", async || {
             assert!(!self.is_finished(), "the load has ended early");
             let progress = self.progress.lock().unwrap();
-            let has_ended = progress.running.iter().all(|number| *number > count);
+            let has_ended = progress.running.keys().all(|number| *number > count);
             ensure!(progress.started >= count && has_ended, "{progress:?}");
+            Ok(())
+        });
+        Ok(waited.await?)
+    }
+
+    /// Waits until no running payment has used a third of its timeout, or the load has ended.
+    ///
+    /// Call this before each fault of an endless series. On a busy machine, restarts take so long that
+    /// the faults could otherwise keep a payment's path down until it times out.
+    pub(crate) async fn wait_for_late_payments(&self) -> Result<()> {
+        let waited = within(PAYMENT_TIMEOUT, "late payments settle", async || {
+            let progress = self.progress.lock().unwrap();
+            let is_late = progress.running.values().any(|at| at.elapsed() > PAYMENT_TIMEOUT / 3);
+            ensure!(!is_late || self.is_finished(), "{progress:?}");
             Ok(())
         });
         Ok(waited.await?)
