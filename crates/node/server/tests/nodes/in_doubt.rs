@@ -199,8 +199,11 @@ async fn seller_learns_of_swaps_that_the_buyer_notarises_alone() {
     let arguments = json!({ "transaction": swaps[1] });
     let recovered = run_ok(&seller, "quorate.RecoverFinality", arguments).await;
     assert_contains(&recovered[0]["error"], "signature");
-    let incomplete = seller.transaction(swaps[1]).await.unwrap();
-    assert!(!incomplete.is_final);
-    assert_eq!(incomplete.signed.missing_signers().len(), 1);
+    // The seller's flow marks the inputs as spent, and the resolver adds the signature afterwards.
+    until("the seller has stored the notary's signature", async || {
+        seller.transaction(swaps[1]).await.unwrap().signed.missing_signers().len() == 1
+    })
+    .await;
+    assert!(!seller.transaction(swaps[1]).await.unwrap().is_final);
     stop_all([a, b, c, notary]).await;
 }
