@@ -5,8 +5,9 @@
 //! and moves the consumption after the production in the stream of vault updates.
 //!
 //! Each production and each consumption has its own position in the commit's block. The database
-//! draws the block, so the rows carry offsets. Outputs that the vault does not hold leave gaps, so
-//! that a position minus the output's index identifies the recording, by which queries sort.
+//! draws the block, so the rows carry offsets. Outputs that the vault does not hold leave gaps.
+//! A position minus the output's index is therefore the same for all outputs of one transaction.
+//! That value is the sort key `recorded`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
