@@ -44,7 +44,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 pub use self::inbox::InboxConsumer;
-use self::inbox::{Arrived, InboxCursors, LockedCursors};
+use self::inbox::{Arrived, CatchUpError, InboxCursors, LockedCursors};
 use self::outbox::Outboxes;
 use self::spans::MessageSpans;
 use crate::map::NetworkSnapshot;
@@ -190,7 +190,7 @@ impl MessageRouter {
         // An adoption reads only the database, so it would miss a buffered message.
         let storing = async {
             for retries in 0..u32::MAX {
-                match self.stop_on_loss(self.writer.store_buffered_in(partitions).await) {
+                match self.store_buffered_in(partitions).await {
                     Err(CommitError::Transient(_)) => sleep(RETRY_BACKOFF.delay(retries)).await,
                     _ => return,
                 }
@@ -245,13 +245,13 @@ impl MessageRouter {
             };
             for retries in 0..u32::MAX {
                 let caught_up = match is_inbox {
-                    true => self.inbox.catch_up(stored_by).await,
-                    false => self.outboxes.catch_up().await,
+                    true => self.inbox.catch_up(stored_by, |set| self.store_buffered_in(set)).await,
+                    false => self.outboxes.catch_up().await.map_err(CatchUpError::Read),
                 };
                 let Err(error) = caught_up else { break };
                 if retries == 0 {
                     let error = error_chain(&error);
-                    tracing::warn!(error, "cannot read new messages, retrying");
+                    tracing::warn!(error, "cannot pick up new messages, retrying");
                 }
                 sleep(RETRY_BACKOFF.delay(retries)).await;
             }
@@ -475,6 +475,10 @@ impl MessageRouter {
             _ => {}
         }
         outcome
+    }
+
+    async fn store_buffered_in(&self, partitions: PartitionSet) -> Result<(), CommitError> {
+        self.stop_on_loss(self.writer.store_buffered_in(partitions).await)
     }
 
     /// Writes the buffered messages of `peer` to the inbox.

@@ -109,12 +109,34 @@ fn stream(row: &Row, column: usize) -> Result<StreamId, Error> {
 /// Restricts a query on the streams `s` to those that `stored_by` selects. The condition is not a
 /// parameter, because a cached plan could then not use the partial index.
 macro_rules! select_streams {
-    ($stored_by:expr, $query:literal) => {
+    ($stored_by:expr, $query:expr) => {
         match $stored_by {
             StoredBy::Anyone => $query,
             StoredBy::NonOwner => concat!($query, " AND s.by_non_owner = 1"),
         }
     };
+}
+
+/// Selects the rows that [`inbox_head`] decodes, for the streams `s` that meet `condition`.
+macro_rules! select_inbox_heads {
+    ($condition:literal) => {
+        concat!(
+            "SELECT s.peer, s.partition_id, s.last_number, s.epoch, s.sequence,
+                 (SELECT i.sequence FROM inbox i
+                  WHERE i.peer = s.peer AND i.partition_id = s.partition_id LIMIT 1)
+             FROM inbound_streams s WHERE ",
+            $condition
+        )
+    };
+}
+
+fn inbox_head(row: &Row) -> Result<InboxHead, Error> {
+    let last = Some((row.epoch(3)?, row.count(4)?));
+    Ok(InboxHead {
+        stream: stream(row, 0)?,
+        end: StreamEnd { number: row.count(2)?, last },
+        is_empty: row.opt_int(5)?.is_none(),
+    })
 }
 
 impl Store {
@@ -128,22 +150,23 @@ impl Store {
         let operation = "reading the ends of the inbox's streams";
         let sql = select_streams!(
             stored_by,
-            "SELECT s.peer, s.partition_id, s.last_number, s.epoch, s.sequence,
-                 (SELECT i.sequence FROM inbox i
-                  WHERE i.peer = s.peer AND i.partition_id = s.partition_id LIMIT 1)
-             FROM inbound_streams s WHERE (($1 >> CAST(s.partition_id AS INTEGER)) & 1) = 1"
+            select_inbox_heads!("(($1 >> CAST(s.partition_id AS INTEGER)) & 1) = 1")
         );
-        let decode = |row: &Row| {
-            let last = Some((row.epoch(3)?, row.count(4)?));
-            Ok(InboxHead {
-                stream: stream(row, 0)?,
-                end: StreamEnd { number: row.count(2)?, last },
-                is_empty: row.opt_int(5)?.is_none(),
-            })
-        };
         let parameters = values![mask(partitions)];
         let store = self.covered();
-        retry_if_disconnected(|| store.fetch_all(operation, sql, parameters.clone(), decode)).await
+        retry_if_disconnected(|| store.fetch_all(operation, sql, parameters.clone(), inbox_head))
+            .await
+    }
+
+    /// Like [`inbox_heads`](Self::inbox_heads), for one stream. Returns `None` if no message has
+    /// arrived on it.
+    pub async fn inbox_head(&self, stream: &StreamId) -> Result<Option<InboxHead>, Error> {
+        let operation = "reading the end of a stream in the inbox";
+        let sql = select_inbox_heads!("s.peer = $1 AND s.partition_id = $2");
+        let parameters = values![&stream.peer, stream.partition];
+        let store = self.covered();
+        let read = || store.fetch_all(operation, sql, parameters.clone(), inbox_head);
+        Ok(retry_if_disconnected(read).await?.pop())
     }
 
     /// Returns the state of the outbound streams of `partitions`. The read is covered too.

@@ -15,7 +15,8 @@ use futures::future::BoxFuture;
 use quorate_flow::{Envelope, InboxId, PartitionSet, StreamId};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::{
-    BufferedBatch, Error, InboxHead, ReceiveOutcome, Received, Store, StoredBy, StreamEnd, Writer,
+    BufferedBatch, CommitError, Error, InboxHead, ReceiveOutcome, Received, Store, StoredBy,
+    StreamEnd, Writer,
 };
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, RwLock, RwLockReadGuard};
 
@@ -34,6 +35,16 @@ pub(super) struct Arrived {
     pub(super) messages: Vec<Received>,
     /// The decoded envelope of each message.
     pub(super) envelopes: Vec<Envelope>,
+}
+
+/// Why the messages that other instances have stored were not all picked up.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CatchUpError {
+    #[error(transparent)]
+    Read(#[from] Error),
+    /// The commit of buffered messages failed.
+    #[error(transparent)]
+    Commit(#[from] CommitError),
 }
 
 /// This instance's position in the inbox.
@@ -66,7 +77,11 @@ impl InboxCursors {
         let mut owned = self.owned.write().await;
         let adopted = partitions.difference(*owned);
         let heads = self.store.inbox_heads(adopted, StoredBy::Anyone).await?;
-        let count = read_all(heads, |head| self.advance(head)).await?;
+        let advance = |head: InboxHead| async move {
+            let mut cursor = self.cursor(&head.stream).lock_owned().await;
+            self.advance(&mut cursor, head).await
+        };
+        let count = read_all(heads, advance).await?;
         *owned = owned.union(adopted);
         Ok(count)
     }
@@ -78,17 +93,31 @@ impl InboxCursors {
         lock(&self.cursors).retain(|stream, _| !partitions.contains(stream.partition));
     }
 
-    /// Dispatches the new messages of the streams that `stored_by` selects.
-    pub(super) async fn catch_up(&self, stored_by: StoredBy) -> Result<(), Error> {
+    /// Dispatches the new messages of the streams that `stored_by` selects. `store_buffered` commits
+    /// the buffered messages of a partition.
+    pub(super) async fn catch_up<F: Future<Output = Result<(), CommitError>>>(
+        &self,
+        stored_by: StoredBy,
+        store_buffered: impl Fn(PartitionSet) -> F,
+    ) -> Result<(), CatchUpError> {
         let owned = *self.owned.read().await;
         let heads = self.store.inbox_heads(owned, stored_by).await?;
+        let store_buffered = &store_buffered;
         // A waiting adoption blocks all dispatches, so it must not wait for every stream.
         let advance = |head: InboxHead| async move {
             let owned = self.owned.read().await;
-            match owned.contains(head.stream.partition) {
-                true => self.advance(head).await,
-                false => Ok(0),
+            if !owned.contains(head.stream.partition) {
+                return Ok(0);
             }
+            let mut cursor = self.cursor(&head.stream).lock_owned().await;
+            if cursor.number >= head.end.number {
+                return Ok(0);
+            }
+            // The commit of a buffered message that was overtaken changes the stream. It deletes
+            // another row of that message, or takes a number. So the head is read again after it.
+            store_buffered(head.stream.partition.into()).await?;
+            let Some(head) = self.store.inbox_head(&head.stream).await? else { return Ok(0) };
+            Ok(self.advance(&mut cursor, head).await?)
         };
         read_all(heads, advance).await.map(drop)
     }
@@ -110,14 +139,13 @@ impl InboxCursors {
     }
 
     /// Moves a stream's cursor to `head`. Returns the number of messages dispatched on the way.
-    async fn advance(&self, head: InboxHead) -> Result<usize, Error> {
-        let mut cursor = self.cursor(&head.stream).lock_owned().await;
+    async fn advance(&self, cursor: &mut StreamEnd, head: InboxHead) -> Result<usize, Error> {
         if cursor.number >= head.end.number {
             return Ok(0);
         }
         let count = match head.is_empty {
             true => 0,
-            false => self.read(&head.stream, &mut cursor, head.end.number).await?,
+            false => self.read(&head.stream, cursor, head.end.number).await?,
         };
         *cursor = head.end;
         Ok(count)
@@ -157,10 +185,10 @@ impl InboxCursors {
 }
 
 /// Calls `read` for all `heads`, and returns the sum of the results. An error cancels no other call.
-async fn read_all<F: Future<Output = Result<usize, Error>>>(
+async fn read_all<E, F: Future<Output = Result<usize, E>>>(
     heads: Vec<InboxHead>,
     read: impl FnMut(InboxHead) -> F,
-) -> Result<usize, Error> {
+) -> Result<usize, E> {
     let reads = futures::stream::iter(heads).map(read).buffer_unordered(READ_CONCURRENCY);
     reads.collect::<Vec<_>>().await.into_iter().sum()
 }
@@ -178,7 +206,12 @@ impl LockedCursors<'_> {
     ) -> Result<BufferedBatch, Arrived> {
         let Some(cursor) = self.cursors.get_mut(stream) else { return Err(arrived) };
         let first = cursor.number + 1;
-        let Some(buffered) = writer.buffer(&arrived.messages, cursor) else { return Err(arrived) };
+        let Some(buffered) = writer.buffer(&arrived.messages, cursor) else {
+            // The caller's commit may change the epoch without skipping numbers. Nothing can be
+            // predicted until the cursor has passed that commit.
+            cursor.last = None;
+            return Err(arrived);
+        };
         let ids = (first..).map(|sequence| InboxId { stream: stream.clone(), sequence });
         self.inbox.consumer.consume(ids.zip(arrived.envelopes).collect()).await;
         Ok(buffered)

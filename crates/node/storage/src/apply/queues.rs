@@ -62,10 +62,15 @@ batch!(DELETE_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes],
 batch!(INSERT_FORMER_EPOCHS, 0, [whom: Text, part: Int, id: Bytes, sent: Int, gap: Int],
     "INSERT INTO former_epochs (peer, partition_id, epoch, sequence, resumes, ended_at)
      SELECT d.whom, d.part, d.id, d.sent, d.gap, {start} FROM {rows}");
-batch!(INSERT_INBOX, 0, [whom: Text, part: Int, number: Int, content: Bytes],
-    "INSERT INTO inbox (peer, partition_id, sequence, envelope, received_at)
-     SELECT d.whom, d.part, d.number, d.content, {start} FROM {rows} WHERE true
+batch!(INSERT_INBOX, 0, [whom: Text, part: Int, number: Int, id: Bytes, sent: Int, content: Bytes],
+    "INSERT INTO inbox (peer, partition_id, sequence, epoch, sent_sequence, envelope, received_at)
+     SELECT d.whom, d.part, d.number, d.id, d.sent, d.content, {start} FROM {rows} WHERE true
      ON CONFLICT (peer, partition_id, sequence) DO NOTHING");
+// Deletes the row of a message that has a later number than the one under which flows received it.
+batch!(DELETE_RENUMBERED, 0, [whom: Text, part: Int, number: Int, id: Bytes, sent: Int],
+    delete "inbox", ["peer", "partition_id", "sequence"],
+    "peer = {key d.whom} AND partition_id = d.part AND sequence > d.number
+         AND epoch = d.id AND sent_sequence = d.sent");
 batch!(DELETE_INBOX, 0, [whom: Text, part: Int, number: Int],
     delete "inbox", ["peer", "partition_id", "sequence"],
     "peer = {key d.whom} AND partition_id = d.part AND sequence = d.number");
@@ -218,6 +223,13 @@ fn key(stream: &StreamId) -> Vec<Value> {
     values![&stream.peer, stream.partition]
 }
 
+/// Returns the inbox row of `message` without its envelope.
+fn inbox_row(message: &Received, number: u64) -> Result<Vec<Value>, Error> {
+    let mut row = key(&message.stream);
+    row.extend(values![int(number)?, &message.epoch, int(message.sequence)?]);
+    Ok(row)
+}
+
 /// The queued reads of the streams of some peers.
 pub(super) struct StreamReads {
     peers: BTreeSet<X500Name>,
@@ -309,6 +321,7 @@ pub(super) async fn receive(
     }
     let mut changes: BTreeMap<&StreamId, InboundChange<'_>> = BTreeMap::new();
     let mut inserted = Vec::new();
+    let mut renumbered = Vec::new();
     let mut carried = BTreeSet::new();
     let is_shared = batch.fence.is_shared();
     for (index, unit) in units.iter().enumerate() {
@@ -336,14 +349,21 @@ pub(super) async fn receive(
                 // Another instance may have advanced the stream.
                 false => BatchError::Conflict,
             })?;
+            // `is_written` is also set after a commit in doubt, which may have failed.
+            let is_unknown = stream.is_unknown(message);
+            let is_unwritten =
+                |it: &&BufferedMessage| is_unknown || !it.is_written.load(Ordering::Relaxed);
             // Another instance has either stored this buffered message, or skipped its number.
-            let overtaken = buffered
-                .filter(|it| !is_new && is_shared && !it.is_written.load(Ordering::Relaxed));
+            let overtaken = buffered.filter(|it| !is_new && is_shared && is_unwritten(it));
             if let Some(buffered) = overtaken {
-                inserted.extend(key(id));
-                inserted.extend(values![int(buffered.number)?, &*message.envelope]);
+                inserted.extend(inbox_row(message, buffered.number)?);
+                inserted.extend(values![&*message.envelope]);
+                // The other instance gives it a later number only after it has skipped numbers.
+                if previous_number >= SKIPPED_NUMBERS {
+                    renumbered.extend(inbox_row(message, buffered.number)?);
+                }
             }
-            let is_skipped = overtaken.is_some() && stream.is_unknown(message);
+            let is_skipped = overtaken.is_some() && is_unknown;
             if let Some(buffered) = overtaken.filter(|_| !is_skipped && !stream.is_in_run(message))
             {
                 buffered.is_overtaken.store(true, Ordering::Relaxed);
@@ -372,8 +392,8 @@ pub(super) async fn receive(
             }
             let inbox = InboxId { stream: id.clone(), sequence: stream.last_number };
             if !consumed.remove(&inbox) {
-                inserted.extend(key(id));
-                inserted.extend(values![int(inbox.sequence)?, &*message.envelope]);
+                inserted.extend(inbox_row(message, inbox.sequence)?);
+                inserted.extend(values![&*message.envelope]);
             }
             if predicted.is_none() {
                 committed[index].received.push(ReceiveOutcome::Accepted(inbox));
@@ -382,6 +402,7 @@ pub(super) async fn receive(
     }
     write_inbound_streams(batch, changes)?;
     batch.write(Step::batch(RECEIVING, &INSERT_INBOX, Vec::new(), inserted));
+    batch.write(Step::batch(RECEIVING, &DELETE_RENUMBERED, Vec::new(), renumbered));
     let mut deleted = Vec::new();
     for id in consumed {
         deleted.extend(key(&id.stream));
@@ -523,6 +544,7 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &DELETE_FORMER_EPOCHS,
         &INSERT_FORMER_EPOCHS,
         &INSERT_INBOX,
+        &DELETE_RENUMBERED,
         &DELETE_INBOX,
         &INSERT_OUTBOUND,
         &UPDATE_OUTBOUND,

@@ -416,10 +416,13 @@ CREATE TABLE recovered_client_tags (
 -- Message queues. Each peer has one stream for each partition, in each direction.
 
 -- sequence: the message's number among those received on its stream.
+-- epoch, sent_sequence: its place in the sender's stream.
 CREATE TABLE inbox (
     peer {text} NOT NULL,
     partition_id BIGINT NOT NULL,
     sequence BIGINT NOT NULL,
+    epoch {bytes} NOT NULL,
+    sent_sequence BIGINT NOT NULL,
     envelope {bytes} NOT NULL,
     received_at BIGINT NOT NULL,
     PRIMARY KEY (peer, partition_id, sequence)

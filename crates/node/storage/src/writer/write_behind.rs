@@ -10,6 +10,8 @@
 //! A buffered message needs its inbox id before it is stored. That is the number after the one of
 //! the stream's previous message. Only the partition's owner buffers. Another instance that stores
 //! the same message gives it the same number, and skips that number if it stores one of another epoch.
+//! After such a skip, it can store buffered message 5 as number 2^24 + 6, for example. The commit of
+//! the buffered message then deletes the row with the later number.
 //!
 //! A *settlement* deletes the outbox messages that a peer has accepted. If it is lost, they are
 //! sent again.

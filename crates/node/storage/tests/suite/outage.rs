@@ -24,7 +24,21 @@ async fn reject_writes(db: &Db) {
     .await;
 }
 
-async fn accept_writes(db: &Db) {
+/// Makes an update of a setting end its session, and new sessions read-only. `timing` is `IMMEDIATE`,
+/// or `DEFERRED` to end the session during the commit.
+pub(crate) async fn terminate_updates_of_settings(db: &Db, timing: &str) {
+    db.run_sql(&format!(
+        "CREATE FUNCTION terminate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60); RETURN NULL; END $$;
+         CREATE CONSTRAINT TRIGGER terminate AFTER UPDATE ON settings INITIALLY {timing}
+             FOR EACH ROW EXECUTE FUNCTION terminate();
+         ALTER DATABASE {} SET default_transaction_read_only = on",
+        db.name
+    ))
+    .await;
+}
+
+pub(crate) async fn accept_writes(db: &Db) {
     let name = &db.name;
     let reset = format!("ALTER DATABASE {name} RESET default_transaction_read_only");
     let sql = format!("BEGIN READ WRITE; {reset}; COMMIT");
@@ -75,15 +89,7 @@ async fn terminated_session_leaves_only_its_commit_in_doubt(
     db.options.group_commit.reconnect_timeout = Duration::from_millis(200);
     let node = node(&db).await;
     node.set("a", "1").await;
-    db.run_sql(&format!(
-        "CREATE FUNCTION terminate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-             PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60); RETURN NULL; END $$;
-         CREATE CONSTRAINT TRIGGER terminate AFTER UPDATE ON settings INITIALLY {timing}
-             FOR EACH ROW EXECUTE FUNCTION terminate();
-         ALTER DATABASE {} SET default_transaction_read_only = on",
-        db.name
-    ))
-    .await;
+    terminate_updates_of_settings(&db, timing).await;
     match node.commit_error(UnitOfWork::setting("a", Some("2".into()))).await {
         CommitError::Unknown(_) if is_in_doubt => {}
         CommitError::Transient(_) if !is_in_doubt => {}

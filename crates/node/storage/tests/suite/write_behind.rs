@@ -6,11 +6,14 @@ use quorate_flow::{InboxId, PartitionSet, StreamId};
 use quorate_identity::X500Name;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::ReceiveOutcome::Duplicate;
-use quorate_storage::{BufferedBatch, Engine, Received, RejectionError, StreamEnd, UnitOfWork};
+use quorate_storage::{
+    BufferedBatch, CommitError, Engine, Received, RejectionError, StreamEnd, UnitOfWork,
+};
 use quorate_testkit::poll::until;
 use rstest::rstest;
 use tokio::time::Instant;
 
+use crate::outage::{accept_writes, terminate_updates_of_settings};
 use crate::shared_leases::{claiming, join, releasing};
 use crate::support::*;
 
@@ -242,6 +245,49 @@ async fn buffered_message_does_not_displace_a_new_epoch(
     let heads = store.inbox_heads(PartitionSet::ALL, quorate_storage::StoredBy::NonOwner).await;
     assert_eq!(heads.unwrap().len(), 1, "the owner finds the reset");
     assert_eq!(other.receive(1, &[4]).await, [Duplicate]);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn message_that_has_two_numbers_keeps_the_owners(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let owner = join(&store, "a").await;
+    let other = join(&store, "b").await;
+    owner.commit(claiming(PartitionSet::ALL)).await;
+    owner.receive(1, &[1]).await;
+    buffer(&owner, &[2, 3]).unwrap();
+    let reset = 2 + (1 << 24);
+    let second = reset + 1 + (1 << 24);
+    assert_eq!(other.receive(2, &[2]).await, [accepted(reset)]);
+    assert_eq!(other.receive(1, &[2, 3, 4]).await, [0, 1, 2].map(|n| accepted(second + n)));
+    owner.commit(consuming(&[3])).await;
+    assert_eq!(stored(&owner).await, [1, 2, reset, second + 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overtaken_message_is_stored_after_a_commit_in_doubt_has_failed() {
+    let mut db = database(Postgres).await;
+    db.options.group_commit.retry_timeout = Duration::from_millis(200);
+    db.options.group_commit.reconnect_timeout = Duration::from_millis(200);
+    let owner = join(&db.store().await, "a").await;
+    owner.commit(claiming(PartitionSet::ALL)).await;
+    owner.receive(1, &[1]).await;
+    owner.set("a", "1").await;
+    buffer(&owner, &[2]).unwrap();
+    terminate_updates_of_settings(&db, "DEFERRED").await;
+    let unit =
+        UnitOfWork { consumed: vec![inbox(2)], ..UnitOfWork::setting("a", Some("2".into())) };
+    assert!(matches!(owner.commit_error(unit).await, CommitError::Unknown(_)));
+    accept_writes(&db).await;
+
+    let other = join(&db.store().await, "b").await;
+    other.receive(2, &[1]).await;
+    until("the buffered message is committed", async || {
+        owner.writer.store_buffered_from(&them().name).await.is_ok()
+    })
+    .await;
+    assert_eq!(stored(&other).await, [1, 2, 2 + (1 << 24)]);
 }
 
 #[rstest]
