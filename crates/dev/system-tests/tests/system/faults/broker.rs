@@ -56,7 +56,7 @@ async fn wait_for_partitions(node: &LocalNode, count: u64) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: needs RabbitMQ"]
 async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
-    let _machine = machine::shared();
+    let _machine = machine::exclusive();
     let mut brokers = [RabbitMq::new()?, RabbitMq::new()?];
     brokers.iter_mut().try_for_each(RabbitMq::spawn)?;
     let keys = tempfile::tempdir()?;
