@@ -66,8 +66,8 @@ pub(crate) struct BufferedMessage {
     pub(crate) message: Received,
     /// The inbox sequence number under which it was dispatched.
     pub(crate) number: u64,
-    /// Whether a commit that carries the message has succeeded or is in doubt. Unlike `is_durable`, it
-    /// is set before the writer plans its next commit.
+    /// Whether a commit that carries the message has succeeded. Unlike `is_durable`, it is set before
+    /// the writer plans its next commit, even if no caller has learned the outcome.
     pub(crate) is_written: AtomicBool,
     /// Whether another instance has used its number first.
     pub(crate) is_overtaken: AtomicBool,

@@ -4,6 +4,9 @@
 //! The writer's commit log has the number of its last commit, and so does the writer. A difference
 //! shows that the database has been rolled back, or settles a commit whose outcome is in doubt.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use quorate_flow::PartitionSet;
 use tokio::sync::watch;
 
@@ -13,6 +16,7 @@ use crate::lease::{self, Fence};
 use crate::mark::Durability;
 use crate::options::Engine;
 use crate::position::{Frontier, Position};
+use crate::prepare::{BufferedMessage, PreparedUnit};
 use crate::rollback::{MARK, WRITER};
 use crate::sql::{Connection, Step, batch, int, values};
 use crate::{Store, commit_log};
@@ -67,7 +71,7 @@ pub(crate) struct Progress {
     /// The last commit that is known to have succeeded.
     committed: Commit,
     /// The commit after `committed`, from when it is sent until its outcome is known.
-    in_doubt: Option<Commit>,
+    in_doubt: Option<SentCommit>,
     /// The high-water mark that the last attempted commit was checked against.
     checked: Frontier,
     position: watch::Sender<Option<Position>>,
@@ -78,6 +82,12 @@ pub(crate) struct Progress {
 struct Commit {
     position: Position,
     partitions: PartitionSet,
+}
+
+/// A commit whose outcome is not known yet, with the buffered messages that it carries.
+struct SentCommit {
+    commit: Commit,
+    buffered: Vec<Arc<BufferedMessage>>,
 }
 
 /// Provides the positions that an instance sends to other nodes, so that they can later show that
@@ -204,12 +214,15 @@ impl Progress {
         Ok(steps)
     }
 
-    /// Notes that the next commit is about to be sent, after which the writer owns `partitions`. If
-    /// it `has_notary_decisions`, its results are not released until the high-water mark is on disk.
-    pub(crate) fn begin_commit(&mut self, partitions: PartitionSet, has_notary_decisions: bool) {
-        self.in_doubt = Some(Commit { position: self.next_commit().0, partitions });
+    /// Notes that the commit of `units` is about to be sent, after which the writer owns `partitions`.
+    /// If it has notary decisions, its results are not released until the high-water mark is on disk.
+    pub(crate) fn begin_commit(&mut self, units: &[Arc<PreparedUnit>], partitions: PartitionSet) {
+        self.in_doubt = Some(SentCommit {
+            commit: Commit { position: self.next_commit().0, partitions },
+            buffered: units.iter().flat_map(|unit| &unit.buffered).cloned().collect(),
+        });
         if let Some(guard) = self.store.guard().filter(|_| !self.is_recovery) {
-            let durability = match has_notary_decisions {
+            let durability = match units.iter().any(|unit| unit.notary.is_some()) {
                 true => Durability::Synced,
                 false => Durability::Deferred,
             };
@@ -251,8 +264,11 @@ impl Progress {
 
     /// Notes that the commit that was sent has succeeded.
     pub(crate) fn confirm_commit(&mut self) {
-        if let Some(commit) = self.in_doubt.take() {
+        if let Some(SentCommit { commit, buffered }) = self.in_doubt.take() {
             self.committed = commit;
+            for message in buffered {
+                message.is_written.store(true, Ordering::Relaxed);
+            }
         }
     }
 

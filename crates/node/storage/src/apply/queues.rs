@@ -66,7 +66,8 @@ batch!(INSERT_INBOX, 0, [whom: Text, part: Int, number: Int, id: Bytes, sent: In
     "INSERT INTO inbox (peer, partition_id, sequence, epoch, sent_sequence, envelope, received_at)
      SELECT d.whom, d.part, d.number, d.id, d.sent, d.content, {start} FROM {rows} WHERE true
      ON CONFLICT (peer, partition_id, sequence) DO NOTHING");
-// Deletes the row of a message that has a later number than the one under which flows received it.
+// Deletes the second copy of a buffered message. The owner has dispatched the message as `number`,
+// but another instance has stored it under a higher one.
 batch!(DELETE_RENUMBERED, 0, [whom: Text, part: Int, number: Int, id: Bytes, sent: Int],
     delete "inbox", ["peer", "partition_id", "sequence"],
     "peer = {key d.whom} AND partition_id = d.part AND sequence > d.number
@@ -349,21 +350,18 @@ pub(super) async fn receive(
                 // Another instance may have advanced the stream.
                 false => BatchError::Conflict,
             })?;
-            // `is_written` is also set after a commit in doubt, which may have failed.
-            let is_unknown = stream.is_unknown(message);
-            let is_unwritten =
-                |it: &&BufferedMessage| is_unknown || !it.is_written.load(Ordering::Relaxed);
+            let is_unwritten = |it: &&BufferedMessage| !it.is_written.load(Ordering::Relaxed);
             // Another instance has either stored this buffered message, or skipped its number.
             let overtaken = buffered.filter(|it| !is_new && is_shared && is_unwritten(it));
             if let Some(buffered) = overtaken {
                 inserted.extend(inbox_row(message, buffered.number)?);
                 inserted.extend(values![&*message.envelope]);
-                // The other instance gives it a later number only after it has skipped numbers.
+                // Below this, no change of epoch has skipped numbers, so no second copy exists.
                 if previous_number >= SKIPPED_NUMBERS {
                     renumbered.extend(inbox_row(message, buffered.number)?);
                 }
             }
-            let is_skipped = overtaken.is_some() && is_unknown;
+            let is_skipped = overtaken.is_some() && stream.is_unknown(message);
             if let Some(buffered) = overtaken.filter(|_| !is_skipped && !stream.is_in_run(message))
             {
                 buffered.is_overtaken.store(true, Ordering::Relaxed);

@@ -4,7 +4,6 @@
 //! whether to try again, and with which units.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_runtime::Backoff;
@@ -140,15 +139,10 @@ impl Committer {
         }
         let Sent { results, response } = sent?;
         let rows = match response {
-            Ok(rows) => Ok(rows),
-            Err(error) => Box::pin(self.resolve_in_doubt(&results, error, started)).await,
+            Ok(rows) => rows,
+            Err(error) => Box::pin(self.resolve_in_doubt(&results, error, started)).await?,
         };
-        if matches!(rows, Ok(_) | Err(AttemptError::InDoubt(_))) {
-            for buffered in units.iter().flat_map(|unit| &unit.buffered) {
-                buffered.is_written.store(true, Ordering::Relaxed);
-            }
-        }
-        results.confirm(rows?, &mut self.predictions).map_err(AttemptError::InDoubt)
+        results.confirm(rows, &mut self.predictions).map_err(AttemptError::InDoubt)
     }
 
     /// Like [`send`](Self::send), but plans again after the short lock timeout that the fence sets.
@@ -249,7 +243,7 @@ impl Committer {
         steps.extend(results.queries());
         steps.push(lease::renewal_step(connection.engine(), &self.fence).map_err(unavailable)?);
 
-        self.progress.begin_commit(partitions, units.iter().any(|unit| unit.notary.is_some()));
+        self.progress.begin_commit(units, partitions);
         let started = Instant::now();
         let pause = || failpoints::before_commit(units, locks);
         let pause = failpoints::is_set_before_commit().then_some(pause);

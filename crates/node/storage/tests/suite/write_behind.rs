@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use quorate_flow::{InboxId, PartitionSet, StreamId};
 use quorate_identity::X500Name;
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -11,6 +12,7 @@ use quorate_storage::{
 };
 use quorate_testkit::poll::until;
 use rstest::rstest;
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::outage::{accept_writes, terminate_updates_of_settings};
@@ -265,8 +267,11 @@ async fn message_that_has_two_numbers_keeps_the_owners(#[values(Sqlite, Postgres
     assert_eq!(stored(&owner).await, [1, 2, reset, second + 2]);
 }
 
+#[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn overtaken_message_is_stored_after_a_commit_in_doubt_has_failed() {
+async fn overtaken_message_is_stored_after_a_commit_in_doubt_has_failed(
+    #[values(false, true)] is_resent: bool,
+) {
     let mut db = database(Postgres).await;
     db.options.group_commit.retry_timeout = Duration::from_millis(200);
     db.options.group_commit.reconnect_timeout = Duration::from_millis(200);
@@ -283,11 +288,38 @@ async fn overtaken_message_is_stored_after_a_commit_in_doubt_has_failed() {
 
     let other = join(&db.store().await, "b").await;
     other.receive(2, &[1]).await;
+    if is_resent {
+        other.receive(1, &[2]).await;
+    }
     until("the buffered message is committed", async || {
         owner.writer.store_buffered_from(&them().name).await.is_ok()
     })
     .await;
     assert_eq!(stored(&other).await, [1, 2, 2 + (1 << 24)]);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn consumed_message_does_not_return_when_its_epoch_is_forgotten(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let owner = join(&store, "a").await;
+    owner.commit(claiming(PartitionSet::ALL)).await;
+    owner.receive(1, &[1]).await;
+    buffer(&owner, &[2]).unwrap();
+    // Nobody waits for this commit, so the message stays buffered.
+    drop(unconstrained(owner.writer.commit(consuming(&[2]))).now_or_never());
+    owner.commit(consuming(&[1])).await;
+    assert!(owner.writer.buffered_message(&inbox(2)).is_some());
+    let other = join(&store, "b").await;
+    for epoch in 2..=17 {
+        other.receive(epoch, &[1]).await;
+    }
+    // The unit that receives this duplicate also carries the buffered message.
+    assert_eq!(owner.receive(17, &[1]).await, [Duplicate]);
+    assert!(!stored(&owner).await.contains(&2));
 }
 
 #[rstest]
