@@ -68,13 +68,27 @@ impl Routed {
     }
 }
 
+/// Where a link delivers the messages of a stream.
+#[derive(Clone, PartialEq, Eq)]
+enum Destination {
+    Local,
+    /// The relay to the instance with this key.
+    Relay(PublicKey),
+}
+
+impl Destination {
+    fn of(target: Option<&Target>) -> Self {
+        target.map_or(Self::Local, |target| Self::Relay(target.instance.key.clone()))
+    }
+}
+
 /// The relays of one inbound link.
 pub(crate) struct Relays<'a> {
     context: &'a Context,
     peer: &'a Peer,
     queues: BTreeMap<PublicKey, UnboundedSender<RelayedBatch>>,
-    /// The relay that may still hold messages of each stream.
-    routes: PerStream<Option<PublicKey>>,
+    /// Where each stream may still have messages that are not durable.
+    routes: PerStream<Option<Destination>>,
     created: UnboundedSender<Relay<'a>>,
 }
 
@@ -102,7 +116,7 @@ impl<'a> Relays<'a> {
         let target_of = |message: &Incoming| targets.iter().find(|it| it.owns(message.id.stream));
         let has_moved = |message: &Incoming| {
             let route = self.routes[message.id.stream].as_ref();
-            route.is_some() && route != target_of(message).map(|it| &it.instance.key)
+            route.is_some_and(|route| *route != Destination::of(target_of(message)))
         };
         let size = |it: &Incoming| it.body.len() + it.witness.as_ref().map_or(0, |it| it.len());
         let bytes: usize = messages.iter().filter(|it| target_of(it).is_some()).map(size).sum();
@@ -114,13 +128,13 @@ impl<'a> Relays<'a> {
         let mut routed = Routed::local(Vec::new());
         let mut parts: BTreeMap<&PublicKey, (&Target, Vec<Incoming>)> = BTreeMap::new();
         for message in messages {
-            let Some(target) = target_of(&message) else {
+            let target = target_of(&message);
+            self.routes[message.id.stream] = Some(Destination::of(target));
+            let Some(target) = target else {
                 routed.local.push(message);
                 continue;
             };
-            let key = &target.instance.key;
-            self.routes[message.id.stream] = Some(key.clone());
-            parts.entry(key).or_insert((target, Vec::new())).1.push(message);
+            parts.entry(&target.instance.key).or_insert((target, Vec::new())).1.push(message);
         }
         for (target, messages) in parts.into_values() {
             let (durable, outcome) = oneshot::channel();
@@ -139,7 +153,12 @@ impl<'a> Relays<'a> {
     pub(crate) fn forward_after_drain(&mut self, messages: Vec<Incoming>) -> Routed {
         self.routes = PerStream::default();
         self.queues.retain(|key, _| self.context.instances.contains(key));
-        self.forward(messages).unwrap_or_else(Routed::local)
+        self.forward(messages).unwrap_or_else(|messages| {
+            for message in &messages {
+                self.routes[message.id.stream] = Some(Destination::Local);
+            }
+            Routed::local(messages)
+        })
     }
 
     fn queue_of(

@@ -148,6 +148,24 @@ async fn stream_moves_only_after_its_forwarded_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stream_moves_only_after_its_local_messages() {
+    let node = Node::connected().await;
+    let [front, owner] = node.counts();
+    node.front.handle.set_instances(vec![describe(&node.owner, 0)]);
+    node.front.inbox.durable_limit.send_replace(Some(0));
+    node.send(0, vec![1]);
+    until("the front has the message", async || node.front.inbox.count() > front).await;
+    node.front.handle.set_instances(vec![describe(&node.owner, 1)]);
+    node.send(0, vec![2]);
+    // The second message has time to overtake.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(node.counts(), [front + 1, owner]);
+    node.front.inbox.durable_limit.send_replace(None);
+    node.deliver(0).await;
+    assert_eq!(node.counts(), [front + 1, owner + 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rejected_message_blocks_its_stream_and_earlier_ones_pass() {
     let node = Node::connected().await;
     let accepted: usize = node.counts().iter().sum();
