@@ -195,7 +195,8 @@ impl Store {
     }
 
     /// Returns the first page of the messages of `stream` whose inbox sequence numbers are greater
-    /// than `after` and at most `up_to`.
+    /// than `after` and at most `up_to`. The read is covered, because the caller takes a missing
+    /// message as consumed.
     pub async fn inbox_page(
         &self,
         stream: &StreamId,
@@ -208,7 +209,8 @@ impl Store {
                    ORDER BY sequence LIMIT $6";
         let mut parameters = values![&stream.peer, stream.partition, int(after)?, int(up_to)?];
         parameters.extend(values![MAX_INLINE_BYTES, INBOX_PAGE_ROWS]);
-        let rows = retry_if_disconnected(|| self.fetch_rows(operation, sql, parameters.clone()));
+        let store = self.covered();
+        let rows = retry_if_disconnected(|| store.fetch_rows(operation, sql, parameters.clone()));
         let rows = rows.await?;
         let mut messages = Vec::new();
         let mut end = after;
@@ -224,7 +226,7 @@ impl Store {
             let inline = row.opt_bytes(1)?;
             let envelope = match inline {
                 Some(envelope) => Some(envelope.into()),
-                None => self.inbox_message(&id).await?,
+                None => store.inbox_message(&id).await?,
             };
             if let Some(envelope) = envelope {
                 bytes += envelope.len() as u64;

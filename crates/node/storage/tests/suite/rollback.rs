@@ -661,5 +661,8 @@ async fn read_from_a_former_primary_fails() {
     .await;
     let error = node.store.covered().setting("name").await.unwrap_err();
     assert!(error.is_transient(), "{error}");
+    // Its caller would skip the messages that such a connection lacks.
+    let error = node.store.inbox_page(&stream(), 0, 1).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
     node.store.verify().await.unwrap();
 }
