@@ -1,4 +1,4 @@
-//! Notifies an instance of what other instances have committed.
+//! Notifies an instance of what other instances have committed, and of its own commits in doubt.
 //!
 //! A write transaction records its number in its commit log, in the column of
 //! each [`Topic`] that it may change. Every instance with a shared lease polls the logs of the other
@@ -109,6 +109,13 @@ impl Changes {
         self.own_vault.subscribe()
     }
 
+    /// Makes all subscribers read again, because a change may have gone unreported.
+    pub(crate) fn notify_all(&self) {
+        for topic in &self.topics {
+            topic.send_modify(|_| {});
+        }
+    }
+
     /// Notes that the writer has committed `unit`.
     pub(crate) fn note_committed(&self, unit: &PreparedUnit) {
         if Topic::Vault.is_changed_by(unit) {
@@ -142,9 +149,7 @@ impl Changes {
             }
             // The database may refuse only new connections, so let the subscribers read for
             // themselves.
-            for topic in &self.topics {
-                topic.send_modify(|_| {});
-            }
+            self.notify_all();
             tokio::time::sleep(MAX_POLL_INTERVAL).await;
         }
     }

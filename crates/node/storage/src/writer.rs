@@ -188,7 +188,8 @@ impl Writer {
 
     /// Returns a channel that fires soon after another instance has committed a change to `topic`,
     /// while [`WriterService::follow_changes`] is running. Its value has no meaning. It may fire
-    /// spuriously, and never fires under an exclusive lease.
+    /// spuriously. Under any lease, it also fires when one of this writer's commits stays in doubt,
+    /// and again when that is settled, so that subscribers reload what it may have changed.
     ///
     /// Subscribe before the first read, because earlier changes are not reported.
     pub fn changes(&self, topic: Topic) -> watch::Receiver<u64> {
@@ -353,6 +354,8 @@ struct WriterTask {
     jobs: mpsc::Receiver<Job>,
     /// A job that has left the queue, but could not join the previous group.
     postponed: Option<Job>,
+    /// Whether a commit has ended in doubt, and none has succeeded since.
+    has_unreported_commit: bool,
     health: WriteHealth,
     fenced: Arc<OnceLock<Arc<Error>>>,
     batch_sizer: BatchSizer,
@@ -447,6 +450,7 @@ impl Store {
                 changes: changes.clone(),
                 jobs,
                 postponed: None,
+                has_unreported_commit: false,
                 health,
                 fenced,
                 batch_sizer: BatchSizer::new(limits.max_units),
@@ -601,6 +605,9 @@ impl WriterTask {
             let failure = match self.persist(&group).await {
                 Ok(results) => match self.committer.finish_commit().await {
                     Ok(()) => {
+                        if std::mem::take(&mut self.has_unreported_commit) {
+                            self.changes.notify_all();
+                        }
                         self.send_results(group, results);
                         rejected.drain(..).for_each(|(job, rejection)| reject(job, rejection));
                         continue;
@@ -644,6 +651,9 @@ impl WriterTask {
                     CommitError::Transient(Arc::new(error))
                 }
                 Err(AttemptError::InDoubt(error)) => {
+                    // The commit may be visible already, or only after the next one has settled it.
+                    self.changes.notify_all();
+                    self.has_unreported_commit = true;
                     let error = Arc::new(error);
                     fail_all(group.drain(..), &CommitError::Unknown(error.clone()));
                     CommitError::Transient(error)

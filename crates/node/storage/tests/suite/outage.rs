@@ -89,12 +89,19 @@ async fn terminated_session_leaves_only_its_commit_in_doubt(
     db.options.group_commit.reconnect_timeout = Duration::from_millis(200);
     let node = node(&db).await;
     node.set("a", "1").await;
+    let mut settings = node.writer.changes(quorate_storage::Topic::Settings);
     terminate_updates_of_settings(&db, timing).await;
     match node.commit_error(UnitOfWork::setting("a", Some("2".into()))).await {
         CommitError::Unknown(_) if is_in_doubt => {}
         CommitError::Transient(_) if !is_in_doubt => {}
         error => panic!("{error:?}"),
     }
+    // No caller acts on a commit in doubt, so subscribers read again, also after it is settled.
+    assert_eq!(settings.has_changed().unwrap(), is_in_doubt);
+    settings.mark_unchanged();
+    accept_writes(&db).await;
+    until("a commit succeeds", async || node.writer.commit(UnitOfWork::new()).await.is_ok()).await;
+    assert_eq!(settings.has_changed().unwrap(), is_in_doubt);
 }
 
 /// Connections opened during a write outage stay read-only, also on SQLite, and must be replaced.
