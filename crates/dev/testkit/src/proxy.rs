@@ -42,6 +42,8 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The port to which new connections lead.
+    target: u16,
     mode: Mode,
     delay_to_target: Duration,
     delay_to_client: Duration,
@@ -70,6 +72,7 @@ impl Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         let port = listener.local_addr()?.port();
         let shared = Arc::new(Shared::default());
+        shared.lock().target = target;
         let acceptor = Arc::clone(&shared);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -77,7 +80,7 @@ impl Proxy {
                     return;
                 }
                 // If the target is down, the client sees its connection close.
-                let _ = acceptor.connect(client, target);
+                let _ = acceptor.connect(client);
             }
         });
         Ok(Self { port, shared })
@@ -86,6 +89,11 @@ impl Proxy {
     /// Returns the port on 127.0.0.1 to which clients connect.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Leads new connections to the port `target`, as a changed DNS record does. Open ones stay.
+    pub fn redirect(&self, target: u16) {
+        self.shared.lock().target = target;
     }
 
     /// Closes all connections and discards their delayed bytes. Closes new connections at once.
@@ -157,13 +165,13 @@ impl Shared {
         drop(self.changed.wait_while(self.lock(), is_silent));
     }
 
-    fn connect(self: &Arc<Self>, client: TcpStream, target: u16) -> io::Result<()> {
+    fn connect(self: &Arc<Self>, client: TcpStream) -> io::Result<()> {
         let mut state = self.lock();
         let client = Arc::new(client);
         if state.mode == Mode::Cut {
             return Ok(());
         }
-        let server = match TcpStream::connect((Ipv4Addr::LOCALHOST, target)) {
+        let server = match TcpStream::connect((Ipv4Addr::LOCALHOST, state.target)) {
             Ok(server) => Arc::new(server),
             Err(error) => {
                 let shared = Arc::clone(self);

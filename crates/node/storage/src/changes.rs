@@ -5,6 +5,7 @@
 //! terms. `LISTEN` is not used, because SQLite has no equivalent and a notification can be lost in
 //! a failover.
 
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use tracing::warn;
 
 use crate::Store;
 use crate::database::ConnectionPurpose;
-use crate::error::Error;
+use crate::error::{DriverError, Error, ErrorContext};
 use crate::lease::Fence;
 use crate::prepare::PreparedUnit;
-use crate::sql::{Value, values};
+use crate::sql::{Connection, Value, values};
 use crate::unit::Operation;
 
 /// The shortest poll interval, while other instances change topics that have subscribers.
@@ -26,6 +27,9 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// The poll interval after about 200 ms without such a change.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time between two checks that the poll's connection leads to the current primary.
+const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest time between two warnings that the poll has failed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -168,7 +172,12 @@ impl Changes {
                    WHERE is_latest = 1 AND term IS DISTINCT FROM $1";
         let mut connection = store.database().connect(ConnectionPurpose::Read).await?;
         let mut interval = MIN_POLL_INTERVAL;
+        let mut checked_at = Instant::now();
         loop {
+            if checked_at.elapsed() >= SERVER_CHECK_INTERVAL {
+                check_server(&mut connection, fence).await?;
+                checked_at = Instant::now();
+            }
             interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
             let logs = connection.fetch(operation, sql, values![&fence.term]).await?;
             for (column, topic) in self.topics.iter().enumerate() {
@@ -188,4 +197,17 @@ impl Changes {
             tokio::time::sleep(interval).await;
         }
     }
+}
+
+/// Fails if the lease has lapsed on the server of `connection`. When the database's only address
+/// moves, the former primary may keep answering its sessions, but it receives no more renewals.
+async fn check_server(connection: &mut Connection, fence: &Fence) -> Result<(), Error> {
+    let operation = "checking the database server";
+    let sql = "SELECT generation FROM leases WHERE resource = $1 AND generation = $2 AND term = $3
+                   AND renewed_at + wait_interval < {now}";
+    if connection.fetch_one(operation, sql, fence.key()?).await?.is_none() {
+        return Ok(());
+    }
+    let reason = "this instance's lease has lapsed there, so it may be a former primary";
+    Err(DriverError::from(io::Error::other(reason))).context(operation)
 }

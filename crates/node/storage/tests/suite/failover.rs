@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Engine, Options, RpcAuditFilter, Store, UnitOfWork, lease, migrate};
+use quorate_storage::{
+    Engine, Options, Relevance, RpcAuditFilter, Store, Topic, UnitOfWork, lease, migrate,
+};
 use quorate_testkit::poll::until;
 use quorate_testkit::postgres::{Postgres, PostgresOptions, ReplicationMode, multi_host_url};
 use quorate_testkit::proxy::Proxy;
@@ -11,7 +13,9 @@ use quorate_testkit::{assert_contains, tier};
 use tokio::task::block_in_place;
 use tokio_postgres::NoTls;
 
+use crate::shared_leases::join;
 use crate::support::*;
+use crate::writers::shared_fence;
 
 /// The longest time from a promotion to the next commit. The default tier allows more.
 const RESUME_LIMIT: Duration = Duration::from_secs(2);
@@ -121,6 +125,35 @@ async fn commit_notices_the_replacement_of_a_silent_primary() {
     // The writer's own timeout is a minute.
     tokio::time::timeout(RESUME_LIMIT * 10, commit).await.unwrap().unwrap().unwrap();
     assert_eq!(node.queued_after(0).await, 1);
+}
+
+/// The former primary keeps its sessions, as after a change of a DNS record.
+#[tokio::test(flavor = "multi_thread")]
+async fn poll_follows_a_single_address_to_the_new_primary() {
+    let old = start_server();
+    let new = old.start_replica(ReplicationMode::Synchronous).unwrap();
+    let proxy = Proxy::start(old.port()).unwrap();
+    let store = Store::connect(options(&[proxy.port()]), vec![coins()]).await.unwrap();
+    migrate::execute(&store).await.unwrap();
+    let (writer, service) = store.writer(shared_fence(&store, "a").await, Relevance::default());
+    let mut settings = writer.changes(Topic::Settings);
+    tokio::spawn(service.follow_changes());
+    join(&store, "b").await.set("name", "old").await;
+    settings.changed().await.unwrap();
+
+    block_in_place(|| new.promote()).unwrap();
+    proxy.redirect(new.port());
+    let direct = Store::connect(options(&[new.port()]), vec![coins()]).await.unwrap();
+    let other = join(&direct, "c").await;
+    // Time passes, and the renewals reach only the new primary.
+    old.set("synchronous_standby_names", "").unwrap();
+    old.psql("node", "UPDATE leases SET renewed_at = 0").unwrap();
+    // The end of the old connection and the start of the new one cause a notification each.
+    for value in ["1", "2", "3"] {
+        other.set("name", value).await;
+        until("the poll reports the change", async || settings.has_changed().unwrap()).await;
+        settings.mark_unchanged();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,7 @@ use tokio_postgres::{Client, NoTls};
 use crate::shared_leases::HOUR;
 use crate::support::*;
 
-async fn shared_fence(store: &Store, machine: &str) -> Fence {
+pub(crate) async fn shared_fence(store: &Store, machine: &str) -> Fence {
     let policy = Policy::Shared {
         update_interval: Duration::from_secs(20),
         wait_interval: Duration::from_secs(60),
