@@ -156,7 +156,13 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
         }
         wait_for_payments(&loads).await?;
         sleep(Duration::from_millis(rng.random_range(0..500))).await;
+        if loses_commits {
+            payers.iter().for_each(Payer::suspend_timeouts);
+        }
         inject(&mut network, *step).await.with_context(|| format!("{step:?}"))?;
+        if loses_commits {
+            payers.iter().for_each(Payer::restart_timeouts);
+        }
         wait_for_payments(&loads).await?;
         if loses_commits && step.victims.contains(&"Notary") && round + 1 < schedule.len() {
             for payer in ["PartyA", "PartyB"] {

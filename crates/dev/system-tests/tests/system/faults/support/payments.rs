@@ -23,7 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::network::Network;
 
-/// How long a payment may take, all faults included.
+/// How long a payment may take, all faults included. See also [`Payer::suspend_timeouts`].
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_CONCURRENT_ISSUES: usize = 8;
@@ -85,6 +85,8 @@ pub(crate) struct Payer {
     pub(crate) issued: i64,
     /// The prefix of the client ids (idempotency keys) of this payer's payment flows.
     pub(crate) prefix: &'static str,
+    /// No payment's timeout starts before this time. It is `None` while timeouts are suspended.
+    pub(crate) timeouts_start: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Issues `coins` states, so that many payments can run concurrently.
@@ -144,12 +146,38 @@ impl Payer {
             recipient: recipient.name.clone(),
             issued: coins as i64 * COIN_VALUE,
             prefix: from,
+            timeouts_start: Arc::new(Mutex::new(Some(Instant::now()))),
         })
     }
 
     /// Returns a payer that uses the same node and the same cash to pay `recipient`.
     pub(crate) fn paying(&self, recipient: &X500Name, prefix: &'static str) -> Self {
         Self { recipient: recipient.clone(), prefix, issued: 0, ..self.clone() }
+    }
+
+    /// Lets no payment time out until [`Self::restart_timeouts`]. Call this while the test itself
+    /// keeps a node down for an operator's recovery, whose duration depends on the machine's load.
+    pub(crate) fn suspend_timeouts(&self) {
+        *self.timeouts_start.lock().unwrap() = None;
+    }
+
+    /// Gives each running payment its whole timeout from now.
+    pub(crate) fn restart_timeouts(&self) {
+        *self.timeouts_start.lock().unwrap() = Some(Instant::now());
+    }
+
+    fn has_timed_out(&self, started_at: Instant) -> bool {
+        let start = *self.timeouts_start.lock().unwrap();
+        start.is_some_and(|start| start.max(started_at).elapsed() > PAYMENT_TIMEOUT)
+    }
+
+    /// Sleeps before a retry. Returns `error` if it is not retryable or the payment has timed out.
+    async fn wait_before_retry(&self, error: ClientError, started_at: Instant) -> Result<()> {
+        if !error.is_retryable() || self.has_timed_out(started_at) {
+            return Err(error.into());
+        }
+        sleep(RETRY_DELAY).await;
+        Ok(())
     }
 
     fn client_id(&self, number: u64) -> String {
@@ -165,7 +193,7 @@ impl Payer {
             loop {
                 match flow.result(PAYMENT_TIMEOUT).await {
                     Ok(json) => return anyhow::Ok(serde_json::from_value::<PaymentResult>(json)?),
-                    Err(error) => wait_before_retry(error, started_at).await?,
+                    Err(error) => self.wait_before_retry(error, started_at).await?,
                 }
             }
         };
@@ -190,7 +218,7 @@ impl Payer {
     async fn attempt(&self, number: u64, quantity: i64, may_fail: bool) -> Result<Outcome> {
         let started_at = Instant::now();
         let error = match self.pay(number, quantity).await {
-            Err(error) if may_fail && started_at.elapsed() < PAYMENT_TIMEOUT => error,
+            Err(error) if may_fail && !self.has_timed_out(started_at) => error,
             result => return result.map(Outcome::Settled),
         };
         let client_id = self.client_id(number);
@@ -211,7 +239,7 @@ impl Payer {
                 self.client.start_flow_with_client_id(id, Payment::NAME, arguments.clone());
             match started.await {
                 Ok(flow) => return Ok(flow),
-                Err(error) => wait_before_retry(error, started_at).await?,
+                Err(error) => self.wait_before_retry(error, started_at).await?,
             }
         }
     }
@@ -249,15 +277,6 @@ impl Payer {
         }
         Ok(())
     }
-}
-
-/// Sleeps before a retry. Returns `error` if it is not retryable or the payment has timed out.
-async fn wait_before_retry(error: ClientError, started_at: Instant) -> Result<()> {
-    if !error.is_retryable() || started_at.elapsed() > PAYMENT_TIMEOUT {
-        return Err(error.into());
-    }
-    sleep(RETRY_DELAY).await;
-    Ok(())
 }
 
 /// What a [`Load`] has done so far. Its payments are numbered from 1.
