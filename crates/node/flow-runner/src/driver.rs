@@ -26,7 +26,7 @@ use futures::{FutureExt, StreamExt};
 use quorate_flow::{
     Action, Checkpoint, ClientId, Envelope, Event, FlowError, FlowId, FlowOutcome, FlowStart,
     FlowStatus, FlowTrace, HostError, HostRequest, Machine, Origin, Partition, PartitionSet,
-    Recording, Reply, Selected, Selection, StepCommit, StoredHeader, standard,
+    Recording, RecoveryToken, Reply, Selected, Selection, StepCommit, StoredHeader, standard,
 };
 use quorate_ledger::{StateAndRef, Timestamp};
 use quorate_node_network::router::MessageRouter;
@@ -100,6 +100,8 @@ struct CommitResult {
     partitions: PartitionSet,
     summary: StepSummary,
     result: Result<Committed, CommitError>,
+    /// The current token, if the commit was rejected because of an earlier one.
+    token: Option<RecoveryToken>,
 }
 
 /// The parts of a flow step that the driver needs again after the step is committed.
@@ -741,6 +743,7 @@ impl FlowDriver {
         unit: impl Fn() -> UnitOfWork + Send + Sync + 'static,
     ) {
         let writer = self.context.writer.clone();
+        let store = self.context.store.clone();
         let partitions = match flow {
             Some(flow) => Partition::of_flow(flow).into(),
             // The commit consumes a message, which may belong to any owned partition.
@@ -758,13 +761,23 @@ impl FlowDriver {
                 unit
             };
             let result = commit_with_retries(&writer, permitted).await;
-            Some(CommitResult { flow, partitions, summary, result })
+            let mut token = None;
+            if let Err(CommitError::Rejected(reason)) = &result
+                && let RejectionError::NotaryRecovered(notary) = &**reason
+            {
+                // If this read fails, the repeated step is rejected again.
+                token = Box::pin(store.recovery_token(notary)).await.ok();
+            }
+            Some(CommitResult { flow, partitions, summary, result, token })
         }));
     }
 
     fn on_commit_result(&mut self, completed: Option<CommitResult>) {
         let Some(completed) = completed else { return };
         self.releases.work_ended(completed.partitions);
+        if let Some(token) = completed.token {
+            self.context.machine.set_recovery_token(token);
+        }
         let summary = completed.summary;
         match (completed.flow, completed.result) {
             (flow, Ok(committed)) => {
@@ -800,7 +813,10 @@ impl FlowDriver {
                 }
             }
             (Some(flow), Err(CommitError::Rejected(reason)))
-                if matches!(*reason, RejectionError::AlreadyProduced(_)) =>
+                if matches!(
+                    *reason,
+                    RejectionError::AlreadyProduced(_) | RejectionError::NotaryRecovered(_)
+                ) =>
             {
                 tracing::info!(%flow, %reason, "repeating a flow step");
                 self.handle_event(Event::StepOutdated { flow });

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use prometheus::IntGauge;
 use quorate_flow::standard::RecoverFinality;
-use quorate_flow::{Finality, Recording, StatesToRecord};
+use quorate_flow::{Finality, Recording, RecoveryToken, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{SignaturesError, StateRef, Timestamp, TransactionSignature, TxId};
 use quorate_node_network::map::NetworkSnapshot;
@@ -200,6 +200,7 @@ impl InFlightResolver {
         let groups = questions.values();
         let groups: Vec<_> = groups.flat_map(|group| group.chunk_by(|a, b| a.0 == b.0)).collect();
         let mut asking = Vec::new();
+        let mut tokens = Vec::new();
         for group in &groups {
             let states = Vec::from_iter(group.iter().flat_map(|(_, it)| &it.states).copied());
             let ids: Vec<TxId> = group.iter().map(|(_, it)| it.tx).collect();
@@ -207,12 +208,13 @@ impl InFlightResolver {
             let database = Some((&self.store, &self.writer));
             let network = &network;
             let notary = &group[0].0;
+            tokens.push(self.store.recovery_token(&notary.name).await?);
             asking.push(async move {
                 ask_notary(peers, database, network, notary, &states, &ids).await
             });
         }
         let responses = join_all(asking).await;
-        for (group, response) in groups.iter().zip(responses) {
+        for ((group, response), token) in groups.iter().zip(responses).zip(&tokens) {
             let notary = &group[0].0.name;
             match response {
                 Ok(status) => {
@@ -225,7 +227,7 @@ impl InFlightResolver {
                         {
                             to_cancel.push(question.tx);
                         }
-                        verdicts.push((question.tx, verdict));
+                        verdicts.push((question.tx, verdict.map(|verdict| (verdict, token))));
                     }
                 }
                 Err(error) => {
@@ -243,8 +245,8 @@ impl InFlightResolver {
         for (tx, verdict) in verdicts {
             // A transaction that is resolved leaves the schedule at the end of the next pass.
             schedule.unresolved(tx, Instant::now());
-            if let Some(verdict) = verdict
-                && let Err(error) = self.record(tx, verdict).await
+            if let Some((verdict, token)) = verdict
+                && let Err(error) = self.record(tx, verdict, token, schedule).await
             {
                 tracing::warn!(transaction = %tx, error = error_chain(&error),
                     "cannot record the outcome of an in-flight transaction");
@@ -276,12 +278,20 @@ impl InFlightResolver {
         error.is_none()
     }
 
-    async fn record(&self, tx: TxId, verdict: Verdict) -> Result<(), ResolveError> {
+    /// Records the verdict from a query that was sent after `token` was read.
+    async fn record(
+        &self,
+        tx: TxId,
+        verdict: Verdict,
+        token: &RecoveryToken,
+        schedule: &mut Schedule,
+    ) -> Result<(), ResolveError> {
         let stored = self.store.transactions(&[tx]).await?.remove(&tx);
         let Some(stored) = stored.filter(|stored| !stored.is_final) else {
             return Ok(());
         };
         let mut unit = UnitOfWork::new();
+        unit.recovery_tokens.insert(token.clone());
         let (transaction, finality) = match verdict {
             Verdict::Void => (stored.transaction, Finality::Void),
             Verdict::Committed(signature) => {
@@ -291,8 +301,9 @@ impl InFlightResolver {
                 let signed = signed.with_signatures(withheld)?;
                 if signed.verify_required_signatures().is_ok() {
                     (signed, Finality::Final)
-                } else if signed.missing_signers() == stored.transaction.missing_signers() {
-                    // An earlier round has reported it.
+                } else if signed.missing_signers() == stored.transaction.missing_signers()
+                    && !schedule.needs_report(tx)
+                {
                     return Ok(());
                 } else {
                     // No peer would accept the outputs without the other signatures, but the inputs
@@ -322,10 +333,13 @@ impl InFlightResolver {
             }
             Finality::Void => tracing::info!(transaction = %tx,
                 "discarded an in-flight transaction that can never be notarised"),
-            Finality::InFlight => tracing::error!(transaction = %tx, ?missing,
-                "a transaction that this node signed was notarised, but this node lacks other \
-                 parties' signatures; its inputs are spent and its outputs are not in the vault; \
-                 ask the counterparty for the complete transaction"),
+            Finality::InFlight => {
+                schedule.set_reported(tx);
+                tracing::error!(transaction = %tx, ?missing,
+                    "a transaction that this node signed was notarised, but this node lacks other \
+                     parties' signatures; its inputs are spent and its outputs are not in the \
+                     vault; ask the counterparty for the complete transaction");
+            }
         }
         Ok(())
     }
@@ -344,6 +358,8 @@ struct Entry {
     /// When the notary first responded without resolving the transaction. A failed query resets it.
     unresolved_since: Option<Instant>,
     seen_in_pass: bool,
+    /// Whether the transaction was recorded and logged as notarised without some parties' signatures.
+    is_reported: bool,
 }
 
 impl Schedule {
@@ -357,8 +373,13 @@ impl Schedule {
                 entry.seen_in_pass = true;
                 due.extend((entry.due <= now).then_some((entry.due, tx)));
             } else if has_room {
-                let entry =
-                    Entry { first_seen: now, due: now, unresolved_since: None, seen_in_pass: true };
+                let entry = Entry {
+                    first_seen: now,
+                    due: now,
+                    unresolved_since: None,
+                    seen_in_pass: true,
+                    is_reported: false,
+                };
                 self.entries.insert(tx, entry);
             } else {
                 due.push((now, tx));
@@ -399,6 +420,14 @@ impl Schedule {
         self.entries.get(&tx).is_none_or(|entry| {
             entry.unresolved_since.is_some_and(|since| since + CANCELLATION_DELAY <= now)
         })
+    }
+
+    fn needs_report(&self, tx: TxId) -> bool {
+        self.entries.get(&tx).is_some_and(|entry| !entry.is_reported)
+    }
+
+    fn set_reported(&mut self, tx: TxId) {
+        self.entries.entry(tx).and_modify(|entry| entry.is_reported = true);
     }
 
     /// Forgets the transactions that a complete pass over the database no longer found.

@@ -2,6 +2,7 @@
 //!
 //! The node detects which workers are unavailable. That affects only which worker a flow chooses
 //! and when its waits end. The checkpoint stores both results, so a replay does not depend on it.
+//! The same holds for the notaries' [recovery tokens](RecoveryToken), which are kept here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 
+use crate::commit::RecoveryToken;
 use crate::network::{MAX_BACKOFF_STEPS, NetworkView};
 
 /// The number of failovers after which a flow always waits for its timeout. It limits the growth of
@@ -64,9 +66,20 @@ pub(crate) struct Availability {
     unavailable: BTreeSet<X500Name>,
     /// For each notary, when a worker last became available while no other was.
     recovered_at: BTreeMap<X500Name, Timestamp>,
+    recovery_tokens: BTreeMap<X500Name, Option<String>>,
 }
 
 impl Availability {
+    pub(crate) fn set_recovery_token(&mut self, token: RecoveryToken) {
+        self.recovery_tokens.insert(token.notary, token.value);
+    }
+
+    /// Returns the last known token of `notary`. The store may have a newer one.
+    pub(crate) fn recovery_token(&self, notary: &X500Name) -> RecoveryToken {
+        let value = self.recovery_tokens.get(notary).cloned().flatten();
+        RecoveryToken { notary: notary.clone(), value }
+    }
+
     /// Replaces the set of unavailable workers. Returns the workers whose flows may now have to
     /// stop waiting.
     pub(crate) fn update(

@@ -355,6 +355,17 @@ pub enum TimelineKind {
     Paused,
 }
 
+/// Identifies the last recovery of a notary in which this node has taken part. A commit may use a
+/// decision of that notary only if the token has not changed since the node asked for the decision.
+/// The recovered notary may lack it otherwise (decision 0066).
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RecoveryToken {
+    /// The legal name of the notary.
+    pub notary: X500Name,
+    /// A random value, or `None` before the first recovery.
+    pub value: Option<String>,
+}
+
 /// All changes that a flow made since its last checkpoint. The store commits them atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StepCommit {
@@ -377,6 +388,9 @@ pub struct StepCommit {
     pub entries: Vec<(u32, Vec<u8>)>,
     /// The messages that the flow processed in this step, which the commit deletes from the inbox.
     pub consumed: Vec<InboxId>,
+    /// The tokens that a notary's decisions among `consumed` depend on. If one has changed, the store
+    /// rejects the step: see [`Event::StepOutdated`](crate::Event::StepOutdated).
+    pub recovery_tokens: BTreeSet<RecoveryToken>,
     /// The messages that the flow sent in this step. They leave the node only after the commit.
     pub outgoing: Vec<Envelope>,
     /// The ledger transactions that the flow recorded in this step.

@@ -7,7 +7,7 @@ use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::commit::{FlowOutcome, StepCommit};
+use crate::commit::{FlowOutcome, RecoveryToken, StepCommit};
 use crate::ids::{ClientTag, SessionId};
 use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
 use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
@@ -145,6 +145,9 @@ pub(crate) struct SessionState {
     /// The client tag with which the peer opened the session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) peer_client_tag: Option<ClientTag>,
+    /// Set while the flow expects a notary's decision in this session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recovery_token: Option<RecoveryToken>,
 }
 
 impl SessionState {
@@ -159,6 +162,7 @@ impl SessionState {
             peer_ended: false,
             closed: false,
             peer_client_tag: None,
+            recovery_token: None,
         }
     }
 }

@@ -92,8 +92,8 @@ pub use values::{
 pub use {
     commit::{
         Audience, Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart,
-        FlowStatus, InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StepCommit,
-        TimelineEvent, TimelineKind,
+        FlowStatus, InboxId, Origin, Recording, RecoveryToken, ScheduledAttempt, ScheduledRetry,
+        StepCommit, TimelineEvent, TimelineKind,
     },
     context::{Offer, supervisor::Supervisor},
     header::{API_VERSION, pinned_package},
@@ -105,7 +105,7 @@ pub use {
     },
     message::{Envelope, MessageError, Owner, SessionMessage},
     network::{FlowTimeout, Grants, NetworkView},
-    received_signatures::ReceivedSignatures,
+    received_signatures::{ReceivedSignature, ReceivedSignatures},
     trace::{FlowTrace, TraceContext, TraceContextError},
     transfer::{
         AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId, TransferStatus,

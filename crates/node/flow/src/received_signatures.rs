@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{NotarisationResponse, TransactionSignature, TxId};
 
-use crate::commit::Checkpoint;
+use crate::commit::{Checkpoint, RecoveryToken};
 use crate::header::FlowHeader;
 use crate::ids::SessionId;
 use crate::journal::{Reply, decode_journal};
@@ -13,6 +13,16 @@ use crate::message::{Envelope, SessionMessage};
 
 /// The maximum size of a payload that is decoded. A notary's signature is far smaller.
 const MAX_PAYLOAD_BYTES: usize = 16 * 1024;
+
+/// A notary's valid signature that a flow has received.
+pub struct ReceivedSignature {
+    /// The transaction that it signs.
+    pub tx: TxId,
+    /// The signature itself.
+    pub signature: TransactionSignature,
+    /// The token that a commit of the signature requires, if the flow has not read it yet.
+    pub token: Option<RecoveryToken>,
+}
 
 /// Matches the signatures in waiting messages and in journals with the transactions in doubt.
 pub struct ReceivedSignatures {
@@ -39,7 +49,7 @@ impl ReceivedSignatures {
 
     /// Returns the valid signatures that a flow has received for its transactions in doubt. The
     /// result is empty if the checkpoint's header is unreadable, because such a flow cannot run.
-    pub fn of_flow(&self, flow: &Checkpoint) -> Vec<(TxId, TransactionSignature)> {
+    pub fn of_flow(&self, flow: &Checkpoint) -> Vec<ReceivedSignature> {
         let Ok(header) = FlowHeader::decode(&flow.header) else {
             return Vec::new();
         };
@@ -49,16 +59,17 @@ impl ReceivedSignatures {
         }
         let mut signatures = Vec::new();
         for (id, session) in header.sessions {
-            signatures.extend(self.waiting.get(&(session.peer, id)).cloned());
+            let waiting = self.waiting.get(&(session.peer, id)).cloned();
+            signatures.extend(waiting.map(|signature| (signature, session.recovery_token)));
         }
         for entry in decode_journal(&flow.entries).unwrap_or_default() {
             if let Reply::Payload(payload) = entry.reply {
-                signatures.extend(self.decode(&payload));
+                signatures.extend(self.decode(&payload).map(|signature| (signature, None)));
             }
         }
-        let with_transaction = |signature: TransactionSignature| {
+        let with_transaction = |(signature, token): (TransactionSignature, _)| {
             let id = in_doubt.iter().find(|id| signature.verify(id).is_ok())?;
-            Some((*id, signature))
+            Some(ReceivedSignature { tx: *id, signature, token })
         };
         signatures.into_iter().filter_map(with_transaction).collect()
     }

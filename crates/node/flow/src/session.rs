@@ -3,12 +3,14 @@
 //! [`SessionTable`] converts a flow's session operations into outgoing messages, and its pending
 //! messages into replies. Journalling and waiting are left to [`FlowState`](crate::state).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 
 use quorate_identity::X500Name;
 
+use crate::availability::Availability;
+use crate::commit::RecoveryToken;
 use crate::error::FlowError;
 use crate::header::{FlowHeader, SessionState};
 use crate::ids::{FlowId, SessionId};
@@ -30,11 +32,13 @@ pub(crate) struct SessionTable {
     header: FlowHeader,
     mailboxes: Mailboxes,
     outgoing: Vec<Envelope>,
+    /// The tokens of the sessions from which the current step has received a payload.
+    recovery_tokens: BTreeSet<RecoveryToken>,
 }
 
 impl SessionTable {
     pub(crate) fn new(sender: Arc<SenderInfo>, header: FlowHeader, mailboxes: Mailboxes) -> Self {
-        Self { sender, header, mailboxes, outgoing: Vec::new() }
+        Self { sender, header, mailboxes, outgoing: Vec::new(), recovery_tokens: BTreeSet::new() }
     }
 
     pub(crate) fn header(&self) -> &FlowHeader {
@@ -60,6 +64,15 @@ impl SessionTable {
 
     pub(crate) fn take_outgoing(&mut self) -> Vec<Envelope> {
         mem::take(&mut self.outgoing)
+    }
+
+    /// Returns true if the store may still reject a notary's decision that the flow has received.
+    pub(crate) fn has_uncommitted_decision(&self) -> bool {
+        !self.recovery_tokens.is_empty()
+    }
+
+    pub(crate) fn take_recovery_tokens(&mut self) -> BTreeSet<RecoveryToken> {
+        mem::take(&mut self.recovery_tokens)
     }
 
     /// Opens a session from `flow` to the responder for `class` on one of `nodes`, which must not
@@ -109,9 +122,14 @@ impl SessionTable {
     ///
     /// Returns `None` if the flow must wait, because no message has arrived or because the next
     /// message must first be loaded from the inbox.
-    pub(crate) fn receive(&mut self, id: SessionId, earlier: &[SessionId]) -> Option<Reply> {
-        self.take_message(id).or_else(|| {
-            let mut replies = earlier.iter().filter_map(|id| self.take_message(*id));
+    pub(crate) fn receive(
+        &mut self,
+        id: SessionId,
+        earlier: &[SessionId],
+        availability: &Availability,
+    ) -> Option<Reply> {
+        self.take_message(id, availability).or_else(|| {
+            let mut replies = earlier.iter().filter_map(|id| self.take_message(*id, availability));
             replies.find(|reply| matches!(reply, Reply::Payload(_)))
         })
     }
@@ -230,7 +248,7 @@ impl SessionTable {
     }
 
     /// Consumes the messages of a session up to the first one that completes a receive operation.
-    fn take_message(&mut self, id: SessionId) -> Option<Reply> {
+    fn take_message(&mut self, id: SessionId, availability: &Availability) -> Option<Reply> {
         let Some(session) = self.header.sessions.get_mut(&id) else {
             return Some(Reply::Failed(unknown_session(id)));
         };
@@ -254,6 +272,16 @@ impl SessionTable {
                 }
                 SessionMessage::Data { payload, last } => {
                     session.peer_ended |= last;
+                    // An empty payload is no decision. A submitter sends it when it aborts.
+                    if let Some(token) = &session.recovery_token
+                        && !payload.is_empty()
+                    {
+                        if *token != availability.recovery_token(&token.notary) {
+                            let peer = token.notary.clone();
+                            return Some(Reply::Failed(FlowError::SessionLost { peer }));
+                        }
+                        self.recovery_tokens.insert(token.clone());
+                    }
                     return Some(Reply::Payload(payload));
                 }
                 SessionMessage::End => session.peer_ended = true,

@@ -310,6 +310,16 @@ impl FlowState {
         }
     }
 
+    /// Sets or clears the notary whose decision the flow expects in a session. A replay skips this,
+    /// because it was committed no later than the next entry.
+    pub(crate) fn expect_decision(&mut self, id: SessionId, notary: Option<&X500Name>) {
+        if self.replay.is_empty()
+            && let Some(session) = self.sessions.header_mut().sessions.get_mut(&id)
+        {
+            session.recovery_token = notary.map(|it| self.availability.recovery_token(it));
+        }
+    }
+
     /// Adds a distribution record to the current step, without a journal entry or a commit of its
     /// own. A replay skips it, because it was committed no later than the next entry.
     pub(crate) fn record_distribution(&mut self, distribution: Distribution) {
@@ -376,7 +386,10 @@ impl FlowState {
             ),
             Some(WaitCondition::Host(request)) => Suspension::Host {
                 commit_first: self.output.is_needed_by(request)
-                    || (request.has_side_effect() && needs_commit),
+                    || (request.has_side_effect() && needs_commit)
+                    // The node's own recovery would trust a deposited signature.
+                    || (matches!(**request, HostRequest::Deposit { .. })
+                        && self.sessions.has_uncommitted_decision()),
             },
             Some(_) => Suspension::Waiting { needs_commit },
         }
@@ -464,7 +477,7 @@ impl FlowState {
                 has_expired.then_some(Reply::Done)
             }
             WaitCondition::Message { session, timeout, earlier, .. } => {
-                let reply = self.sessions.receive(*session, earlier);
+                let reply = self.sessions.receive(*session, earlier, availability);
                 let awaited = iter::once(session).chain(earlier).copied();
                 if reply.is_none()
                     && let Some(message) = self.sessions.first_evicted(awaited)
@@ -515,6 +528,7 @@ impl FlowState {
         step.progress = output.progress;
         step.locked = output.locked;
         step.consumed = self.sessions.mailboxes().begin_commit();
+        step.recovery_tokens = self.sessions.take_recovery_tokens();
         step.outgoing = self.sessions.take_outgoing();
         let mut header = self.sessions.header().clone();
         let pending = self.pending.as_ref();
@@ -662,7 +676,7 @@ impl FlowState {
                     Some(failover) => (Some(failover.attempt), failover.earlier),
                     None => (None, Vec::new()),
                 };
-                if let Some(reply) = self.sessions.receive(session, &earlier) {
+                if let Some(reply) = self.sessions.receive(session, &earlier, &self.availability) {
                     return Ok(reply);
                 }
                 let timeout = timeout.or(attempt.map(|attempt| {

@@ -9,17 +9,19 @@
 //! that knows an id may cancel it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::{Envelope, InboxId, Partition, SessionMessage, StreamId};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
-    ComponentGroup, FilteredTransaction, NotarisationResponse, SignedTransaction, StateRef,
-    TransactionSignature, TxId, canonical,
+    ComponentGroup, FilteredTransaction, SignedTransaction, StateRef, TransactionSignature, TxId,
+    canonical,
 };
+use quorate_runtime::tasks::lock;
 use quorate_storage::{CoveredStore, Store, Writer};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use crate::map::NetworkSnapshot;
 use crate::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
@@ -35,8 +37,10 @@ const MAX_EXAMINED_BYTES: u64 = 8 * 1024 * 1024;
 /// The maximum size of a page. A tear-off with the most inputs has less than half of this size.
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
-/// The number of inbox messages per database query.
-const SCAN_PAGE_SIZE: u32 = 1_000;
+/// A worker may replace the recovery token this many times at once, and then once in each interval.
+/// The interval is well below the timeout of a query.
+const TOKEN_BURST: u32 = 20;
+const TOKEN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A position among a member's transactions: the first half of a transaction id. A whole id would
 /// reveal a transaction that the notary may have no right to know.
@@ -52,8 +56,8 @@ pub struct EvidenceQuery {
     pub notary: Party,
     /// 0 for the first page.
     pub from: Cursor,
-    /// Makes the member first save the signatures that its flows have not recorded, and refuse
-    /// while a decision from one of the notary's workers waits in its inbox.
+    /// Makes the member first replace its [`RecoveryToken`](quorate_flow::RecoveryToken), and save
+    /// the signatures that its flows have not recorded.
     pub require_recorded: bool,
 }
 
@@ -92,7 +96,8 @@ impl EvidencePage {
     }
 }
 
-/// Serves [`EvidenceQuery`] from `store`. Without a `writer`, it refuses instead of saving signatures.
+/// Serves [`EvidenceQuery`] from `store`. Without a `writer`, it refuses instead of saving signatures,
+/// and the node must replace its recovery token before its flows run again.
 pub fn serve(
     router: &mut QueryRouter,
     store: &CoveredStore,
@@ -102,8 +107,10 @@ pub fn serve(
     let store = store.clone();
     let writer = writer.cloned();
     let network = network.clone();
+    let limit = Arc::new(TokenRateLimit::default());
     router.register(move |peer, query: EvidenceQuery| {
-        respond(store.clone(), writer.clone(), Arc::clone(&network.borrow()), peer, query)
+        let network = Arc::clone(&network.borrow());
+        respond(store.clone(), writer.clone(), network, Arc::clone(&limit), peer, query)
     });
 }
 
@@ -111,6 +118,7 @@ async fn respond(
     store: CoveredStore,
     writer: Option<Writer>,
     network: Arc<NetworkSnapshot>,
+    limit: Arc<TokenRateLimit>,
     peer: X500Name,
     query: EvidenceQuery,
 ) -> Result<EvidencePage, QueryFailure> {
@@ -121,17 +129,16 @@ async fn respond(
         )));
     }
     if query.require_recorded {
-        // The decision may also be a cancellation, which only its flow can record.
-        let mut is_unrecorded = has_decision_in_inbox(&store, network.serving_nodes(name)).await?;
-        let signatures = UnrecordedSignatures::of_all_flows(&store, &network).await?;
-        match &writer {
-            Some(writer) => signatures.save::<QueryFailure>(&store, writer).await?,
-            None => is_unrecorded |= !signatures.is_empty(),
-        }
-        if is_unrecorded {
+        if let Some(writer) = &writer {
+            limit.wait(peer).await;
+            // A decision that is still on its way into the database is now requested again.
+            let token = store.replace_recovery_token::<QueryFailure>(writer, name).await?;
+            let mut signatures = UnrecordedSignatures::of_all_flows(&store, &network).await?;
+            signatures.renew(&token);
+            signatures.save::<QueryFailure>(&store, writer).await?;
+        } else if !UnrecordedSignatures::of_all_flows(&store, &network).await?.is_empty() {
             return Err(QueryFailure::refused(
-                "a flow has not recorded a decision of the notary; the member must let it \
-                 continue, or kill it",
+                "a flow of this worker has not recorded a signature of the notary",
             ));
         }
     }
@@ -140,37 +147,24 @@ async fn respond(
     Ok(page)
 }
 
-async fn has_decision_in_inbox(
-    store: &Store,
-    workers: Vec<X500Name>,
-) -> Result<bool, quorate_storage::Error> {
-    for peer in workers {
-        let mut after =
-            InboxId { stream: StreamId { peer, partition: Partition::FIRST }, sequence: 0 };
-        loop {
-            let mut page = store.inbox(Some(&after), SCAN_PAGE_SIZE).await?;
-            page.retain(|message| message.id.stream.peer == after.stream.peer);
-            if page.iter().any(|message| is_decision(&message.envelope)) {
-                return Ok(true);
-            }
-            let Some(last) = page.pop() else { break };
-            after = last.id;
-        }
-    }
-    Ok(false)
+/// Limits the rate at which each worker replaces the recovery token. A hostile one could otherwise
+/// make this node discard every decision of the other workers.
+#[derive(Default)]
+struct TokenRateLimit {
+    /// When each worker has its full burst again.
+    refilled_at: Mutex<BTreeMap<X500Name, Instant>>,
 }
 
-/// Returns whether a message is a notary's signed response to a flow of this node.
-fn is_decision(envelope: &[u8]) -> bool {
-    let Ok(Envelope { from_initiator: false, body: SessionMessage::Data { payload, .. }, .. }) =
-        Envelope::decode(envelope)
-    else {
-        return false;
-    };
-    match NotarisationResponse::decode(&payload) {
-        Ok(NotarisationResponse::Signed(signatures)) => !signatures.is_empty(),
-        Ok(NotarisationResponse::SignedRefusal(_)) => true,
-        Ok(NotarisationResponse::Refused(_)) | Err(_) => false,
+impl TokenRateLimit {
+    async fn wait(&self, worker: X500Name) {
+        let now = Instant::now();
+        let backlog = {
+            let mut workers = lock(&self.refilled_at);
+            let refilled_at = workers.entry(worker).or_insert(now);
+            *refilled_at = now.max(*refilled_at) + TOKEN_INTERVAL;
+            *refilled_at - now
+        };
+        sleep(backlog.saturating_sub(TOKEN_INTERVAL * TOKEN_BURST)).await;
     }
 }
 
@@ -260,4 +254,22 @@ fn evidence(transaction: &SignedTransaction) -> Option<Evidence> {
     let visible = [ComponentGroup::Inputs, ComponentGroup::Notary];
     let tear_off = FilteredTransaction::build(wire, |part| visible.contains(&part.group()));
     Some((tear_off.ok()?, signature.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn worker_that_exceeds_its_burst_delays_only_itself() {
+        let name = |name| X500Name::new(name, "Oslo", "NO").unwrap();
+        let limit = TokenRateLimit::default();
+        let start = Instant::now();
+        for _ in 0..TOKEN_BURST + 3 {
+            limit.wait(name("Hostile")).await;
+        }
+        assert_eq!(start.elapsed(), TOKEN_INTERVAL * 3);
+        limit.wait(name("Honest")).await;
+        assert_eq!(start.elapsed(), TOKEN_INTERVAL * 3);
+    }
 }

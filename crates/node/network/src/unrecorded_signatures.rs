@@ -8,11 +8,11 @@
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, Envelope, Finality, FlowId, Partition, PartitionSet, ReceivedSignatures, Recording,
-    StatesToRecord,
+    Checkpoint, Envelope, Finality, FlowId, Partition, PartitionSet, ReceivedSignature,
+    ReceivedSignatures, Recording, RecoveryToken, StatesToRecord,
 };
 use quorate_ledger::{SignedTransaction, TransactionSignature, TxId};
-use quorate_storage::{CommitError, Error, Store, StoredBy, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Error, RejectionError, Store, StoredBy, UnitOfWork, Writer};
 
 use crate::map::NetworkSnapshot;
 
@@ -22,7 +22,7 @@ const PAGE_SIZE: u32 = 1_000;
 /// Verified notary signatures that their in-flight transactions lack. All methods are
 /// cancellation-safe.
 #[derive(Default)]
-pub struct UnrecordedSignatures(Vec<(TxId, TransactionSignature)>);
+pub struct UnrecordedSignatures(Vec<ReceivedSignature>);
 
 impl UnrecordedSignatures {
     /// Finds the signatures of all unfinished flows.
@@ -61,19 +61,31 @@ impl UnrecordedSignatures {
         self.0.is_empty()
     }
 
-    /// Adds the signatures to their transactions.
+    /// Accepts all signatures of the token's notary, because the caller returns them to the recovery
+    /// that has set `token`.
+    pub fn renew(&mut self, token: &RecoveryToken) {
+        let noted = self.0.iter_mut().filter_map(|it| it.token.as_mut());
+        noted.filter(|it| it.notary == token.notary).for_each(|it| it.clone_from(token));
+    }
+
+    /// Adds the signatures to their transactions, except those that a recovery of the notary has missed.
     pub async fn save<E: From<Error> + From<CommitError>>(
         self,
         store: &Store,
         writer: &Writer,
     ) -> Result<(), E> {
-        for (id, signature) in self.0 {
-            if let Some(transaction) = with_signature(store, id, signature).await? {
+        for ReceivedSignature { tx, signature, token } in self.0 {
+            if let Some(transaction) = with_signature(store, tx, signature).await? {
                 let states = StatesToRecord::None;
                 let recording = Recording { transaction, states, finality: Finality::InFlight };
-                writer
-                    .commit(UnitOfWork { recordings: vec![recording], ..UnitOfWork::new() })
-                    .await?;
+                let mut unit = UnitOfWork::new();
+                unit.recordings.push(recording);
+                unit.recovery_tokens.extend(token);
+                match writer.commit(unit).await {
+                    Err(CommitError::Rejected(reason))
+                        if matches!(*reason, RejectionError::NotaryRecovered(_)) => {}
+                    committed => drop(committed?),
+                }
             }
         }
         Ok(())
@@ -85,9 +97,9 @@ impl UnrecordedSignatures {
         received: &ReceivedSignatures,
         flow: &Checkpoint,
     ) -> Result<(), Error> {
-        for (id, signature) in received.of_flow(flow) {
-            if with_signature(store, id, signature.clone()).await?.is_some() {
-                self.0.push((id, signature));
+        for found in received.of_flow(flow) {
+            if with_signature(store, found.tx, found.signature.clone()).await?.is_some() {
+                self.0.push(found);
             }
         }
         Ok(())

@@ -19,6 +19,7 @@
 //! | `archive` | Finds the history that no live state needs, and reads tombstones |
 //! | `seal`, `dump` | Export of a sealed notary's spent states; backup and restore |
 //! | `vacuum` | Vacuums busy PostgreSQL tables sooner than autovacuum |
+//! | `recovery_tokens` | Keeps out a notary's decisions from before its recovery |
 //! | `changes` | Notifies an instance of what other instances have committed |
 //! | `vault`, `filter`, `order`, `aggregate` | Vault queries and keyset pagination |
 //! | `replica` | Reads the replica of a notary cluster's worker |
@@ -82,6 +83,7 @@ mod processes;
 mod progress;
 mod queue_reads;
 mod reads;
+mod recovery_tokens;
 mod replica;
 mod replication;
 mod rollback;

@@ -1,13 +1,13 @@
 //! Converts units of work into database rows. This runs in the callers' tasks before the database
 //! transaction starts, so that the writer's task only has to write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_flow::{
     ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
-    Recording, StatesToRecord, StepCommit, StreamId,
+    Recording, RecoveryToken, StatesToRecord, StepCommit, StreamId,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::scheduled::Schedule;
@@ -153,6 +153,7 @@ pub(crate) struct PreparedUnit {
     pub(crate) attachments: Vec<NewAttachment>,
     pub(crate) settings: Vec<(String, Option<String>)>,
     pub(crate) expected_settings: Vec<(String, Option<String>)>,
+    pub(crate) recovery_tokens: BTreeSet<RecoveryToken>,
     pub(crate) flow_changes: Vec<Vec<u8>>,
     pub(crate) instance_requests: Vec<InstanceRequest>,
     pub(crate) notary: Option<NotaryCommit>,
@@ -190,6 +191,7 @@ impl PreparedUnit {
             attachments,
             settings,
             expected_settings,
+            recovery_tokens,
             flow_changes,
             instance_requests,
             notary,
@@ -219,6 +221,7 @@ impl PreparedUnit {
             attachments,
             settings,
             expected_settings,
+            recovery_tokens,
             flow_changes,
             instance_requests,
             notary,
@@ -269,6 +272,7 @@ impl PreparedUnit {
             parties,
             entries,
             consumed,
+            recovery_tokens,
             outgoing,
             recordings,
             client_tag,
@@ -286,6 +290,7 @@ impl PreparedUnit {
             }
         }
         self.consumed.extend(consumed);
+        self.recovery_tokens.extend(recovery_tokens);
         self.outgoing.extend(outgoing.iter().map(Outgoing::new));
         self.distributions.extend(distributions);
         self.deliveries.extend(deliveries);

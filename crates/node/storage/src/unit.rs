@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_flow::{
     ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, Partition, PartitionSet, Recording,
-    StepCommit, StreamId,
+    RecoveryToken, StepCommit, StreamId,
 };
 use quorate_identity::{PublicKey, SecureHash, SigningError, X500Name};
 use quorate_ledger::vault::Criteria;
@@ -99,6 +99,9 @@ pub struct UnitOfWork {
     /// The values that settings must have before this unit writes its own, or `None` for a setting
     /// that must be unset. Otherwise the unit is rejected with [`RejectionError::SettingChanged`].
     pub expected_settings: Vec<(String, Option<String>)>,
+    /// The tokens that must be current, besides those of `steps`. Otherwise the unit is rejected with
+    /// [`RejectionError::NotaryRecovered`].
+    pub recovery_tokens: BTreeSet<RecoveryToken>,
     /// Encoded entries to append to the log that [`crate::Store::flow_changes`] reads.
     pub flow_changes: Vec<Vec<u8>>,
     /// Requests to the node's other instances, and responses to theirs.
@@ -360,6 +363,11 @@ pub(crate) enum Outdated {
     Flows(Vec<FlowId>),
 }
 
+/// Returns the name of the setting that holds the [`RecoveryToken`] of `notary`.
+pub(crate) fn recovery_token_setting(notary: &X500Name) -> String {
+    format!("recoveryToken/{notary}")
+}
+
 /// A request that the notary record a transaction's inputs as spent.
 #[derive(Debug, Clone)]
 pub struct NotaryEntry {
@@ -544,6 +552,12 @@ pub enum RejectionError {
     /// A setting does not have the value in [`UnitOfWork::expected_settings`].
     #[error("another instance has just changed the setting '{0}'; try again")]
     SettingChanged(String),
+    /// The unit uses a decision of this notary, whose [`RecoveryToken`] has changed.
+    #[error(
+        "the notary {0} has been recovered since this node asked for its decision; the node must \
+         ask again"
+    )]
+    NotaryRecovered(X500Name),
     /// A member's parcels have reached [`UnitOfWork::deposit_quota`].
     #[error("the member's quota for deposits is used up")]
     QuotaUsedUp,

@@ -1,8 +1,9 @@
 //! Tracks how far a flow has taken its transactions, which decides what its failure means.
 
+use quorate_identity::X500Name;
 use quorate_ledger::{SignedTransaction, TxId};
 
-use super::Context;
+use super::{Context, Session};
 use crate::commit::{Finality, Recording, StatesToRecord, TimelineKind};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
@@ -79,7 +80,27 @@ impl Context {
     /// peer. The node can then find out its outcome without the peer.
     pub(crate) fn keep_signed(&self, transaction: &SignedTransaction) {
         self.note_shared(transaction);
+        self.keep_in_flight(transaction);
+    }
+
+    /// Records a transaction as in flight with the current step. A recovery of its notary then finds
+    /// the notary's signature in it, whatever becomes of this flow.
+    pub(crate) fn keep_in_flight(&self, transaction: &SignedTransaction) {
         let recording = Recording::new(transaction, StatesToRecord::None, Finality::InFlight);
         self.state.lock().record_unjournalled(recording);
+    }
+}
+
+impl Session {
+    /// Notes the [`RecoveryToken`](crate::RecoveryToken) of `notary`. Call this before sending the
+    /// message that leads to its decision. Once the token has changed, a receive discards any payload
+    /// that is not empty, and fails with [`FlowError::SessionLost`] of `notary`. The session stays open.
+    pub(crate) fn expect_decision(&self, notary: &X500Name) {
+        self.ctx.state.lock().expect_decision(self.id(), Some(notary));
+    }
+
+    /// Undoes [`Self::expect_decision`], so that the flow can use the session for something else.
+    pub(crate) fn end_decision(&self) {
+        self.ctx.state.lock().expect_decision(self.id(), None);
     }
 }

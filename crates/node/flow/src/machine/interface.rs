@@ -237,7 +237,8 @@ pub enum Event {
         reason: String,
     },
     /// Reports that the store rejected the flow's latest [`Action::Commit`], because it locks a state
-    /// that was already in the vault. The flow is replayed, and then requests the lock from the store.
+    /// that was already in the vault, or has an earlier [`RecoveryToken`](crate::RecoveryToken). The
+    /// flow is replayed, and then requests the lock from the store, or the decision from the notary.
     StepOutdated {
         /// The ID of the flow whose step the store rejected.
         flow: FlowId,

@@ -60,7 +60,7 @@ use std::sync::Arc;
 use quorate_identity::{HmacKey, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 
-use crate::commit::{Checkpoint, FlowStatus, Origin};
+use crate::commit::{Checkpoint, FlowStatus, Origin, RecoveryToken};
 use crate::header::FlowHeader;
 use crate::ids::{ClientTag, FlowId, PartitionSet};
 use crate::journal::HostRequest;
@@ -162,6 +162,12 @@ impl Machine {
         for flow in waiting.map(FlowInstance::id).collect::<Vec<_>>() {
             self.flows.update(flow, |instance| instance.wake_early(now));
         }
+    }
+
+    /// Sets a notary's token to the one in the store. Call this at the start, and when the store has
+    /// rejected a step because of that token.
+    pub fn set_recovery_token(&mut self, token: RecoveryToken) {
+        Arc::make_mut(&mut self.env.availability).set_recovery_token(token);
     }
 
     /// Returns true if a flow is waiting for one of these notary workers, or to retry one of them.

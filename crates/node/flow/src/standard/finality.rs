@@ -367,7 +367,11 @@ async fn accept_and_record(
         return Ok(transaction.clone());
     }
     let id = transaction.id();
-    match accept_and_wait(ctx, session, transaction, states).await {
+    if let Some(notary) = transaction.wire().notary() {
+        // After a recovery of the notary, the signature is discarded, and `settle` asks the notary.
+        session.expect_decision(&notary.name);
+    }
+    let result = match accept_and_wait(ctx, session, transaction, states).await {
         Ok(Some(notarised)) => {
             ctx.record_deposited(vec![notarised.clone()], states, Finality::Final).await?;
             Ok(notarised)
@@ -383,8 +387,14 @@ async fn accept_and_record(
                 result => result,
             }
         }
+        Err(FlowError::SessionLost { peer }) if peer != *session.counterparty() => {
+            let reason = format!("the notary {peer} was recovered without transaction {id}");
+            settle(ctx, id, states, FlowError::failed(reason)).await
+        }
         Err(error) => settle(ctx, id, states, error).await,
-    }
+    };
+    session.end_decision();
+    result
 }
 
 /// Accepts a transaction, and returns it with the notary's signature, or `None` if the peer aborts.

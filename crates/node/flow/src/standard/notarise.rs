@@ -5,7 +5,7 @@ pub(super) mod copies;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_identity::{Party, PublicKey, SecureHash};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
     NotaryError, RequestDigest, SignedTransaction, TransactionSignature, TxId, WireTransaction,
@@ -61,7 +61,11 @@ pub async fn notarise(
     // An unknown notary could never settle a transaction that is kept in flight.
     is_validating(ctx, notary_of(transaction)?).await?;
     ctx.deposit_and_keep(transaction).await?;
-    notarise_deposited(ctx, transaction).await
+    let signatures = notarise_deposited(ctx, transaction).await?;
+    // The caller may pass the signatures on, and end without recording them.
+    let required = transaction.without_unrequired_signatures();
+    ctx.keep_in_flight(&add_signatures(&required, signatures.clone())?);
+    Ok(signatures)
 }
 
 /// Like [`notarise`], for a transaction that is deposited and recorded as in flight.
@@ -97,9 +101,12 @@ pub(super) async fn request_cancellation(
         Err(error) => Err(error),
         Ok(mut signatures) => {
             let notarised = add_signatures(transaction, signatures.clone())?;
-            if !notarised.missing_signers().is_empty()
-                && is_validating(ctx, notary_of(transaction)?).await?
-            {
+            if notarised.missing_signers().is_empty() {
+                return Ok(Some(signatures));
+            }
+            // The caller cannot record it as final in this step.
+            ctx.keep_in_flight(&notarised);
+            if is_validating(ctx, notary_of(transaction)?).await? {
                 let missing: Vec<TransactionSignature> =
                     ctx.side_effect(MISSING_SIGNATURES, &notarised).await?;
                 signatures.extend(missing);
@@ -128,7 +135,9 @@ async fn request_until_decided(
     let mut refusals = 0;
     let mut earlier: Vec<Session> = Vec::new();
     loop {
-        let (session, digest) = send_request(ctx, message, &notary.name).await?;
+        let session = ctx.session_for(&notary.name, flow_for(message)).await?;
+        session.expect_decision(&notary.name);
+        let digest = send_request(ctx, &session, message).await?;
         let session = match timeout {
             Some(timeout) => session.with_timeout(timeout),
             None => {
@@ -156,7 +165,7 @@ async fn request_until_decided(
                 }
                 continue;
             }
-            // The notary's database was restored. The request is idempotent, so send it again.
+            // The notary's database was restored or recovered. The request is idempotent, so send it again.
             Err(FlowError::SessionLost { .. }) => {
                 session.close().await?;
                 continue;
@@ -257,25 +266,23 @@ async fn sign_payload(
     Ok(NotarisationMessage { payload, request_signature })
 }
 
-fn flow_for(message: &NotarisationMessage) -> &'static str {
+pub(super) fn flow_for(message: &NotarisationMessage) -> &'static str {
     match message.payload {
         NotarisationPayload::Full { .. } => VALIDATING_NOTARISE,
         NotarisationPayload::Filtered(_) | NotarisationPayload::Cancellation { .. } => NOTARISE,
     }
 }
 
-/// Opens a session to `to`, which is a notary or one of its nodes, and sends a request. Also returns
-/// the digest that the signature of a refusal must cover.
+/// Sends a request, and returns the digest that the signature of a refusal must cover.
 pub(super) async fn send_request(
     ctx: &Context,
+    session: &Session,
     message: &NotarisationMessage,
-    to: &X500Name,
-) -> Result<(Session, RequestDigest), FlowError> {
-    let session = ctx.session_for(to, flow_for(message)).await?;
+) -> Result<RequestDigest, FlowError> {
     let bytes = message.encode();
     let digest = RequestDigest::new(&ctx.me().name, &bytes);
     session.send_bytes(bytes).await?;
-    Ok((session, digest))
+    Ok(digest)
 }
 
 /// Decodes a notary's response and verifies its signatures. The inner error is the notary's
@@ -462,7 +469,8 @@ async fn record_for_parties(
     submitter: Option<&PublicKey>,
 ) -> Result<(), FlowError> {
     ctx.record_owners(notarised.wire(), submitter);
-    ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await
+    // A worker deposits nothing. The attempt would separate this from the step that has the decision.
+    ctx.record_deposited(vec![notarised], StatesToRecord::None, Finality::Final).await
 }
 
 /// Returns the referenced transactions whose `salts` the requester knows, which it need not send

@@ -14,7 +14,7 @@ use crate::api::Flow;
 use crate::context::Context;
 use crate::error::FlowError;
 use crate::standard::notarise::{
-    add_signatures, is_validating, notarisation_message, send_request, verify_response,
+    add_signatures, flow_for, is_validating, notarisation_message, send_request, verify_response,
 };
 
 /// The maximum accepted clock skew between this node and the notary.
@@ -62,7 +62,8 @@ impl Flow for CheckNotary {
         let transaction = TransactionBuilder::new(notary.clone()).time_window(window);
         let transaction = build_probe(&ctx, transaction, &notary).await?;
         let message = notarisation_message(&ctx, &transaction, validating).await?;
-        let (session, digest) = send_request(&ctx, &message, &node).await?;
+        let session = ctx.session_for(&node, flow_for(&message)).await?;
+        let digest = send_request(&ctx, &session, &message).await?;
         let timeout = self.timeout_seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
         if validating {
             // A validating notary first accepts the transaction, which has no backchain.

@@ -158,6 +158,24 @@ fn second_worker_polls_if_the_first_is_silent() {
 }
 
 #[test]
+fn second_worker_records_a_result_in_the_step_that_receives_it() {
+    let mut worker = Worker::second("You");
+    worker.receive("You", 2, data(signed().encode()));
+    let step = worker.harness.steps.last().unwrap();
+    assert_eq!((step.recovery_tokens.len(), step.recordings.len()), (1, 1));
+}
+
+#[test]
+fn second_worker_polls_instead_of_using_a_result_from_before_a_recovery() {
+    let mut worker = Worker::second("You");
+    worker.harness.recover_notary();
+    worker.receive("You", 2, data(signed().encode()));
+    assert!(worker.harness.steps.iter().all(|step| step.recordings.is_empty()));
+    assert_eq!(worker.respond(signed()), Call::Poll);
+    assert_eq!(worker.recorded(), 1);
+}
+
+#[test]
 fn second_worker_cancels_after_an_hour_until_that_is_decided() {
     let mut worker = Worker::second("You");
     let start = worker.harness.now;

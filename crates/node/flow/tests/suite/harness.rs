@@ -8,9 +8,9 @@ use std::time::Duration;
 use quorate_flow::{
     Action, App, Checkpoint, Context, Envelope, Event, Finality, Flow, FlowError, FlowId,
     FlowOutcome, FlowRegistry, FlowStart, FlowTimeout, FlowView, HostError, HostRequest, InboxId,
-    Limits, LockTarget, Machine, NetworkView, Origin, Owner, Partition, Reply, Responder,
-    RetryPolicy, Session, SessionId, SessionMessage, SignaturePolicy, StatesToRecord, StepCommit,
-    StreamId, standard,
+    Limits, LockTarget, Machine, NetworkView, Origin, Owner, Partition, RecoveryToken, Reply,
+    Responder, RetryPolicy, Session, SessionId, SessionMessage, SignaturePolicy, StatesToRecord,
+    StepCommit, StreamId, standard,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
@@ -536,6 +536,13 @@ impl Harness {
     pub(crate) fn run_timers(&mut self, elapsed: Duration) {
         self.now = self.now + elapsed;
         self.run_event(Event::Tick);
+    }
+
+    /// Makes the node take part in a recovery of "Notary", and returns the new token.
+    pub(crate) fn recover_notary(&mut self) -> RecoveryToken {
+        let token = RecoveryToken { notary: name("Notary"), value: Some("new".to_owned()) };
+        self.machine.set_recovery_token(token.clone());
+        token
     }
 
     /// Retries a stopped flow, and checks that the machine requests its checkpoint.

@@ -13,6 +13,7 @@ mod finality;
 mod golden;
 mod harness;
 mod identities;
+mod late_decisions;
 mod machine;
 mod memory;
 mod node;

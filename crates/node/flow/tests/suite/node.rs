@@ -43,6 +43,9 @@ pub(crate) enum Call {
     SignAndReceive,
     RefuseToSign,
     Notarise,
+    NotariseAndRecord,
+    /// Like `Receive`, and then receives a transaction in the same session.
+    ReceiveAndContinue,
 }
 
 /// A flow that makes a call with a transaction, and with a session to each peer.
@@ -92,6 +95,14 @@ impl Flow for Caller {
             }
             Call::RefuseToSign => {
                 standard::sign_transaction(&ctx, &sessions[0], |_| Err(refusal)).await
+            }
+            Call::NotariseAndRecord => {
+                let tx = tx.with_signatures(standard::notarise(&ctx, &tx).await?).unwrap();
+                ctx.record(vec![tx.clone()], relevant, Finality::Final).await.map(|()| tx)
+            }
+            Call::ReceiveAndContinue => {
+                standard::receive_finality(&ctx, &sessions[0], Some(tx.id()), relevant).await?;
+                sessions[0].receive().await
             }
             Call::Notarise => Ok(tx.with_signatures(standard::notarise(&ctx, &tx).await?).unwrap()),
         }

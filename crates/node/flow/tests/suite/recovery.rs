@@ -9,6 +9,7 @@ use quorate_flow::{HostRequest, Origin, Reply};
 use quorate_ledger::{NotaryError, SignedTransaction};
 use quorate_testkit::assert_contains;
 
+use crate::harness::party;
 use crate::node::{FINAL, Node, VOID, issuance, payment, signature, signed};
 
 /// Starts the recovery of all transactions on a node that has these `in_flight`.
@@ -106,6 +107,10 @@ fn only_a_validating_notary_is_asked_for_missing_signatures() {
         node.notary_signs(&tx);
         assert_eq!(outcomes(&node), [outcome]);
         assert_eq!(node.requests.iter().any(asks), is_asked);
+        // The notary's signature is stored at once, so that a recovery of the notary finds it.
+        let mut recordings = node.harness.steps.iter().flat_map(|step| &step.recordings);
+        assert!(recordings.next().unwrap().transaction.is_signed_by(&party("Notary").owning_key));
+        assert_eq!(node.recorded().len(), 1 + usize::from(is_asked));
         // The inputs are spent even if a withheld signature keeps the transaction in flight.
         let marks = |request: &HostRequest| matches!(request, HostRequest::MarkConsumed { .. });
         assert_eq!(node.requests.iter().any(marks), outcome == FinalityOutcome::InFlight);

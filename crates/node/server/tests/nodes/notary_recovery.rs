@@ -1,31 +1,32 @@
 //! Tests the initialisation and the recovery of a notary's database of spent states.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::{Envelope, SessionMessage, StreamId};
+use quorate_flow::{Envelope, SessionMessage};
 use quorate_identity::{KeyPair, Party, SecureHash};
 use quorate_ledger::{
     ComponentGroup, FilteredTransaction, HashedTxId, NotarisationResponse, NotaryError,
-    SignedTransaction, StateRef, TransactionBuilder, TransactionSignature, TxId, WireTransaction,
-    sign_transaction,
+    NotaryStatus, SignedNotaryStatus, SignedTransaction, StateRef, TransactionBuilder,
+    TransactionSignature, TxId, WireTransaction, sign_transaction, try_sign_batch,
 };
 use quorate_node::{NodeOptions, OfflineNode};
 use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, RecoveryReport};
 use quorate_node_network::notary_evidence;
-use quorate_node_network::peer_queries::{PeerQuery, QueryError, QueryRouter};
+use quorate_node_network::notary_queries::StatusQuery;
+use quorate_node_network::peer_queries::{PeerQuery, QueryError, QueryFailure, QueryRouter};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
-use quorate_storage::{
-    NotaryRepair, Operation, Received, Relevance, SignedSpends, Store, UnitOfWork,
-};
+use quorate_storage::{NotaryRepair, Operation, Relevance, SignedSpends, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
 use rstest::rstest;
 use serde_json::json;
 
 use crate::backup::{OVERWRITE, backup_of, restore};
-use crate::ledger_recovery::{edit_database, pause_accepted_payment, wait_until_delivered};
+use crate::ledger_recovery::{edit_database, pause_accepted_payment, rows, wait_until_delivered};
 use crate::world::*;
 
 /// Runs a command with the options of a node, and then stops the node's tasks.
@@ -229,6 +230,8 @@ async fn workers_recover_their_shared_database() {
     };
     let response = NotarisationResponse::decode(&payload).unwrap();
     assert!(matches!(response.error(), Some(NotaryError::Overloaded { .. })));
+    // Its own flows discard what they have received from before the recovery.
+    assert!(queues.recovery_token(&name("Service")).await.unwrap().value.is_some());
     assert_spent(&a, spend).await;
     stop_all([a, b, first, second]).await;
 }
@@ -383,15 +386,19 @@ impl LostPayment {
 
     /// Makes PartyB respond from its database.
     fn serve_honestly(&self) {
-        let mut router = QueryRouter::new();
-        let prepared = &self.member.prepared;
-        notary_evidence::serve(&mut router, &prepared.store.covered(), None, &prepared.network);
-        self.member.serve(router);
+        serve_without_writer(&self.member);
     }
 
     async fn is_spent(&self, state: StateRef) -> bool {
         self.store.spent_state(&state).await.unwrap().is_some()
     }
+}
+
+fn serve_without_writer(member: &OfflineNode) {
+    let mut router = QueryRouter::new();
+    let prepared = &member.prepared;
+    notary_evidence::serve(&mut router, &prepared.store.covered(), None, &prepared.network);
+    member.serve(router);
 }
 
 fn tear_off(wire: &WireTransaction) -> FilteredTransaction {
@@ -451,31 +458,132 @@ async fn resume_asks_the_members_again() {
 async fn signature_that_is_not_final_is_not_missed() {
     let lost = LostPayment::new().await;
     lost.serve_honestly();
-    let mut envelope = Envelope::resets(&name("Notary"), name("PartyB")).next().unwrap();
-    envelope.from_initiator = false;
-    let payload = NotarisationResponse::Signed(vec![lost.proof().1]).encode();
-    envelope.body = SessionMessage::Data { payload, last: true };
-    let received = Received {
-        stream: StreamId { peer: name("Notary"), partition: envelope.partition() },
-        epoch: Default::default(),
-        sequence: 1,
-        envelope: envelope.encode().into(),
-        witness: None,
-        is_repeat: false,
-        connection: None,
-    };
-    let store = connect_store(&lost.world.directory("PartyB")).await;
-    commit(&store, UnitOfWork::receive(vec![received])).await;
     // A signer that lacks another party's signature keeps a notarised transaction in flight.
     edit_database(&lost.world, "PartyB", "UPDATE transactions SET status = 0").await;
     let report = recover(&lost.world, "Notary", false).await;
-    assert_contains(&report.to_string(), "has not recorded");
-    assert!(lost.is_spent(lost.coin).await, "the refusal hides a recorded spend");
-
-    edit_database(&lost.world, "PartyB", "DELETE FROM inbox").await;
-    let report = recover(&lost.world, "Notary", false).await;
     let member = report.members.iter().find(|it| it.name == name("PartyB")).unwrap();
     assert_eq!((member.is_complete(), member.transactions), (true, 1));
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_does_not_hide_a_recorded_spend() {
+    let lost = LostPayment::new().await;
+    let proof = lost.proof();
+    let mut router = QueryRouter::new();
+    router.register(move |_, EvidenceQuery(_, _, require_recorded)| {
+        std::future::ready(match require_recorded {
+            true => Err(QueryFailure::refused("not recorded")),
+            false => Ok((vec![proof.clone()], Vec::new(), None)),
+        })
+    });
+    lost.member.serve(router);
+    assert_contains(&recover(&lost.world, "Notary", false).await.to_string(), "not recorded");
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+/// What happens to a payer's paused flow after the recovery.
+#[derive(PartialEq)]
+enum Payer {
+    /// The instance learns the new token from a rejected commit.
+    Continues,
+    Restarts,
+    FlowKilled,
+}
+
+/// The payer's signature is outside its database while it responds to the recovery, as in a socket or
+/// a stalled commit.
+#[rstest]
+#[case::continues(Payer::Continues)]
+#[case::restarts(Payer::Restarts)]
+#[case::flow_killed(Payer::FlowKilled)]
+#[tokio::test(flavor = "multi_thread")]
+async fn late_signature_is_discarded(#[case] case: Payer) {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [mut a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let payer = a.client().await;
+    let coin = StateRef::new(issue(&payer, "10").await, 0);
+    let (paying, b) = pause_accepted_payment(&world, &payer).await;
+    let flow = paying.id().clone();
+    b.stop().await;
+    wait_until_delivered(&payer).await;
+    let from_notary = "FROM inbox WHERE peer LIKE '%Notary%'";
+    let select = format!("SELECT 1 {from_notary}");
+    let has_response = async || !rows(&world, "PartyA", &select).await.is_empty();
+    notary.stop().await;
+    assert!(payer.retry_flow(flow.clone()).await.unwrap());
+    wait_until_queued(&payer, "Notary", 1).await;
+    assert!(payer.pause_flow(flow.clone()).await.unwrap());
+    let notary = world.start("Notary").await;
+    until("the signature has arrived", has_response).await;
+    notary.stop().await;
+    delete(&world.directory("Notary"), "persistence.db");
+
+    let hide = format!("CREATE TABLE late AS SELECT * {from_notary}; DELETE {from_notary}");
+    edit_database(&world, "PartyA", &hide).await;
+    let b = world.start("PartyB").await;
+    recover(&world, "Notary", false).await;
+    resume(&world, "Notary").await.unwrap();
+    edit_database(&world, "PartyA", "INSERT INTO inbox SELECT * FROM late; DROP TABLE late").await;
+    let store = connect_store(&world.directory("Notary")).await;
+    if case == Payer::Restarts {
+        a.stop().await;
+        a = world.start("PartyA").await;
+    } else if case == Payer::FlowKilled {
+        assert!(payer.force_kill_flow(flow).await.unwrap());
+        // A second recovery returns every signature that the kill has saved.
+        recover(&world, "Notary", false).await;
+        assert_eq!(store.spent_state(&coin).await.unwrap(), None);
+        return stop_all([a, b]).await;
+    }
+    assert!(a.client().await.retry_flow(flow).await.unwrap());
+    until("the flow has read the signature", async || !has_response().await).await;
+
+    let notary = world.start("Notary").await;
+    let payee = b.client().await;
+    until("the money has arrived", async || balance(&payee).await == 1000).await;
+    assert!(store.spent_state(&coin).await.unwrap().is_some(), "the coin can be spent again");
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resolver_discards_a_status_from_before_a_recovery() {
+    let world = Arc::new(TestNetwork::new(two_parties_and_notary()).await);
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let (_, paid) = spend_coin(&a, &b).await;
+    stop_all([a, b, notary]).await;
+    let reopen = format!("UPDATE transactions SET status = 0 WHERE tx_id = x'{paid}'");
+    edit_database(&world, "PartyB", &reopen).await;
+
+    // The notary has signed everything. A recovery overtakes its first two responses that say so.
+    let notary = OfflineNode::open(world.node_options("Notary")).await.unwrap();
+    let key = notary.prepared.keys.legal_identity().key().clone();
+    let responses = Arc::new(AtomicUsize::new(0));
+    let mut router = QueryRouter::new();
+    let shared = (Arc::clone(&world), Arc::clone(&responses), key);
+    router.register(move |_, StatusQuery { request, .. }| {
+        let (world, responses, key) = shared.clone();
+        async move {
+            let mut status = NotaryStatus::default();
+            for tx in &request.transactions {
+                let number = responses.fetch_add(1, Ordering::Relaxed).min(1);
+                let notary = name("Notary");
+                let sql = format!(
+                    "REPLACE INTO settings (name, value) VALUES ('recoveryToken/{notary}', '{number}')"
+                );
+                edit_database(&world, "PartyB", &sql).await;
+                status.signatures.insert(*tx, try_sign_batch(&key, &[*tx]).unwrap().remove(0));
+            }
+            Ok((SignedNotaryStatus::sign(&key, &request, status).unwrap(), None))
+        }
+    });
+    notary.serve(router);
+    let b = world.start("PartyB").await;
+    let in_flight = "SELECT 1 FROM transactions WHERE status = 0";
+    until("the payment is final", async || rows(&world, "PartyB", in_flight).await.is_empty())
+        .await;
+    assert!(responses.load(Ordering::Relaxed) >= 3);
+    b.stop().await;
 }
 
 /// What happens to a payee's paused flow, and to the signature that the payer forwards to it.
@@ -485,6 +593,8 @@ enum Forwarded {
     FlowKilled,
     NodeRestored,
     Forged,
+    /// The node responds without a writer, as a quarantined worker does.
+    NotSaved,
 }
 
 #[rstest]
@@ -492,6 +602,7 @@ enum Forwarded {
 #[case::flow_killed(Forwarded::FlowKilled)]
 #[case::node_restored(Forwarded::NodeRestored)]
 #[case::forged(Forwarded::Forged)]
+#[case::not_saved(Forwarded::NotSaved)]
 #[tokio::test(flavor = "multi_thread")]
 async fn payee_returns_a_signature_that_its_flow_has_not_read(#[case] case: Forwarded) {
     let world = TestNetwork::new(two_parties_and_notary()).await;
@@ -521,6 +632,12 @@ async fn payee_returns_a_signature_that_its_flow_has_not_read(#[case] case: Forw
         b.stop().await;
         quorate_node::mark_restored(world.node_options("PartyB")).await.unwrap();
         b = world.start("PartyB").await;
+    } else if case == Forwarded::NotSaved {
+        b.stop().await;
+        let member = OfflineNode::open(world.node_options("PartyB")).await.unwrap();
+        serve_without_writer(&member);
+        assert_contains(&recover(&world, "Notary", false).await.to_string(), "has not recorded");
+        return;
     }
     let report = recover(&world, "Notary", false).await;
     let member = report.members.iter().find(|it| it.name == name("PartyB")).unwrap();

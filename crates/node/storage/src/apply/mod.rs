@@ -345,6 +345,7 @@ async fn plan_writes(
     let finished = flows::read_results(batch, units);
     let selections = Selections::queue(batch, requests);
 
+    check_recovery_tokens(batch, units);
     let decisions = spent.decide(batch, units, committed).await?;
     queues::receive(batch, units, streams, committed).await?;
     queues::send(batch, units, &decisions.responses, committed).await?;
@@ -402,6 +403,25 @@ fn write_rpc_audit(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     batch.write(Step::batch("recording RPC calls", &RECORD_RPC, Vec::new(), rows));
 }
 
+/// Returns the condition that a setting has the value `expected`.
+fn expect_setting(name: &str, expected: Option<String>) -> Step {
+    let sql = "SELECT 1 WHERE (SELECT value FROM settings WHERE name = $1) IS NOT DISTINCT FROM $2";
+    Step::new("reading a setting", sql, values![name, expected]).requiring(1)
+}
+
+/// Rejects a unit whose recovery token has changed. Most batches have one, so this takes no lock.
+fn check_recovery_tokens(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
+    let mut checked = BTreeSet::new();
+    for (index, unit) in units.iter().enumerate() {
+        for token in unit.recovery_tokens.iter().filter(|token| checked.insert(*token)) {
+            let name = crate::unit::recovery_token_setting(&token.notary);
+            let rejection = RejectionError::NotaryRecovered(token.notary.clone());
+            let check = expect_setting(&name, token.value.clone());
+            batch.write_or(check, BatchError::Unit(index, rejection));
+        }
+    }
+}
+
 /// Rejects a unit if a setting does not have the value that the unit expects.
 fn write_settings(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     if units.iter().all(|unit| unit.settings.is_empty() && unit.expected_settings.is_empty()) {
@@ -411,10 +431,6 @@ fn write_settings(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     // Settings change rarely, so they are written one at a time, in order.
     for (index, unit) in units.iter().enumerate() {
         for (name, expected) in &unit.expected_settings {
-            let sql = "SELECT 1 WHERE (SELECT value FROM settings WHERE name = $1)
-                           IS NOT DISTINCT FROM $2";
-            let check =
-                Step::new("reading a setting", sql, values![name.as_str(), expected.clone()]);
             let rejection = RejectionError::SettingChanged(name.clone());
             // An earlier unit's write may never commit. Bisecting the batch settles that first.
             let mut earlier = units[..index].iter().flat_map(|unit| &unit.settings);
@@ -422,7 +438,7 @@ fn write_settings(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
                 true => BatchError::UnidentifiedUnit(rejection),
                 false => BatchError::Unit(index, rejection),
             };
-            batch.write_or(check.requiring(1), unmet);
+            batch.write_or(expect_setting(name, expected.clone()), unmet);
         }
         for (name, value) in &unit.settings {
             let (sql, parameters) = match value {

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use quorate_flow::{
     Audience, Direction, Distribution, Envelope, Finality, FlowId, FlowStart, FlowStatus,
-    LockTarget, Partition, PartitionSet, ScheduledAttempt, SessionId, StagedWrites, StatesToRecord,
-    StepCommit, StreamId, TransferId, TransferStatus,
+    LockTarget, Partition, PartitionSet, RecoveryToken, ScheduledAttempt, SessionId, StagedWrites,
+    StatesToRecord, StepCommit, StreamId, TransferId, TransferStatus,
 };
 use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
@@ -34,7 +34,7 @@ use rstest::rstest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::block_in_place;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
 use crate::shared_leases::{HOUR, SHARED, candidate, claiming, set};
@@ -441,6 +441,37 @@ async fn one_writer_finds_the_expected_setting(#[values(None, Some("old"))] befo
     let (_, error) = pair.overlap(first, pair.b.commit_error(replacing("b"))).await;
     assert!(matches!(*rejection(error), RejectionError::SettingChanged(_)));
     assert_eq!(pair.b.store.setting("name").await.unwrap().as_deref(), Some("a"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_recovery_token_waits_for_a_commit_with_the_old_one() {
+    let pair = Pair::new().await;
+    let notary = "O=Notary,L=Oslo,C=NO".parse().unwrap();
+    let old = pair.a.store.recovery_token(&notary).await.unwrap();
+    let decision = |token: &RecoveryToken, number| UnitOfWork {
+        recovery_tokens: [token.clone()].into(),
+        ..UnitOfWork::step(start(flow_in(A, number), None))
+    };
+    let meanwhile = async {
+        let replacing = pair.b.store.replace_recovery_token(&pair.b.writer, &notary);
+        let mut replacing = pin!(replacing);
+        let is_replaced = async || pair.b.store.recovery_token(&notary).await.unwrap() != old;
+        let waiting = async {
+            until("the token is replaced", is_replaced).await;
+            sleep(Duration::from_millis(200)).await;
+        };
+        tokio::select! {
+            biased;
+            _ = &mut replacing => panic!("a commit with the old token is still in progress"),
+            () = waiting => pair.resume().await,
+        }
+        replacing.await
+    };
+    let (_, new): (_, Result<_, Box<dyn std::error::Error>>) =
+        pair.while_paused(pair.a.commit(decision(&old, 1)), meanwhile).await;
+    let error = pair.a.commit_error(decision(&old, 2)).await;
+    assert!(matches!(*rejection(error), RejectionError::NotaryRecovered(_)));
+    pair.a.commit(decision(&new.unwrap(), 2)).await;
 }
 
 #[rstest]

@@ -409,6 +409,7 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         parties: std::collections::BTreeSet::new(),
         entries: Vec::new(),
         consumed: Vec::new(),
+        recovery_tokens: std::collections::BTreeSet::new(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
         locked: std::collections::BTreeMap::new(),

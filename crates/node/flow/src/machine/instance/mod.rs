@@ -437,6 +437,7 @@ impl FlowInstance {
             parties: BTreeSet::new(),
             entries: Vec::new(),
             consumed: Vec::new(),
+            recovery_tokens: BTreeSet::new(),
             outgoing: Vec::new(),
             recordings: Vec::new(),
             locked: BTreeMap::new(),

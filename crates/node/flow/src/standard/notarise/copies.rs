@@ -228,8 +228,10 @@ async fn keep_request(
     };
     check_workers(ctx, session, tx).await?;
     verify_copy(ctx, session, tx, SignaturePolicy::AllButNotary).await?;
+    let notary = notary_of(tx)?;
+    session.expect_decision(&notary.name);
     accept(session).await?;
-    let response = await_result(ctx, session, requester, &message, notary_of(tx)?).await?;
+    let response = await_result(ctx, session, requester, &message, notary).await?;
     record_if_signed(ctx, &tx.without_unrequired_signatures(), requester, &response).await
 }
 

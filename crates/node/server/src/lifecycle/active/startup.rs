@@ -223,6 +223,10 @@ impl<'a> Startup<'a> {
         machine.set_client_tag_key(prepared.deposit_key.client_tag_key());
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
+        let network = Arc::clone(&flow_snapshot.borrow());
+        for notary in network.notaries() {
+            machine.set_recovery_token(prepared.store.recovery_token(&notary.identity.name).await?);
+        }
         let notary_handle = notary.as_ref().map(|it| it.service.clone());
         let dispatcher = InboxDispatcher { flows: flows.clone(), notary: notary_handle.clone() };
         let router_context = RouterContext {

@@ -404,6 +404,7 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         parties: BTreeSet::new(),
         entries: Vec::new(),
         consumed: Vec::new(),
+        recovery_tokens: BTreeSet::new(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
         locked: std::collections::BTreeMap::new(),

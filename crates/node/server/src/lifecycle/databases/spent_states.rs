@@ -125,6 +125,8 @@ impl SpentStates<'_> {
         let known = own.setting(INCARNATION_SETTING).await?;
         if known.as_deref().unwrap_or("0") != incarnation {
             withdraw_responses(own, writer).await?;
+            // A worker is either not asked by the recovery, or responds without a writer.
+            own.replace_recovery_token::<NodeError>(writer, self.notary.name()).await?;
             let unit = UnitOfWork::setting(INCARNATION_SETTING, Some(incarnation));
             writer.commit(unit).await?;
         }
