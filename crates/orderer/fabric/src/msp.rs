@@ -7,11 +7,12 @@
 //! The rules and error messages are Fabric's, because orderers that validate differently would
 //! split the cluster, and because clients see the messages. This module never reads a clock. As in
 //! Fabric, a chain is validated at the start of the certificate's own validity, so membership does
-//! not depend on the current time. Callers check expiry with [`Identity::expires_at`].
+//! not depend on the current time. Callers check expiry with [`has_expired`].
 //!
 //! Start with [`Membership::identity`], which runs for every message, and [`Msp::from_config`],
 //! which runs for every configuration.
 
+mod cache;
 mod definition;
 mod directory;
 mod identity;
@@ -26,7 +27,7 @@ pub use directory::{
 };
 pub use identity::Identity;
 pub(crate) use identity::Principal;
-pub use membership::{MAX_CACHED_IDENTITIES, Membership};
+pub use membership::{Membership, expires_at, has_expired};
 pub use provider::{Msp, MspVersion};
 
 /// Signs messages on behalf of one MSP identity.

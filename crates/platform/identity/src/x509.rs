@@ -35,7 +35,7 @@ pub use chain::{
 pub use crl::RevocationList;
 pub use extensions::KeyUsage;
 pub(crate) use extensions::read_extension;
-pub use key::{Curve, KeyKind, PublicKey, SigningKey};
+pub use key::{Curve, KeyKind, PublicKey, SigningKey, ecdsa_verifications};
 pub(crate) use signed::Signed;
 
 use crate::validity::UnixTime;

@@ -84,7 +84,7 @@ impl Msp {
             TYPE_FABRIC => {}
             TYPE_IDEMIX => {
                 let named = MspName::decode(config.config.as_slice()).map_err(|_| malformed())?;
-                return Ok(Self::empty(named.name, version, MspKind::Idemix));
+                return Ok(Self::empty(named.name, version, MspKind::Idemix, &config.config));
             }
             other => {
                 return Err(invalid(format_args!("Setup error: unsupported msp type {other}")));
@@ -92,7 +92,7 @@ impl Msp {
         }
         let definition =
             FabricMspConfig::decode(config.config.as_slice()).map_err(|_| malformed())?;
-        let mut msp = Self::empty(definition.name.clone(), version, MspKind::X509);
+        let mut msp = Self::empty(definition.name.clone(), version, MspKind::X509, &config.config);
         msp.set_up(&definition)?;
         Ok(msp)
     }
@@ -158,7 +158,7 @@ impl Msp {
             .map(|pem| {
                 let certificate = read_certificate(pem)?;
                 check_key_type(&certificate)?;
-                self.sanitise(&certificate).map_err(invalid)
+                Ok(self.sanitise(&certificate).map_err(invalid)?.certificate)
             })
             .collect()
     }
@@ -302,11 +302,12 @@ impl Msp {
         })?;
         let certificate = self
             .sanitise(&certificate)
-            .map_err(|error| invalid(format_args!("sanitizeCert failed {error}")))?;
+            .map_err(|error| invalid(format_args!("sanitizeCert failed {error}")))?
+            .certificate;
         let chain = if self.roots.contains(&certificate) {
             vec![certificate]
         } else if self.intermediates.contains(&certificate) {
-            self.validation_chain(&certificate, 0).map_err(|error| {
+            self.validation_chain(&certificate, None, 0).map_err(|error| {
                 invalid(format_args!(
                     "Failed computing validation chain for [{}]. [{error}]",
                     certificate.subject()
@@ -328,7 +329,7 @@ impl Msp {
 
     fn check_admins(&self) -> Result<(), MspError> {
         for (index, admin) in self.admins.iter().enumerate() {
-            let validation = self.validate_certificate(admin);
+            let validation = self.validate_certificate(admin, None);
             let invalid_admin =
                 |error: String| invalid(format_args!("admin {index} is invalid{error}"));
             if !self.node_units.enforced {

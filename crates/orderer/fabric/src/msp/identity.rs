@@ -1,15 +1,16 @@
 //! MSP identities, and the matching of identities against policy principals.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use prost::Message as _;
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, KeyKind, X509Error};
 
+use super::cache::{VALIDATED, Validated, ValidationCache};
 use super::definition::check_key_type;
-use super::validation::{CertValidation, ChainError};
+use super::validation::{CertValidation, ChainError, Sanitised};
 use super::{GO_PROTO_MALFORMED, IdentityError, Msp, MspVersion};
 use crate::proto::common::msp_identity_anonymity::MspIdentityAnonymityType;
 use crate::proto::common::msp_principal::Classification;
@@ -23,19 +24,19 @@ use crate::proto::msp::SerializedIdentity;
 /// prevent stack overflow.
 const MAX_PRINCIPAL_DEPTH: usize = 32;
 
-/// A certificate combined with the MSP that it claims to belong to. The result of validation is
-/// computed once and cached.
+/// A certificate combined with the MSP that it claims to belong to.
 pub struct Identity {
     msp: Arc<Msp>,
     /// The certificate, with its signature normalised to low-S form.
     certificate: Certificate,
     id: String,
-    validation: OnceLock<CertValidation>,
+    validated: Arc<Validated>,
 }
 
 impl Msp {
-    /// Creates an identity of this MSP from a PEM certificate. The identity is not validated yet:
-    /// see [`Identity::validate`].
+    /// Creates an identity of this MSP from a PEM certificate. The identity may be invalid: see
+    /// [`Identity::validate`]. The process verifies a member's certificate chain only once for each
+    /// definition of its MSP.
     ///
     /// # Errors
     /// Returns [`IdentityError::Malformed`] if the input contains no certificate, the key type is
@@ -59,17 +60,37 @@ impl Msp {
             malformed(format!("failed to import certificate's public key: {error}"))
         })?;
         let no_chain = |error: ChainError| malformed(error.to_string());
-        let certificate = self.sanitise(&certificate).map_err(no_chain)?;
+        let (certificate, validated) = self.validate_once(certificate).map_err(no_chain)?;
         let id = self.hash_chain(std::slice::from_ref(&certificate)).map_err(no_chain)?;
-        Ok(Identity::new(self.clone(), certificate, hex::encode(id)))
+        Ok(Identity { msp: self.clone(), certificate, id: hex::encode(id), validated })
+    }
+
+    /// Returns the low-S form of a certificate and its validation, from the cache if possible.
+    fn validate_once(
+        &self,
+        certificate: Certificate,
+    ) -> Result<(Certificate, Arc<Validated>), ChainError> {
+        let key = ValidationCache::key(self, &certificate);
+        if let Some(validated) = VALIDATED.get(&key) {
+            let low_s = match &validated.low_s_signature {
+                Some(signature) => {
+                    certificate.with_signature(signature).map_err(ChainError::LowS)?
+                }
+                None => certificate,
+            };
+            return Ok((low_s, validated));
+        }
+        let Sanitised { certificate: low_s, chain } = self.sanitise(&certificate)?;
+        let validated = Arc::new(Validated {
+            low_s_signature: (low_s != certificate).then(|| low_s.signature().to_vec()),
+            validation: self.validate_certificate(&low_s, chain),
+        });
+        VALIDATED.insert(key, &validated);
+        Ok((low_s, validated))
     }
 }
 
 impl Identity {
-    fn new(msp: Arc<Msp>, certificate: Certificate, id: String) -> Self {
-        Self { msp, certificate, id, validation: OnceLock::new() }
-    }
-
     /// Returns the ID of the identity's MSP.
     #[must_use]
     pub fn msp_id(&self) -> &str {
@@ -121,13 +142,8 @@ impl Identity {
         self.validation().result.clone()
     }
 
-    /// Returns whether a CA of the MSP issued the identity's certificate.
-    pub(super) fn has_chain(&self) -> bool {
-        self.validation().certifiers.is_some()
-    }
-
     fn validation(&self) -> &CertValidation {
-        self.validation.get_or_init(|| self.msp.validate_certificate(&self.certificate))
+        &self.validated.validation
     }
 
     /// Verifies a DER-encoded low-S signature over the hash of `message`. The hash is SHA-256

@@ -1,37 +1,24 @@
-//! The set of MSPs of a channel, with a cache of recently used identities.
+//! The set of MSPs of a channel, and the expiry of a message's sender.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_identity::UnixTime;
 use quorate_identity::x509::Certificate;
+use quorate_identity::{UnixTime, pem};
 
 use super::{GO_PROTO_MALFORMED, Identity, IdentityError, Msp};
 use crate::proto::common::Consenter;
 use crate::proto::msp::SerializedIdentity;
 
-/// The maximum number of identities in a channel's identity cache.
-pub const MAX_CACHED_IDENTITIES: usize = 1024;
-
-/// The maximum size of a cached serialised identity, in bytes. Larger identities are parsed on
-/// every use to save memory.
-const MAX_CACHED_BYTES: usize = 8 * 1024;
-
 /// All MSPs of a channel.
-///
-/// Identities are cached with their parsed keys and validation results, so a message from a known
-/// sender costs one lookup and one signature verification. Only identities issued by a CA of the
-/// channel are cached, so that non-members cannot evict members.
 #[derive(Default)]
 pub struct Membership {
     msps: BTreeMap<String, Arc<Msp>>,
     /// The encoded `SerializedIdentity` of each orderer that may sign blocks by its numeric ID.
     consenters: BTreeMap<u32, Bytes>,
-    cache: RwLock<IdentityCache>,
 }
 
 impl Membership {
@@ -39,7 +26,7 @@ impl Membership {
     #[must_use]
     pub fn new(msps: impl IntoIterator<Item = Arc<Msp>>) -> Self {
         let by_id = msps.into_iter().map(|msp| (msp.id().to_owned(), msp));
-        Self { msps: by_id.collect(), consenters: BTreeMap::new(), cache: RwLock::default() }
+        Self { msps: by_id.collect(), consenters: BTreeMap::new() }
     }
 
     /// Adds the consenter mapping of the `Orderers` value. The first entry for an ID wins.
@@ -75,33 +62,6 @@ impl Membership {
     /// # Errors
     /// Returns an error if the bytes are malformed or name an unknown MSP.
     pub fn identity(&self, serialized: &[u8]) -> Result<Arc<Identity>, IdentityError> {
-        // Lock poisoning is ignored, because a panic cannot leave the cache in a harmful state.
-        let read = || self.cache.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(identity) = read().get(serialized) {
-            return Ok(identity);
-        }
-        let identity = Arc::new(self.parse_identity(serialized)?);
-        if serialized.len() <= MAX_CACHED_BYTES && identity.has_chain() {
-            let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
-            cache.insert(serialized, identity.clone());
-        }
-        Ok(identity)
-    }
-
-    /// Returns the last second at which the certificate in a `SerializedIdentity` is valid,
-    /// regardless of its MSP. Returns `None` if the certificate cannot be parsed. In that case
-    /// Fabric skips the expiry check and leaves the decision to the policy.
-    #[must_use]
-    pub fn expires_at(&self, serialized: &[u8]) -> Option<UnixTime> {
-        if let Ok(identity) = self.identity(serialized) {
-            return Some(identity.expires_at());
-        }
-        let parts = SerializedIdentity::decode(serialized).ok()?;
-        let certificate = Certificate::from_pem(&parts.id_bytes).ok()?;
-        Some(certificate.not_after())
-    }
-
-    fn parse_identity(&self, serialized: &[u8]) -> Result<Identity, IdentityError> {
         let parts = SerializedIdentity::decode(serialized).map_err(|_| {
             IdentityError::Malformed(format!(
                 "could not deserialize a SerializedIdentity: {GO_PROTO_MALFORMED}"
@@ -110,7 +70,7 @@ impl Membership {
         let Some(msp) = self.msps.get(&parts.mspid) else {
             return Err(IdentityError::UnknownMsp { msp_id: parts.mspid });
         };
-        msp.identity(&parts.id_bytes)
+        msp.identity(&parts.id_bytes).map(Arc::new)
     }
 }
 
@@ -120,49 +80,26 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// A cache of identities, keyed by their serialised form. Uses CLOCK eviction.
-#[derive(Default)]
-struct IdentityCache {
-    entries: HashMap<Arc<[u8]>, CacheEntry>,
-    queue: VecDeque<Arc<[u8]>>,
+/// Returns the last second at which the certificate in a `SerializedIdentity` is valid, regardless
+/// of its MSP. Returns `None` if the certificate cannot be parsed. In that case Fabric skips the
+/// expiry check and leaves the decision to the policy.
+#[must_use]
+pub fn expires_at(serialized: &[u8]) -> Option<UnixTime> {
+    let certificate = Certificate::from_der(&certificate_der(serialized)?).ok()?;
+    Some(certificate.not_after())
 }
 
-struct CacheEntry {
-    identity: Arc<Identity>,
-    referenced: AtomicBool,
+/// Returns whether [`expires_at`] is before `now`. This runs for every message on every orderer,
+/// so it parses the whole certificate only if its date has passed.
+#[must_use]
+pub fn has_expired(serialized: &[u8], now: UnixTime) -> bool {
+    certificate_der(serialized).is_some_and(|der| {
+        let has_passed = Certificate::peek_not_after(&der).is_some_and(|last| last < now);
+        has_passed && Certificate::from_der(&der).is_ok()
+    })
 }
 
-impl IdentityCache {
-    fn get(&self, serialized: &[u8]) -> Option<Arc<Identity>> {
-        let entry = self.entries.get(serialized)?;
-        // The flag is only written when it changes, to avoid contention between threads that read
-        // the same entry.
-        if !entry.referenced.load(Ordering::Relaxed) {
-            entry.referenced.store(true, Ordering::Relaxed);
-        }
-        Some(entry.identity.clone())
-    }
-
-    fn insert(&mut self, serialized: &[u8], identity: Arc<Identity>) {
-        if self.entries.contains_key(serialized) {
-            return;
-        }
-        while self.entries.len() >= MAX_CACHED_IDENTITIES {
-            let Some(oldest) = self.queue.pop_front() else {
-                break;
-            };
-            match self.entries.get(&oldest) {
-                Some(entry) if entry.referenced.swap(false, Ordering::Relaxed) => {
-                    self.queue.push_back(oldest);
-                }
-                _ => {
-                    self.entries.remove(&oldest);
-                }
-            }
-        }
-        let key: Arc<[u8]> = serialized.into();
-        self.queue.push_back(key.clone());
-        let entry = CacheEntry { identity, referenced: AtomicBool::new(false) };
-        self.entries.insert(key, entry);
-    }
+fn certificate_der(serialized: &[u8]) -> Option<Vec<u8>> {
+    let parts = SerializedIdentity::decode(serialized).ok()?;
+    Some(pem::first(&parts.id_bytes)?.0.bytes)
 }

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
+use quorate_identity::SecureHash;
 use quorate_identity::x509::{Certificate, Pool, RevocationList};
 
 use crate::proto::common::msp_role::MspRoleType;
@@ -27,6 +28,8 @@ pub enum MspVersion {
 pub struct Msp {
     pub(super) id: String,
     pub(super) version: MspVersion,
+    /// A hash of the version and the definition. MSPs with the same one accept the same identities.
+    pub(super) fingerprint: SecureHash,
     kind: MspKind,
     pub(super) roots: Pool,
     pub(super) intermediates: Pool,
@@ -54,10 +57,11 @@ pub(super) enum MspKind {
 }
 
 impl Msp {
-    pub(super) fn empty(id: String, version: MspVersion, kind: MspKind) -> Self {
+    pub(super) fn empty(id: String, version: MspVersion, kind: MspKind, definition: &[u8]) -> Self {
         Self {
             id,
             version,
+            fingerprint: SecureHash::sha256_parts(&[&[version as u8], definition]),
             kind,
             roots: Pool::new(),
             intermediates: Pool::new(),

@@ -94,12 +94,25 @@ pub(super) struct CertValidation {
     pub(super) certifiers: Option<Vec<u8>>,
 }
 
+/// The result of [`Msp::sanitise`].
+pub(super) struct Sanitised {
+    /// The certificate in low-S form.
+    pub(super) certificate: Certificate,
+    /// Its only chain to a root, if sanitising has needed it.
+    pub(super) chain: Option<Vec<Certificate>>,
+}
+
 impl Msp {
-    /// Validates a certificate, which must be in low-S form, against this MSP.
-    pub(super) fn validate_certificate(&self, certificate: &Certificate) -> CertValidation {
+    /// Validates a certificate, which must be in low-S form, against this MSP. `known_chain` is the
+    /// one from [`Msp::sanitise`], whose signatures are not verified again.
+    pub(super) fn validate_certificate(
+        &self,
+        certificate: &Certificate,
+        known_chain: Option<Vec<Certificate>>,
+    ) -> CertValidation {
         let rejected =
             |what: &str, error: &dyn Display| IdentityError::Rejected(format!("{what}: {error}"));
-        let chain = match self.member_chain(certificate) {
+        let chain = match self.member_chain(certificate, known_chain) {
             Ok(chain) => chain,
             Err(error) => {
                 return CertValidation {
@@ -131,11 +144,15 @@ impl Msp {
         CertValidation { result, certifiers }
     }
 
-    fn member_chain(&self, certificate: &Certificate) -> Result<Vec<Certificate>, ChainError> {
+    fn member_chain(
+        &self,
+        certificate: &Certificate,
+        known_chain: Option<Vec<Certificate>>,
+    ) -> Result<Vec<Certificate>, ChainError> {
         if certificate.is_ca() {
             return Err(ChainError::CaAsIdentity);
         }
-        self.validation_chain(certificate, 1)
+        self.validation_chain(certificate, known_chain, 1)
     }
 
     /// Returns the only chain from a certificate to a root of this MSP. Fails unless the chain has
@@ -143,10 +160,11 @@ impl Msp {
     pub(super) fn validation_chain(
         &self,
         certificate: &Certificate,
+        known_chain: Option<Vec<Certificate>>,
         parent: usize,
     ) -> Result<Vec<Certificate>, ChainError> {
-        let chain = self
-            .unique_chain(certificate)
+        let chain = known_chain
+            .map_or_else(|| self.unique_chain(certificate), Ok)
             .map_err(|error| ChainError::NoValidationChain(Box::new(error)))?;
         if chain.len() < 2 {
             return Err(ChainError::TooShort(chain.len()));
@@ -179,21 +197,22 @@ impl Msp {
 
     /// Returns the certificate with its ECDSA signature normalised to low-S form. Otherwise the two
     /// forms of one certificate would count as two identities.
-    pub(super) fn sanitise(&self, certificate: &Certificate) -> Result<Certificate, ChainError> {
+    pub(super) fn sanitise(&self, certificate: &Certificate) -> Result<Sanitised, ChainError> {
         if !certificate.signature_algorithm().is_ecdsa() {
-            return Ok(certificate.clone());
+            return Ok(Sanitised { certificate: certificate.clone(), chain: None });
         }
         if certificate.is_ca() && certificate.verify_signed_by(certificate).is_ok() {
             let low_s = to_low_s(certificate, certificate)?;
             let self_pool: Pool = std::iter::once(low_s.clone()).collect();
             unique_chain(&low_s, &self_pool, &self.intermediates)?;
-            return Ok(low_s);
+            return Ok(Sanitised { certificate: low_s, chain: None });
         }
-        let chain = self.unique_chain(certificate)?;
+        let mut chain = self.unique_chain(certificate)?;
         let Some(parent) = chain.get(1) else {
             return Err(ChainError::NoIssuer(certificate.clone()));
         };
-        to_low_s(certificate, parent)
+        chain[0] = to_low_s(certificate, parent)?;
+        Ok(Sanitised { certificate: chain[0].clone(), chain: Some(chain) })
     }
 
     fn check_revocation(

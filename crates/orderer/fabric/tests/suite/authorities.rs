@@ -9,7 +9,7 @@ use quorate_fabric::proto::common::msp_role::MspRoleType;
 use quorate_fabric::proto::msp::{
     FabricCryptoConfig, FabricMspConfig, FabricNodeOUs, FabricOuIdentifier, MspConfig,
 };
-use quorate_identity::x509::Certificate;
+use quorate_identity::x509::{Certificate, ecdsa_verifications};
 use quorate_testkit::assert_contains;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer,
@@ -437,4 +437,69 @@ fn listed_ous_are_required_in_addition_to_node_ous() {
     validate(&msp, &member(&top, &params("x", &["peer"]))).unwrap();
     let error = validate(&msp, &member(&top, &params("x", &["client"]))).unwrap_err();
     assert_contains(&error, "none of the identity's organizational units");
+}
+
+/// Validates `pem`, and returns the result with the number of signatures that this has verified.
+fn count_verifications(msp: &Arc<Msp>, pem: &str) -> (Result<Identity, String>, u64) {
+    let before = ecdsa_verifications();
+    let result = validate(msp, pem);
+    (result, ecdsa_verifications() - before)
+}
+
+/// Half of the generated certificates have a high-S signature.
+#[test]
+fn chain_is_verified_once_in_a_process() {
+    let top = root("top");
+    let middle = intermediate(&top, "middle");
+    let definition = definition(&[&top], &[&middle]);
+    let msp = read(&definition).unwrap();
+    let after_update = read(&definition).unwrap();
+    for _ in 0..20 {
+        let pem = member(&middle, &params("c", &["client"]));
+        let (first, count) = count_verifications(&msp, &pem);
+        assert_eq!(count, 2, "one for each certificate below the root");
+        let first = first.unwrap();
+        for (msp, pem) in [(&msp, &pem), (&after_update, &pem), (&msp, &format!("text\n{pem}"))] {
+            let (again, count) = count_verifications(msp, pem);
+            let again = again.unwrap();
+            assert_eq!((again.id(), again.certificate()), (first.id(), first.certificate()));
+            assert_eq!(count, 0);
+        }
+    }
+}
+
+#[test]
+fn cached_identity_is_validated_again_after_its_msp_changes() {
+    let top = root("top");
+    let mut client = params("c", &["client"]);
+    client.serial_number = Some(SerialNumber::from(7));
+    let pem = member(&top, &client);
+    let original = definition(&[&top], &[]);
+    validate(&read(&original).unwrap(), &pem).unwrap();
+    let revoking = FabricMspConfig { revocation_list: vec![crl(&top, &[7])], ..original.clone() };
+    for (changed, reason) in [
+        (revoking, "The certificate has been revoked"),
+        (definition(&[&root("other")], &[]), "certificate signed by unknown authority"),
+    ] {
+        let changed = read(&changed).unwrap();
+        for _ in 0..2 {
+            assert_contains(&validate(&changed, &pem).unwrap_err(), reason);
+        }
+    }
+    // Another channel may still have the old definition, or the same one under other rules.
+    validate(&read(&original).unwrap(), &pem).unwrap();
+    let ed25519 = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let ed25519 = params("e", &["client"]).signed_by(&ed25519, &top).unwrap().pem();
+    validate(&read_as(&original, MspVersion::V3_0).unwrap(), &ed25519).unwrap();
+    validate(&read(&original).unwrap(), &ed25519).unwrap_err();
+}
+
+#[test]
+fn identity_of_an_unknown_ca_is_not_cached() {
+    let msp = read(&definition(&[&root("top")], &[])).unwrap();
+    let pem = member(&root("top"), &params("c", &["client"]));
+    for _ in 0..2 {
+        let (result, count) = count_verifications(&msp, &pem);
+        assert_eq!((result.is_ok(), count), (false, 1));
+    }
 }

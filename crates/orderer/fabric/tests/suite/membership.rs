@@ -9,8 +9,8 @@ use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::envelope::EnvelopeParts;
 use quorate_fabric::msp::{
-    IdentityError, LocalMsp, MAX_CACHED_IDENTITIES, Membership, Msp, MspVersion, Signer,
-    SigningIdentity, msp_config_from_dir,
+    IdentityError, LocalMsp, Membership, Msp, MspVersion, Signer, SigningIdentity, expires_at,
+    has_expired, msp_config_from_dir,
 };
 use quorate_fabric::policy::{Policies, PolicyError, SignedData, verified_identities};
 use quorate_fabric::proto::common::msp_principal::Classification;
@@ -203,11 +203,22 @@ fn expiry_is_reported_but_not_enforced() {
 
     // The expiry time is available even if the MSP is unknown.
     for msp_id in ["Org1MSP", "UnknownMSP"] {
-        let expires_at = membership.expires_at(&serialized(msp_id, &certificate));
-        assert_eq!(expires_at, Some(UnixTime(1_795_180_140)));
+        let sender = serialized(msp_id, &certificate);
+        assert_eq!(expires_at(&sender), Some(UnixTime(1_795_180_140)));
+        assert!(!has_expired(&sender, UnixTime(1_795_180_140)));
+        assert!(has_expired(&sender, UnixTime(1_795_180_141)));
     }
-    assert_eq!(membership.expires_at(&serialized("Org1MSP", b"nothing")), None);
-    assert_eq!(membership.expires_at(&[0xff]), None);
+    // The last one has a readable date.
+    let trailing = [identity.certificate().der(), &[0]].concat();
+    let trailing = quorate_identity::pem::encode("CERTIFICATE", &trailing);
+    for malformed in [
+        &[0xff][..],
+        &serialized("Org1MSP", b"nothing")[..],
+        &serialized("Org1MSP", trailing.as_bytes())[..],
+    ] {
+        assert_eq!(expires_at(malformed), None);
+        assert!(!has_expired(malformed, NOW));
+    }
 }
 
 #[test]
@@ -579,26 +590,6 @@ fn majority_requires_more_than_half() {
         own.evaluate(&[signed(&org1_user(), b"update")]).unwrap_err(),
         PolicyError::Unsatisfied
     );
-}
-
-#[test]
-fn identity_cache_keeps_active_entries() {
-    let membership = membership(&genesis("fixture1"));
-    let user = org1_user();
-    let active = membership.identity(&user.creator()).unwrap();
-    let pem = user.identity().certificate().to_pem();
-    let variant = |number: usize| serialized("Org1MSP", format!("{number}\n{pem}").as_bytes());
-    for number in 0..MAX_CACHED_IDENTITIES + 50 {
-        membership.identity(&variant(number)).unwrap();
-        let cached = membership.identity(&user.creator()).unwrap();
-        assert!(Arc::ptr_eq(&active, &cached), "{number}");
-    }
-    let first = variant(0);
-    let again = membership.identity(&first).unwrap();
-    assert!(Arc::ptr_eq(&again, &membership.identity(&first).unwrap()));
-    // Identities without a valid chain are not cached.
-    let ca = special_creator("org1-ca");
-    assert!(!Arc::ptr_eq(&membership.identity(&ca).unwrap(), &membership.identity(&ca).unwrap()));
 }
 
 #[test]

@@ -240,20 +240,14 @@ impl Inner {
         now: i64,
     ) -> bool {
         let config = channel.config();
-        let mut session = self.session(channel, request, &config);
+        let mut session = self.session(channel, request);
         request.seek_info().is_ok_and(|seek| seek::is_best_effort(&seek))
             && session.evaluate(&config, now).is_ok()
     }
 
-    fn session(
-        &self,
-        channel: &dyn Channel,
-        request: &DeliverRequest,
-        config: &ChannelConfig,
-    ) -> AccessSession {
+    fn session(&self, channel: &dyn Channel, request: &DeliverRequest) -> AccessSession {
         AccessSession::new(
             request.signed.clone(),
-            config,
             !self.options.no_expiration_checks,
             channel.is_orderers_only(),
         )
@@ -284,7 +278,7 @@ impl Inner {
             return Err(Status::ServiceUnavailable);
         }
         let config = channel.config();
-        let mut session = self.session(&*channel, request, &config);
+        let mut session = self.session(&*channel, request);
         session.evaluate(&config, now).map_err(|error| {
             tracing::warn!(target: LOG_TARGET,
                 "[channel: {id}] Client {from} is not authorized: {error}");

@@ -16,7 +16,7 @@ use prost::Message as _;
 use quorate_consensus::RaftId;
 use quorate_fabric::config::{ChannelConfig, ConsensusState, CreatedChannel, raft_config};
 use quorate_fabric::envelope::{self, ChannelHeader, EnvelopeParts, RawEnvelope};
-use quorate_fabric::msp::Signer;
+use quorate_fabric::msp::{self, Signer};
 use quorate_fabric::policy::SignedData;
 use quorate_fabric::proto::common::{
     ChannelHeader as ChannelHeaderMessage, ConfigEnvelope, HeaderType, Status,
@@ -210,10 +210,7 @@ fn validate_size_and_expiry(
         })?;
     // The expiry check also applies to identities that the channel does not know. If the
     // certificate cannot be parsed, the policy check decides.
-    if !rules.no_expiration_checks
-        && let Some(expires_at) = config.membership().expires_at(&creator)
-        && expires_at < now
-    {
+    if !rules.no_expiration_checks && msp::has_expired(&creator, now) {
         return Err(Rejection::bad_request("broadcast client identity expired"));
     }
     Ok(creator)

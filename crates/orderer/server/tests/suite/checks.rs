@@ -11,6 +11,8 @@ use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, Payload, SignatureHeader, Status};
 use quorate_fabric::proto::msp::SerializedIdentity;
+use quorate_identity::UnixTime;
+use quorate_identity::x509::ecdsa_verifications;
 use quorate_orderer::channel::checks::{
     self, Rejection, RequestClass, UpdateContext, ValidationRules,
 };
@@ -111,6 +113,25 @@ fn broadcast_responses_match_fabric() {
         }
     }
     assert!(replayed > 90, "only {replayed} requests were replayed");
+}
+
+#[test]
+fn leader_verifies_one_signature_for_each_message_and_follower_none() {
+    let request = read("statuses/requests/b-identity-org1-expired.pb");
+    let envelope = RawEnvelope::decode(request).unwrap();
+    let rules = ValidationRules::default();
+    let before_expiry = UnixTime(NOW.0 - 24 * 3_600);
+    let count = |check: fn(&_, &_, &_, _) -> Result<(), Rejection>| {
+        // Each message has a new configuration, as after an update.
+        let config = config_in("genesis/fixture1.block");
+        let before = ecdsa_verifications();
+        check(&config, &envelope, &rules, before_expiry).unwrap();
+        ecdsa_verifications() - before
+    };
+    assert_eq!(count(checks::validate_without_signature), 0);
+    // The first message also needs the sender's chain, unless another test has sent one.
+    assert!(count(checks::validate_normal) <= 2);
+    assert_eq!(count(checks::validate_normal), 1);
 }
 
 #[test]

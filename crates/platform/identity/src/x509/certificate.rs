@@ -143,6 +143,20 @@ impl Certificate {
         })))
     }
 
+    /// Returns the [`not_after`](Self::not_after) of a DER-encoded certificate without parsing its
+    /// other fields. A result therefore does not show that the certificate is well-formed.
+    #[must_use]
+    pub fn peek_not_after(der: &[u8]) -> Option<UnixTime> {
+        let content = Reader::new(der).expect(SEQUENCE)?;
+        let mut fields = Reader::new(Reader::new(content).expect(SEQUENCE)?);
+        read_version(&mut fields)?;
+        // The serial number, the signature algorithm and the issuer.
+        for _ in 0..3 {
+            fields.element()?;
+        }
+        Some(read_validity(fields.expect(SEQUENCE)?)?.not_after)
+    }
+
     /// Returns the DER encoding of the certificate.
     #[must_use]
     pub fn der(&self) -> &[u8] {

@@ -5,6 +5,7 @@
 //! and then passes their canonical encoding to aws-lc. Each public key is parsed only once.
 //! An Ed25519 key signs the message itself.
 
+use std::cell::Cell;
 use std::fmt;
 use std::sync::Arc;
 
@@ -168,6 +169,17 @@ struct ParsedKey {
     verifier: Option<EcdsaVerifier>,
 }
 
+thread_local! {
+    static ECDSA_VERIFICATIONS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns how many ECDSA signatures the calling thread has verified with a [`PublicKey`]. They
+/// dominate an orderer's CPU time, so tests assert their number.
+#[must_use]
+pub fn ecdsa_verifications() -> u64 {
+    ECDSA_VERIFICATIONS.get()
+}
+
 /// Verifies ECDSA signatures over a hash of any length.
 struct EcdsaVerifier {
     key: ParsedPublicKey,
@@ -186,6 +198,7 @@ impl EcdsaVerifier {
     }
 
     fn verify(&self, hash: &[u8], signature: &[u8]) -> Result<(), X509Error> {
+        ECDSA_VERIFICATIONS.set(ECDSA_VERIFICATIONS.get() + 1);
         self.key
             .verify_digest_sig(&resized(hash, self.digest), signature)
             .map_err(|_| X509Error::SignatureMismatch("ECDSA"))

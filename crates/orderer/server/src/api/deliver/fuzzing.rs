@@ -31,7 +31,7 @@ pub fn deliver_request(
     }
     let seek = request.seek_info().ok()?;
     let evaluate = |orderers_only| {
-        let mut session = AccessSession::new(request.signed.clone(), config, true, orderers_only);
+        let mut session = AccessSession::new(request.signed.clone(), true, orderers_only);
         session.evaluate(config, now).is_ok()
     };
     let is_reader = evaluate(false);

@@ -4,6 +4,7 @@
 //! for every block.
 
 use quorate_fabric::config::{ChannelConfig, ConsensusState};
+use quorate_fabric::msp;
 use quorate_fabric::policy::SignedData;
 use quorate_identity::UnixTime;
 
@@ -40,13 +41,8 @@ pub(super) struct AccessSession {
 }
 
 impl AccessSession {
-    pub(super) fn new(
-        signed: SignedData,
-        config: &ChannelConfig,
-        check_expiration: bool,
-        orderers_only: bool,
-    ) -> Self {
-        let expires_at = || config.membership().expires_at(&signed.identity);
+    pub(super) fn new(signed: SignedData, check_expiration: bool, orderers_only: bool) -> Self {
+        let expires_at = || msp::expires_at(&signed.identity);
         Self {
             expires_at: check_expiration.then(expires_at).flatten(),
             signed,
