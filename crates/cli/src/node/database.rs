@@ -16,6 +16,7 @@ use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{StateRef, Timestamp};
 use quorate_node::RecoveryError;
 use quorate_node::cordapps::required_schemas;
+use quorate_node_admin::notary::{SpentReader, find_spent_state};
 use quorate_node_config::{DatabaseConfiguration, NodeConfiguration};
 use quorate_runtime::Secret;
 use quorate_runtime::config::OnUnknownKeys;
@@ -29,6 +30,7 @@ use super::apps;
 use super::configuration::NodeLocation;
 use super::recover::with_node_options;
 use crate::password_file;
+use crate::progress::Progress;
 use crate::shell::output::escape_controls;
 
 /// Inspect and migrate a node's database, and read the RPC audit log
@@ -138,7 +140,8 @@ enum EngineName {
 const NOT_CURRENT: u8 = 2;
 
 /// The exit code of `quorate database` when the notary has no record that the given state is spent.
-const NOT_SPENT: u8 = 1;
+/// It differs from that of an error, which must never pass for "unspent".
+const NOT_SPENT: u8 = 4;
 const CORRUPT: u8 = 3;
 
 /// Number of audit records or spent states that are read per query.
@@ -373,12 +376,16 @@ async fn print_rpc_audit(selection: &AuditSelection, store: &Store) -> Result<bo
 /// Prints all of a notary's spent states and their count. Returns a failure exit code if a
 /// consuming transaction is missing from the database.
 async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
+    let progress = Progress::new();
+    let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
+    let reader = SpentReader::open(store, &std::env::temp_dir(), &on_progress).await?;
+    drop(progress);
     let mut out = BufWriter::new(io::stdout());
     let mut after = None;
     let mut count = 0_u64;
     let mut corrupt = 0_u64;
     loop {
-        let page = store.spent_states(after, PAGE_SIZE).await?;
+        let page = reader.spent_states(after, PAGE_SIZE).await?;
         for spent in &page {
             count += 1;
             corrupt += u64::from(spent.request.is_none());
@@ -399,6 +406,7 @@ async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
         other => other?,
     }
+    reader.close().await;
     eprintln!("{count} states are spent in {}.", store.name());
     if corrupt > 0 {
         eprintln!(
@@ -411,7 +419,11 @@ async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
 }
 
 async fn print_spent_state(state: &StateRef, json: bool, store: &Store) -> Result<ExitCode> {
-    let Some(spent) = store.spent_state(state).await? else {
+    let progress = Progress::new();
+    let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
+    let found = find_spent_state(store, state, &on_progress).await?;
+    drop(progress);
+    let Some(spent) = found else {
         eprintln!("{state} is not recorded as spent in {}.", store.name());
         return Ok(ExitCode::from(NOT_SPENT));
     };

@@ -26,6 +26,7 @@ use quorate_node::seal::check_not_migrated;
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
 use quorate_node_network::notary_evidence;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
+pub use quorate_notary::cluster::{IndexError, SpentReader, find_spent_state};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{CommitError, NotaryRepair, Operation, Relevance, Store, UnitOfWork, Writer};
 
@@ -88,6 +89,9 @@ pub enum NotaryCommandError {
         .0.objections(.1).join(", and ")
     )]
     NotAccepted(Box<RecoveryReport>, Acceptance),
+    /// A worker's history or its temporary index cannot be read.
+    #[error(transparent)]
+    Index(IndexError),
     /// The node cannot be opened, its lease is held, or its database failed.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
@@ -102,6 +106,15 @@ impl From<NodeError> for NotaryCommandError {
 impl From<quorate_storage::Error> for NotaryCommandError {
     fn from(error: quorate_storage::Error) -> Self {
         Self::Recovery(error.into())
+    }
+}
+
+impl From<IndexError> for NotaryCommandError {
+    fn from(error: IndexError) -> Self {
+        match error {
+            IndexError::Store(error) => error.into(),
+            error => Self::Index(error),
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! database that was rolled back. [`ask_notary`] is the client and [`NotaryStatusServer`]
 //! the server. [`missing_signatures`] completes a transaction that the notary has committed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use quorate_messaging::{MAX_WITNESS_BYTES, OutboundQueue as _};
 use quorate_node_network::ledger_queries::FetchSignatures;
 use quorate_node_network::notary_queries::StatusQuery;
 use quorate_node_network::witness::{Witnesses, keep_status_witness, status_witness};
-use quorate_notary::cluster::Worker;
+use quorate_notary::cluster::{NotServing, Worker};
 use quorate_storage::{CommitError, NotaryCommit, Store, UnitOfWork, Writer};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -255,24 +256,20 @@ async fn ask_any_worker<T, F: Future<Output = Result<T, WorkerFailure>>>(
 pub enum Barrier {
     /// This worker's writer for the database that decides requests.
     Database(Box<Writer>),
-    /// The worker that keeps the database up to date with an ordering channel.
+    /// The worker that keeps its index up to date with an ordering channel.
     Cluster(Worker),
 }
 
 impl Barrier {
-    /// Waits until the database has every decision that any worker has made so far.
+    /// Waits until this worker has every decision that any worker has made so far.
     async fn before_read(&self) -> Result<(), QueryFailure> {
         match self {
             Self::Database(_) => Ok(()),
-            Self::Cluster(worker) => worker.barrier().await.map_err(|reason| {
-                // The reason may describe the database or the orderers, so the peer gets none.
-                tracing::debug!(%reason, "refusing a notary status query");
-                QueryFailure::refused("this notary worker does not sign at present")
-            }),
+            Self::Cluster(worker) => worker.barrier().await.map_err(refusal),
         }
     }
 
-    /// Fails unless the rows that were read are durable and still valid.
+    /// Fails unless the decisions that were read are durable and still valid.
     async fn after_read(&self) -> Result<(), QueryFailure> {
         match self {
             // The rows may not be replicated or covered by the high-water mark yet, and the
@@ -293,10 +290,16 @@ impl Barrier {
     }
 }
 
+fn refusal(reason: NotServing) -> QueryFailure {
+    // The reason may describe the database or the orderers, so the peer gets none.
+    tracing::debug!(%reason, "refusing a notary status query");
+    QueryFailure::refused("this notary worker does not sign at present")
+}
+
 /// Responds to status queries on a notary's worker.
 #[derive(Clone)]
 pub struct NotaryStatusServer {
-    /// The database of spent states.
+    /// The database of spent states. A cluster's worker reads its index instead.
     pub store: Store,
     pub barrier: Barrier,
     pub key: SigningKey,
@@ -307,6 +310,23 @@ impl NotaryStatusServer {
         router.register(move |peer, query: StatusQuery| {
             self.clone().respond(witnesses.clone(), peer, query)
         });
+    }
+
+    /// Returns the spent states and the committed transactions among those in `request`.
+    async fn read(
+        &self,
+        request: &NotaryStatusRequest,
+    ) -> Result<(BTreeMap<StateRef, TxId>, BTreeSet<TxId>), QueryFailure> {
+        match &self.barrier {
+            Barrier::Database(_) => {
+                let consumers = self.store.consumers(&request.states).await?;
+                Ok((consumers, self.store.notarised(&request.transactions).await?))
+            }
+            Barrier::Cluster(worker) => {
+                let consumers = worker.consumers(&request.states).await.map_err(refusal)?;
+                Ok((consumers, worker.notarised(&request.transactions).await.map_err(refusal)?))
+            }
+        }
     }
 
     async fn respond(
@@ -327,8 +347,8 @@ impl NotaryStatusServer {
         let checked = witnesses.check_returned(&peer, Vec::from_iter(witness)).await;
         checked.map_err(QueryFailure::internal)?;
         self.barrier.before_read().await?;
-        let consumers = self.store.consumers(&request.states).await?;
-        let committed = Vec::from_iter(self.store.notarised(&request.transactions).await?);
+        let (consumers, committed) = self.read(&request).await?;
+        let committed = Vec::from_iter(committed);
         self.barrier.after_read().await?;
         let key = self.key;
         let sign = move || {

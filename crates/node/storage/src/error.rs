@@ -138,6 +138,12 @@ pub enum Error {
     /// The spent states cannot be exported, because they can still change.
     #[error("the database has no seal; it may have failed over to a replica that lacks commits")]
     NotaryNotSealed,
+    /// The tables of spent states were read in the database of a notary cluster's worker.
+    #[error(
+        "the database belongs to a worker of a notary cluster, whose spent states are in its \
+         history; restore the notary.ordering block in node.conf"
+    )]
+    NotaryReplicated,
     /// The database records another identity as its owner.
     #[error("the database belongs to {database}, not to {ours}")]
     OtherOwner {

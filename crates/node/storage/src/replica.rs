@@ -1,8 +1,8 @@
 //! Stores the replica of a notary cluster's worker: a checkpoint, and the history of its spends.
 //!
-//! The history is a sequence of *pages* that only grows. Each page holds rows that were also added
-//! to the tables of spent states, and a digest of the history up to it. A reader can therefore copy
-//! a consistent state from a running worker without a long transaction.
+//! The history is a sequence of *pages* that only grows. Each page holds new spends, and a digest of
+//! the history up to it. A reader can therefore copy a consistent state from a running worker without
+//! a long transaction. A worker's tables of spent states stay empty (decision 0067).
 //!
 //! The `notary` crate defines the checkpoint and the configuration, and decides what a page holds.
 
@@ -30,8 +30,8 @@ pub struct StoredReplica {
     pub checkpoint: Option<Vec<u8>>,
     /// The latest [`ReplicaUpdate::configuration`](crate::ReplicaUpdate::configuration).
     pub configuration: Option<Arc<[u8]>>,
-    /// Whether the database has a spent state or a notarised transaction, from any provider.
-    pub has_spent_states: bool,
+    /// Whether a database notary has recorded a spent state or a transaction in the database.
+    pub has_database_spends: bool,
 }
 
 impl Store {
@@ -56,7 +56,7 @@ impl Store {
             },
             checkpoint: row.opt_bytes(3)?,
             configuration: row.opt_bytes(4)?.map(Arc::from),
-            has_spent_states: row.opt_bytes(5)?.is_some(),
+            has_database_spends: row.opt_bytes(5)?.is_some(),
         })
     }
 

@@ -2,7 +2,6 @@
 //! the replicas of a notary cluster use them. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -35,6 +34,11 @@ pub struct SpentIndex {
 }
 
 impl SpentIndex {
+    /// Creates an index from the notarised transactions, and the spent states with their consumers.
+    pub fn new(notarised: BTreeSet<TxId>, spent: BTreeMap<StateRef, TxId>) -> Self {
+        Self { notarised, spent }
+    }
+
     /// Decides a request without recording it. A transaction that is already notarised is committed
     /// again, even outside its time window or after its reference states were spent.
     pub fn decide(
@@ -90,7 +94,7 @@ pub struct NotarisedTransaction {
     pub committed_at: Timestamp,
 }
 
-/// Rows that are added to a notary's database together. The Borsh encoding is a stored format.
+/// What one page adds to a history. The Borsh encoding is a stored format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Spends {
     /// The newly notarised transactions.
@@ -140,7 +144,7 @@ pub struct HistoryPage {
 /// The changes that one commit makes to a replica.
 #[derive(Debug, Clone, Default)]
 pub struct ReplicaUpdate {
-    /// The pages to append, in order. A row that already exists rejects the unit of work.
+    /// The pages to append, in order.
     pub pages: Vec<HistoryPage>,
     /// The new checkpoint, or `None` to keep the stored one.
     pub checkpoint: Option<Vec<u8>>,
@@ -148,22 +152,13 @@ pub struct ReplicaUpdate {
     pub configuration: Option<Arc<[u8]>>,
 }
 
-/// Reads spent states and changes the replica in one database transaction.
+/// Changes the replica, unless another commit has changed it since it was read.
+#[derive(Debug)]
 pub struct ReplicaCommit {
     /// The version that the replica must have. Otherwise the unit of work is rejected with
     /// [`RejectionError::ReplicaChanged`](crate::RejectionError::ReplicaChanged). The commit
     /// increments the version.
     pub version: u64,
-    /// The transactions that the index must cover.
-    pub transactions: BTreeSet<TxId>,
-    /// The states that the index must cover.
-    pub states: BTreeSet<StateRef>,
-    /// Computes the changes. It runs inside the database transaction, and again if that is retried.
-    pub update: Arc<dyn Fn(SpentIndex) -> ReplicaUpdate + Send + Sync>,
-}
-
-impl fmt::Debug for ReplicaCommit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplicaCommit").field("version", &self.version).finish_non_exhaustive()
-    }
+    /// The changes.
+    pub update: ReplicaUpdate,
 }

@@ -1,4 +1,7 @@
 //! Reads the notary's records of spent states, and the data from which they can be rebuilt.
+//!
+//! The tables are empty in the database of a cluster's worker, so the reads of spent states and
+//! notarised transactions fail there with [`Error::NotaryReplicated`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,6 +48,14 @@ pub struct SpentState {
 }
 
 impl Store {
+    async fn check_not_replica(&self) -> Result<(), Error> {
+        let sql = "SELECT version FROM notary_replica WHERE singleton = 1";
+        match self.fetch_rows(OPERATION, sql, values![]).await?.is_empty() {
+            true => Ok(()),
+            false => Err(Error::NotaryReplicated),
+        }
+    }
+
     /// Returns up to `limit` spent states, ordered by state reference and starting after `after`. A
     /// page with fewer than `limit` (or [`MAX_ROWS`]) states is the last one.
     pub async fn spent_states(
@@ -52,6 +63,7 @@ impl Store {
         after: Option<StateRef>,
         limit: u32,
     ) -> Result<Vec<SpentState>, Error> {
+        self.check_not_replica().await?;
         let sql =
             "SELECT n.tx_id, n.idx, n.consumed_by, t.requester, t.committed_at FROM notary_states n
                    LEFT JOIN notary_transactions t ON t.tx_id = {key n.consumed_by}
@@ -67,6 +79,7 @@ impl Store {
     /// Returns the notary's record of a spent state, or `None` if the state is not recorded as
     /// spent.
     pub async fn spent_state(&self, state: &StateRef) -> Result<Option<SpentState>, Error> {
+        self.check_not_replica().await?;
         let sql =
             "SELECT n.tx_id, n.idx, n.consumed_by, t.requester, t.committed_at FROM notary_states n
                    LEFT JOIN notary_transactions t ON t.tx_id = {key n.consumed_by}
@@ -78,6 +91,7 @@ impl Store {
 
     /// Returns those of `states` that the notary has recorded as spent, each with its consumer.
     pub async fn consumers(&self, states: &[StateRef]) -> Result<BTreeMap<StateRef, TxId>, Error> {
+        self.check_not_replica().await?;
         let rows = states.iter();
         let rows = rows.flat_map(|state| values![&state.tx, state.index]);
         let rows = rows.collect();
@@ -89,6 +103,7 @@ impl Store {
 
     /// Returns those of `transactions` that the notary has committed.
     pub async fn notarised(&self, transactions: &[TxId]) -> Result<BTreeSet<TxId>, Error> {
+        self.check_not_replica().await?;
         let rows = id_rows(transactions);
         let mut reader = self.reader().await?;
         let found = reader.fetch_batch(OPERATION, &READ_NOTARISED, &[], rows);
@@ -102,22 +117,11 @@ impl Store {
         after: Option<TxId>,
         limit: u32,
     ) -> Result<Vec<TxId>, Error> {
+        self.check_not_replica().await?;
         let sql = "SELECT tx_id FROM notary_transactions WHERE tx_id > $1 ORDER BY tx_id LIMIT $2";
         let after = after.map(|tx| tx.as_bytes().to_vec()).unwrap_or_default();
         let parameters = values![after, limit.min(MAX_ROWS)];
         self.fetch_all(OPERATION, sql, parameters, |row| row.tx_id(0)).await
-    }
-
-    /// Returns whether the notary has committed anything other than cancellations.
-    pub async fn has_notarised(&self) -> Result<bool, Error> {
-        // A cancellation has one row in each table. A transaction without inputs has no state.
-        let sql = "SELECT CAST(CASE
-                WHEN EXISTS (SELECT 1 FROM notary_states WHERE idx <> $1) THEN 1
-                WHEN EXISTS (SELECT 1 FROM notary_transactions
-                    LIMIT 1 OFFSET (SELECT COUNT(*) FROM notary_states)) THEN 1
-                ELSE 0 END AS BIGINT)";
-        let found = self.fetch_all(OPERATION, sql, values![MARKER_INDEX], |row| row.count(0));
-        Ok(found.await?.pop() == Some(1))
     }
 
     /// Returns up to `limit` of the double spends that notary recoveries have found.

@@ -54,6 +54,12 @@ impl MachineInfo {
             sync_millis_p99: millis(percentile(&sync_times, 0.99)),
         })
     }
+
+    /// Returns PostgreSQL's `shared_buffers` for a large database: a quarter of the memory, as its
+    /// manual recommends.
+    pub(super) fn shared_buffers(&self) -> String {
+        format!("{}MB", (self.memory_bytes >> 22).max(128))
+    }
 }
 
 /// Returns the value of the `name : value` line in the text of a `/proc` file.

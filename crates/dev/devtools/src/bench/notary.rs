@@ -42,7 +42,7 @@ pub(crate) struct Arguments {
     /// Number of concurrent requests
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u16).range(1..=8192))]
     clients: u16,
-    /// Measure the cluster again after it has recorded this many spent states
+    /// Also measure both notaries after they have recorded this many spent states
     #[arg(long, value_name = "COUNT", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(..=1_000_000_000))]
     spent_states: u64,
@@ -65,6 +65,8 @@ struct Report {
     commits_per_second: f64,
     mean_commit_millis: f64,
     spent_states: u64,
+    /// The result of the single notary with `--spent-states`.
+    filled: Option<Throughput>,
     cluster: ClusterReport,
 }
 
@@ -73,7 +75,10 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let machine = MachineInfo::inspect(directory.path())?;
     let postgres = match arguments.database {
         Engine::Sqlite => None,
-        Engine::Postgres => Some(Postgres::start(&PostgresOptions::default())?),
+        Engine::Postgres => {
+            let settings = vec![("shared_buffers".to_owned(), machine.shared_buffers())];
+            Some(Postgres::start(&PostgresOptions { durable: true, settings })?)
+        }
     };
     let url: DatabaseUrl = match &postgres {
         Some(postgres) => postgres.create_database("notary")?.parse()?,
@@ -82,10 +87,17 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let load = Load::new(arguments.inputs, arguments.clients)?;
     let requests = u64::from(arguments.requests);
     let server = Server::open(url).await?;
-    let handle = server.serve(&load, LocalDatabaseProvider::new(server.writer.clone()));
-    let single = load.measure(&[handle], 0..requests).await?;
+    let provider = || LocalDatabaseProvider::new(server.writer.clone());
+    let handles = [server.serve(&load, provider())];
+    let single = load.measure(&handles, 0..requests).await?.summarise(&load);
     let commits =
         MetricsSnapshot::parse(&server.metrics.render()).commits_since(&MetricsSnapshot::default());
+    let mut filled = None;
+    if arguments.spent_states > 0 {
+        let next = load.fill(&provider(), requests, arguments.spent_states).await?;
+        filled = Some(load.measure(&handles, next..next + requests).await?.summarise(&load));
+    }
+    drop(handles);
     server.stop().await;
     drop(postgres);
 
@@ -100,6 +112,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         mean_commit_millis: 1000.0 * commits.seconds / commits.count.max(1.0),
         single,
         spent_states: arguments.spent_states,
+        filled,
         cluster: cluster::measure(&load, requests, arguments.spent_states).await?,
     };
     if arguments.output.json {
@@ -129,6 +142,17 @@ fn print_report(report: &Report) {
     let percent = |part: &Throughput, whole: &Throughput| {
         100.0 * part.requests_per_second / whole.requests_per_second
     };
+    let print_filled = |filled: &Option<Throughput>, empty: &Throughput| {
+        if let Some(filled) = filled {
+            filled.print("Filled");
+            let states = report.spent_states;
+            println!(
+                "  ratio     {:.0}% of empty, with {states} spent states",
+                percent(filled, empty)
+            );
+        }
+    };
+    print_filled(&report.filled, &report.single);
     let cluster = &report.cluster;
     cluster.empty.print("Cluster");
     println!("  ratio     {:.0}% of the single notary", percent(&cluster.empty, &report.single));
@@ -136,12 +160,6 @@ fn print_report(report: &Report) {
         "  disk      {} bytes per transaction on each worker, {} on each orderer",
         cluster.worker_bytes_per_transaction, cluster.orderer_bytes_per_transaction
     );
-    if let Some(filled) = &cluster.filled {
-        filled.print("Filled");
-        println!(
-            "  ratio     {:.0}% of the empty cluster, with {} spent states",
-            percent(filled, &cluster.empty),
-            report.spent_states
-        );
-    }
+    println!("  restart   {:.0} ms until a worker signs again", cluster.restart_millis);
+    print_filled(&cluster.filled, &cluster.empty);
 }

@@ -12,6 +12,7 @@ use quorate_flow::{Flow as _, FlowError, FlowId};
 use quorate_identity::SecureHash;
 use quorate_ledger::{NotaryError, SignedTransaction, StateRef, TxId};
 use quorate_runtime::Clock;
+use quorate_storage::Spends;
 use rusqlite::Row;
 
 use crate::app::{
@@ -112,13 +113,23 @@ fn stored_transactions(node: &Node) -> BTreeMap<TxId, bool> {
     node.database.query(sql, |row| (tx_id(row, 0), row.get_unwrap(1))).into_iter().collect()
 }
 
+/// Reads the table of a database notary, or the history of a cluster's worker.
+fn spent_states(node: &Node) -> BTreeMap<StateRef, TxId> {
+    let sql = "SELECT tx_id, idx, consumed_by FROM notary_states";
+    let mut spent =
+        BTreeMap::from_iter(node.database.query(sql, |row| (state_ref(row), tx_id(row, 2))));
+    let decode = |row: &Row<'_>| borsh::from_slice(&row.get_unwrap::<_, Vec<u8>>(0)).unwrap();
+    let pages: Vec<Spends> = node.database.query("SELECT spends FROM notary_history", decode);
+    for (state, consumer) in pages.into_iter().flat_map(|page| page.states) {
+        assert_eq!(spent.insert(state, consumer), None, "{state} is spent twice in the history");
+    }
+    spent
+}
+
 impl<'a> Ledger<'a> {
     /// Takes the notarised transactions, and the issuances that a member has.
     fn read(world: &World, history: &'a Record) -> Result<Self, Pending> {
-        let sql = "SELECT tx_id, idx, consumed_by FROM notary_states";
-        let mut replicas = world.notary_nodes().iter().map(|node| {
-            BTreeMap::from_iter(node.database.query(sql, |row| (state_ref(row), tx_id(row, 2))))
-        });
+        let mut replicas = world.notary_nodes().iter().map(|node| spent_states(node));
         let spent = replicas.next().unwrap();
         expect!(replicas.all(|other| other == spent), "the notary's workers disagree");
         let mut effective = BTreeSet::from_iter(spent.values().copied());

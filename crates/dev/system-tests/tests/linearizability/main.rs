@@ -42,7 +42,7 @@ async fn check_one_cluster(seed: u64, engine: Engine) -> usize {
         cluster.start(worker).await;
     }
     let load = Workload::start(&cluster, seed, SIZE);
-    let faults = load.shuffled(ORDERER_FAULTS).into_iter();
+    let faults = load.shuffled(ORDERER_FAULTS).into_iter().cycle();
     for (orderer_fault, worker_fault) in faults.zip(load.shuffled(WORKER_FAULTS)) {
         load.run_phase().await;
         orderers.inject(orderer_fault).await;

@@ -10,6 +10,7 @@ use quorate_ledger::{StateRef, TxId};
 use quorate_node::{OfflineNode, SpentStates};
 use quorate_node_network::notary_evidence::{Cursor, EvidencePage, EvidenceQuery, read_page};
 use quorate_node_network::peer_queries::QueryError;
+use quorate_notary::cluster::SpentReader;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{NotaryRepair, Operation, SignedSpends, UnitOfWork, Writer};
 use tokio::time::Instant;
@@ -47,6 +48,8 @@ enum PageError {
 pub(super) struct Collector<'a> {
     node: &'a OfflineNode,
     spent: &'a SpentStates<'a>,
+    /// What the members' transactions are compared with.
+    reader: SpentReader,
     /// The writer for the spent states, or `None` if nothing is to be written.
     writer: Option<&'a Writer>,
     member_timeout: Duration,
@@ -63,7 +66,13 @@ impl<'a> Collector<'a> {
         member_timeout: Duration,
         on_progress: &'a dyn Fn(f64),
     ) -> Self {
-        Self { node, spent, writer, member_timeout, on_progress, progress: Cell::default() }
+        let reader = SpentReader::in_tables(spent.store);
+        Self { node, spent, reader, writer, member_timeout, on_progress, progress: Cell::default() }
+    }
+
+    /// Compares with `reader` instead of a database notary's tables.
+    pub(super) fn with_reader(self, reader: SpentReader) -> Self {
+        Self { reader, ..self }
     }
 
     /// Fetches the remaining pages of all members, and returns the members' new reports.
@@ -171,8 +180,8 @@ impl<'a> Collector<'a> {
     ) -> Result<()> {
         let ids: Vec<TxId> = spends.keys().copied().collect();
         let inputs: Vec<StateRef> = spends.values().flatten().copied().collect();
-        let known = self.spent.store.notarised(&ids).await?;
-        let consumers = self.spent.store.consumers(&inputs).await?;
+        let known = self.reader.notarised(&ids).await?;
+        let consumers = self.reader.consumers(&inputs).await?;
         for (tx, inputs) in spends {
             let is_taken = |input: &StateRef| consumers.get(input).is_some_and(|other| other != tx);
             member.transactions += 1;
@@ -191,8 +200,8 @@ impl<'a> Collector<'a> {
     ) -> Result<()> {
         let markers: Vec<StateRef> =
             cancelled.iter().copied().map(StateRef::cancellation_marker).collect();
-        let known = self.spent.store.consumers(&markers).await?;
-        let committed = self.spent.store.notarised(cancelled).await?;
+        let known = self.reader.consumers(&markers).await?;
+        let committed = self.reader.notarised(cancelled).await?;
         for marker in BTreeSet::from_iter(markers) {
             member.cancellations += 1;
             member.missing_cancellations += u64::from(!known.contains_key(&marker));

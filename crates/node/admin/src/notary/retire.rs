@@ -19,6 +19,7 @@ use quorate_node_network::notary_history::{Export, HistoryError, write_part};
 use quorate_node_network::notary_queries::IsOpen;
 use quorate_node_network::witness::{KeepRetirement, has_caused_quarantine};
 use quorate_notary::cluster::snapshot::{OnProgress, SnapshotError, complete_checkpoint};
+use quorate_notary::cluster::{IndexError, SpentReader};
 use quorate_runtime::tasks::{TaskFailure, blocking, error_chain};
 use quorate_storage::Error as StoreError;
 
@@ -122,6 +123,9 @@ pub enum RetirementError {
     /// The worker's replica is incomplete or disputed.
     #[error("this worker's history cannot be used; check that this is its real base directory")]
     Replica(#[from] SnapshotError),
+    /// The spent states cannot be read.
+    #[error(transparent)]
+    Index(#[from] IndexError),
     /// The node cannot be opened, or the cluster's worker is running.
     #[error(transparent)]
     Node(#[from] RecoveryError),
@@ -210,13 +214,14 @@ async fn retire_database(
         true => (without_other_workers(node, spent), SEALED_REMEDY),
         false => (members(node, spent), RECOVERY_REMEDY),
     };
-    compare_with_members(node, spent, asked, accepted, remedy, progress).await?;
+    let reader = SpentReader::in_tables(spent.store);
+    compare_with_members(node, spent, &reader, asked, accepted, remedy, progress).await?;
     if !was_sealed {
         seal(node, spent).await?;
     }
     create_seal_file(&seal_file)?;
     announce(node, spent, accepted).await?;
-    let index = write_pages(spent, output, progress).await?;
+    let index = write_pages(spent, &reader, output, progress).await?;
     // A failover of the database may have lost commits meanwhile.
     if !is_sealed(spent).await? {
         return Err(StoreError::NotaryNotSealed.into());
@@ -242,10 +247,12 @@ async fn retire_disputed(
         return Err(RetirementError::RecoveryStarted);
     }
     let members = without_other_workers(node, spent);
-    compare_with_members(node, spent, members, accepted, RECOVERY_REMEDY, progress).await?;
+    let reader = SpentReader::in_tables(spent.store);
+    compare_with_members(node, spent, &reader, members, accepted, RECOVERY_REMEDY, progress)
+        .await?;
     create_seal_file(&seal_file)?;
     announce(node, spent, accepted).await?;
-    write_pages(spent, output, progress).await
+    write_pages(spent, &reader, output, progress).await
 }
 
 fn create_seal_file(file: &SealFile) -> Result<()> {
@@ -290,11 +297,15 @@ async fn retire_worker(
         // A repeated export is checked too, because another worker may have signed meanwhile.
         check_no_open_worker(node, spent).await?;
         let members = without_other_workers(node, spent);
-        compare_with_members(node, spent, members, accepted, WORKER_REMEDY, progress).await?;
+        let reader =
+            SpentReader::open(spent.store, &configuration.base_directory, progress).await?;
+        compare_with_members(node, spent, &reader, members, accepted, WORKER_REMEDY, progress)
+            .await?;
         let written = quorate_node_network::map::files::write_public(&marker, &[]);
         written.map_err(|error| RetirementError::Write(marker, error))?;
         announce(node, spent, accepted).await?;
-        let mut index = write_pages(spent, output, progress).await?;
+        let mut index = write_pages(spent, &reader, output, progress).await?;
+        reader.close().await;
         let workers = node.prepared.network.borrow().serving_nodes(spent.notary.name());
         index.cluster = Some(Exporter { worker: configuration.my_legal_name.clone(), workers });
         spent.store.verify().await?;
@@ -318,6 +329,7 @@ async fn check_no_open_worker(node: &OfflineNode, spent: &SpentStates<'_>) -> Re
 async fn compare_with_members(
     node: &OfflineNode,
     spent: &SpentStates<'_>,
+    reader: &SpentReader,
     names: Vec<X500Name>,
     accepted: RetirementOptions,
     remedy: &'static str,
@@ -325,6 +337,7 @@ async fn compare_with_members(
 ) -> Result<()> {
     let on_progress = |done: f64| progress("Asking the members (%)", (done * 100.0) as u64, 100);
     let collector = Collector::new(node, spent, None, accepted.member_timeout, &on_progress);
+    let collector = collector.with_reader(reader.clone());
     let mut reports = collector.collect(names.into_iter().map(MemberReport::new).collect()).await?;
     reports.sort_by(|a, b| a.name.cmp(&b.name));
     let describe = |is_listed: fn(&MemberReport) -> bool| {
@@ -345,6 +358,7 @@ async fn compare_with_members(
 
 async fn write_pages(
     spent: &SpentStates<'_>,
+    reader: &SpentReader,
     output: &Path,
     progress: OnProgress<'_>,
 ) -> Result<Index> {
@@ -352,7 +366,7 @@ async fn write_pages(
     let mut after = None;
     loop {
         progress("Exporting the final history (transactions)", index.transactions, 0);
-        let ids = spent.store.notarised_after(after, PAGE_ENTRIES).await?;
+        let ids = reader.notarised_after(after, PAGE_ENTRIES).await?;
         let Some(last) = ids.last() else { break };
         after = Some(*last);
         let key = spent.notary.key().clone();
@@ -362,7 +376,7 @@ async fn write_pages(
     let mut done = 0;
     loop {
         progress("Exporting the final history (spent states)", done, 0);
-        let states = spent.store.spent_states(after, PAGE_ENTRIES).await?;
+        let states = reader.spent_states(after, PAGE_ENTRIES).await?;
         let Some(last) = states.last() else { return Ok(index) };
         after = Some(last.state);
         done += states.len() as u64;

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use quorate_identity::{NodeKeys, UnixTime};
-use quorate_notary::cluster::RecordKeys;
 use quorate_notary::cluster::snapshot::{self, OnProgress, Restore};
 pub use quorate_notary::cluster::snapshot::{Snapshot, SnapshotError};
+use quorate_notary::cluster::{IndexError, RecordKeys, build_index};
 use quorate_storage::{DatabaseUrl, Store, migrate};
 
 use quorate_node::NodeError;
@@ -35,6 +35,11 @@ pub enum SnapshotCommandError {
     /// The file or the database's content is unusable.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+    /// The database has been restored, but the worker's index is not complete.
+    #[error(
+        "the snapshot is restored, but not indexed; the worker tries that again when it starts"
+    )]
+    Index(#[source] IndexError),
     /// The node cannot be opened, its lease is held, or its database failed.
     #[error(transparent)]
     Node(#[from] RecoveryError),
@@ -126,7 +131,12 @@ pub async fn restore(
             // the remedy for that error is to delete the database.
             let prepared = Restore::prepare(store, &keys, ordering.initial_digest, path, progress);
             let applied = prepared.await?.apply(&writer, progress).await;
-            applied.map_err(SnapshotCommandError::from)
+            let snapshot = applied?;
+            let base_directory = &node.prepared.configuration.base_directory;
+            build_index(store, base_directory, progress)
+                .await
+                .map_err(SnapshotCommandError::Index)?;
+            Ok::<_, SnapshotCommandError>(snapshot)
         })
         .await
     };

@@ -27,6 +27,8 @@ pub(super) struct ScriptedLog {
     pub(super) is_rejecting: AtomicBool,
     /// The blocks that a follower receives before the stream ends.
     pub(super) blocks: Mutex<Vec<LogBlock>>,
+    /// Makes the stream wait for ever after its blocks, instead of ending.
+    pub(super) stays_open: AtomicBool,
     appended: mpsc::UnboundedSender<(Vec<u8>, bool)>,
 }
 
@@ -41,7 +43,11 @@ impl Log for ScriptedLog {
     }
 
     fn follow(&self, _: Option<LogPosition>) -> BoxStream<'static, Result<LogBlock, LogError>> {
-        stream::iter(lock(&self.blocks).clone()).map(Ok).boxed()
+        let blocks = stream::iter(lock(&self.blocks).clone()).map(Ok);
+        match self.stays_open.load(Ordering::Relaxed) {
+            true => blocks.chain(stream::pending()).boxed(),
+            false => blocks.boxed(),
+        }
     }
 
     fn height(&self) -> u64 {
@@ -75,10 +81,12 @@ impl Fixture {
             height: AtomicU64::new(1),
             is_rejecting: AtomicBool::new(false),
             blocks: Mutex::default(),
+            stays_open: AtomicBool::new(false),
             appended: sender,
         });
         let options = WorkerOptions {
             name: X500Name::new("Worker", "Osaka", "JP").unwrap(),
+            base_directory: directory.path().to_owned(),
             keys: samples::keys(),
             initial_digest: None,
             skip_unreadable_blocks: BTreeSet::new(),

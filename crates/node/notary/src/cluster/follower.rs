@@ -1,19 +1,19 @@
-//! Follows the log and applies its blocks to the worker's database.
+//! Follows the log and applies its blocks to the worker's database, and then to its index.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
+use quorate_runtime::Backoff;
 use quorate_runtime::tasks::{error_chain, lock};
-use quorate_storage::{
-    HistoryHead, HistoryPage, ReplicaCommit, ReplicaUpdate, SpentIndex, UnitOfWork,
-};
-use tokio::time::{sleep, timeout};
+use quorate_storage::{HistoryHead, ReplicaCommit, ReplicaUpdate, UnitOfWork};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::index::{INDEX_DIRECTORY, Index, IndexError};
 use super::log::{LogBlock, LogError, LogPosition};
 use super::record::Record;
 use super::replica::{Block, Checkpoint, Outcome};
@@ -25,17 +25,29 @@ const MAX_COMMIT_BLOCKS: usize = 1_000;
 /// The size of records, in bytes, at which no more blocks are added to a commit.
 const MAX_COMMIT_BYTES: usize = 1024 * 1024;
 
-/// The delay before the follower reloads its state after a database failure.
-const RELOAD_DELAY: Duration = Duration::from_millis(500);
+/// The delay before the follower reloads its state after a failure. It grows only while the index
+/// keeps failing, because each attempt may write the whole history.
+const RELOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
-/// The duration of a commit after which the worker reports a database failure. The writer retries
-/// silently while its database is down.
-const SLOW_COMMIT: Duration = Duration::from_secs(2);
+/// The time after which a failure of the index no longer counts as a repeated one.
+const INDEX_FAILURE_WINDOW: Duration = Duration::from_secs(3_600);
+
+/// The duration of a commit, or of a use of the index, after which the worker reports a failure. The
+/// writer retries silently while its database is down.
+const SLOW_OPERATION: Duration = Duration::from_secs(2);
 
 /// Applies the log until the worker halts.
 pub(super) async fn run(shared: &Shared) {
+    let mut index_failures = 0_u32;
     loop {
+        let started = Instant::now();
         let Err(failure) = follow(shared).await;
+        index_failures = match failure {
+            NotServing::Index(_) if started.elapsed() < INDEX_FAILURE_WINDOW => {
+                index_failures.saturating_add(1)
+            }
+            _ => 0,
+        };
         let is_permanent = matches!(failure, NotServing::Halted(_) | NotServing::Stopping);
         // The database may have been rolled back, so reset everything that was derived from it.
         shared.update(|view| {
@@ -47,20 +59,27 @@ pub(super) async fn run(shared: &Shared) {
                 ..View::default()
             };
         });
+        shared.close_index().await;
         if is_permanent {
             return;
         }
-        sleep(RELOAD_DELAY).await;
+        sleep(RELOAD_BACKOFF.delay(index_failures.saturating_sub(1))).await;
     }
 }
 
 async fn follow(shared: &Shared) -> Result<Infallible, NotServing> {
     let mut follower = Follower::load(shared).await?;
+    *lock(&shared.index) = Some(follower.index.clone());
     let mut stream = shared.context.log.follow(follower.position());
     shared.update(|view| follower.publish_position(view));
     loop {
         let mut download = Download::default();
-        let received = download.receive(&mut stream, shared).await;
+        let received = tokio::select! {
+            biased;
+            // A status query may be the first to find damage.
+            reason = follower.index.failure() => return Err(NotServing::Index(reason)),
+            received = download.receive(&mut stream, shared) => received,
+        };
         // The blocks before a faulty one are valid.
         follower.commit(download).await?;
         received?;
@@ -71,10 +90,22 @@ fn halted(reason: impl ToString) -> NotServing {
     NotServing::Halted(reason.to_string())
 }
 
-/// Returns whether a block's page has more than cancellations, each of which spends one marker.
-fn has_notarisation(page: &HistoryPage) -> bool {
-    let markers = page.spends.states.iter().filter(|(state, _)| state.is_cancellation_marker());
-    page.spends.transactions.len() > markers.count()
+fn index_failure(error: IndexError) -> NotServing {
+    let reason = error_chain(&error);
+    match error {
+        IndexError::Files { .. } => NotServing::Index(reason),
+        IndexError::DamagedHistory { .. } => NotServing::Halted(reason),
+        IndexError::Store(_) => NotServing::Database(reason),
+    }
+}
+
+/// Opens the worker's index, and reports the progress while that adds pages.
+async fn open_index(shared: &Shared, end: HistoryHead) -> Result<Index, NotServing> {
+    let directory = shared.options.base_directory.join(INDEX_DIRECTORY);
+    let progress = |_: &str, done, total| {
+        shared.update(|view| view.failure = Some(NotServing::Indexing { done, total }));
+    };
+    Index::open(&directory, &shared.context.store, end, &progress).await.map_err(index_failure)
 }
 
 /// Consecutive blocks that are committed together.
@@ -142,7 +173,8 @@ struct Follower<'a> {
     shared: &'a Shared,
     version: u64,
     checkpoint: Checkpoint,
-    has_notarised: bool,
+    /// Contains exactly the history of the checkpoint.
+    index: Index,
     configuration: Option<Arc<[u8]>>,
 }
 
@@ -161,7 +193,7 @@ impl<'a> Follower<'a> {
                 "the restore of a snapshot is unfinished; {RESTORE} again"
             )));
         }
-        if stored.has_spent_states && stored.head == HistoryHead::EMPTY {
+        if stored.has_database_spends {
             return Err(halted(
                 "its database has spent states that are not from the channel; use `quorate notary \
                  migrate`, and give the worker a new database",
@@ -187,13 +219,11 @@ impl<'a> Follower<'a> {
         if let Some(Err(error)) = checkpoint.last_key().map(|id| shared.options.keys.key(id)) {
             return Err(halted(format!("cannot read the last applied record: {error}")));
         }
-        let has_notarised = shared.context.store.has_notarised().await;
         Ok(Self {
             shared,
             version: stored.version,
             checkpoint,
-            has_notarised: has_notarised
-                .map_err(|error| NotServing::Database(error_chain(&error)))?,
+            index: open_index(shared, stored.head).await?,
             configuration: stored.configuration,
         })
     }
@@ -207,7 +237,8 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Decides the blocks and stores the result in one database transaction, then publishes it.
+    /// Decides the blocks and stores the result in one database transaction, then indexes and
+    /// publishes it.
     async fn commit(&mut self, download: Download) -> Result<(), NotServing> {
         let Some(configuration) = download.configuration else {
             return Ok(());
@@ -219,56 +250,43 @@ impl<'a> Follower<'a> {
                 "block {missing} is missing from the log's stream; this is a defect"
             )));
         }
-        let blocks = Arc::new(download.blocks);
+        let blocks = download.blocks;
         let records = || blocks.iter().flat_map(|block| &block.records);
         let entries = || records().flat_map(|record| &record.entries);
         let states = entries().flat_map(|entry| entry.inputs.iter().chain(&entry.references));
+        let states = Vec::from_iter(BTreeSet::from_iter(states.copied()));
+        let reading = self.index.read(entries().map(|entry| entry.tx).collect(), states);
+        let spent = self.report_if_slow(reading, "a read", NotServing::Index).await;
+        let mut spent = spent.map_err(index_failure)?;
+        let mut checkpoint = self.checkpoint.clone();
+        let mut outcomes = Vec::new();
+        let mut pages = Vec::new();
+        for block in &blocks {
+            let (block_outcomes, page) = checkpoint.apply(block, &mut spent);
+            outcomes.extend(block_outcomes);
+            pages.extend(page);
+        }
         let is_new = self.configuration.as_ref() != Some(&configuration);
-        let new_configuration = is_new.then(|| Arc::clone(&configuration));
-        // The writer calls `update` again if it retries, so the last result is the committed one.
-        let result = Arc::new(Mutex::new(None));
-        let update = {
-            let before = self.checkpoint.clone();
-            let blocks = blocks.clone();
-            let result = result.clone();
-            move |mut index: SpentIndex| {
-                let mut checkpoint = before.clone();
-                let mut outcomes = Vec::new();
-                let mut pages = Vec::new();
-                for block in blocks.iter() {
-                    let (block_outcomes, page) = checkpoint.apply(block, &mut index);
-                    outcomes.extend(block_outcomes);
-                    pages.extend(page);
-                }
-                let has_notarised = pages.iter().any(has_notarisation);
-                let update = ReplicaUpdate {
-                    pages,
-                    checkpoint: Some(checkpoint.encode()),
-                    configuration: new_configuration.clone(),
-                };
-                *lock(&result) = Some((checkpoint, outcomes, has_notarised));
-                update
-            }
+        let update = ReplicaUpdate {
+            pages: pages.clone(),
+            checkpoint: Some(checkpoint.encode()),
+            configuration: is_new.then(|| Arc::clone(&configuration)),
         };
         let mut unit = UnitOfWork::new();
-        unit.notary_replica = Some(ReplicaCommit {
-            version: self.version,
-            transactions: entries().map(|entry| entry.tx).collect(),
-            states: BTreeSet::from_iter(states.copied()),
-            update: Arc::new(update),
-        });
-        self.store(unit).await?;
-        let (checkpoint, outcomes, has_notarised) =
-            lock(&result).take().expect("the commit has called `update`");
+        unit.notary_replica = Some(ReplicaCommit { version: self.version, update });
+        let committing = self.shared.context.writer.commit(unit);
+        let committed = self.report_if_slow(committing, "a commit", NotServing::Database).await;
+        committed.map_err(|error| NotServing::Database(error_chain(&error)))?;
+        let appended = self.report_if_slow(self.index.append(pages), "a write", NotServing::Index);
+        appended.await.map_err(index_failure)?;
         self.version += 1;
         self.checkpoint = checkpoint;
-        self.has_notarised |= has_notarised;
         self.configuration = Some(configuration);
         self.shared.update(|view| {
             self.publish_position(view);
             let now = self.shared.now();
             let mut outcomes = outcomes.into_iter();
-            for block in blocks.iter() {
+            for block in &blocks {
                 for (record, outcome) in block.records.iter().zip(&mut outcomes) {
                     if outcome == Outcome::Stale {
                         self.shared.metrics.stale.inc();
@@ -284,18 +302,20 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    async fn store(&self, unit: UnitOfWork) -> Result<(), NotServing> {
-        let mut commit = pin!(self.shared.context.writer.commit(unit));
-        let result = match timeout(SLOW_COMMIT, &mut commit).await {
-            Ok(result) => result,
-            Err(_) => {
-                let reason = format!("a commit has not finished within {SLOW_COMMIT:?}");
-                self.shared.update(|view| view.failure = Some(NotServing::Database(reason)));
-                commit.await
-            }
-        };
-        result.map_err(|error| NotServing::Database(error_chain(&error)))?;
-        Ok(())
+    /// Awaits `work`. If that takes long, the worker stops signing with `failure` meanwhile.
+    async fn report_if_slow<T>(
+        &self,
+        work: impl Future<Output = T>,
+        name: &str,
+        failure: fn(String) -> NotServing,
+    ) -> T {
+        let mut work = pin!(work);
+        if let Ok(result) = timeout(SLOW_OPERATION, &mut work).await {
+            return result;
+        }
+        let reason = format!("{name} has not finished within {SLOW_OPERATION:?}");
+        self.shared.update(|view| view.failure = Some(failure(reason)));
+        work.await
     }
 
     /// Updates the view after the replica was loaded or stored.
@@ -303,7 +323,7 @@ impl<'a> Follower<'a> {
         view.failure = None;
         view.block = self.checkpoint.block();
         view.history = Some(self.checkpoint.history());
-        view.has_notarised = self.has_notarised;
+        view.has_notarised = self.index.has_notarised();
         view.dispute = self.checkpoint.dispute(&self.shared.name);
     }
 }

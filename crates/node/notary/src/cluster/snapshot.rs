@@ -15,7 +15,6 @@ pub(super) mod fuzzing;
 mod tests;
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
@@ -30,6 +29,7 @@ use tempfile::NamedTempFile;
 
 pub use self::file::FileError;
 use self::file::{Decoder, Encoder, Frame};
+pub use super::index::OnProgress;
 use super::{Checkpoint, RecordError, RecordKeys};
 
 /// The maximum number of pages in one query or commit.
@@ -37,9 +37,6 @@ const MAX_BATCH_PAGES: u32 = 1_000;
 
 /// The size of pages, in bytes of the file, at which a commit of a restore is full.
 const MAX_BATCH_BYTES: u64 = 1024 * 1024;
-
-/// Receives the name of a stage, the number of its finished items, and their total number.
-pub type OnProgress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
 
 /// The reason why a snapshot was not created, verified or restored.
 #[derive(Debug, thiserror::Error)]
@@ -374,9 +371,8 @@ impl Restore {
             let snapshot = new.initial_digest();
             return Err(SnapshotError::InitialDigest { snapshot, expected });
         }
-        let is_of_database_provider = stored.has_spent_states && stored.head.pages == 0;
         let has_other_start = old.as_ref().is_some_and(|old| old.initial_digest() != expected);
-        if is_of_database_provider || has_other_start {
+        if stored.has_database_spends || has_other_start {
             return Err(SnapshotError::OtherHistory);
         }
         let old_block = old.and_then(|old| old.block());
@@ -440,12 +436,7 @@ impl Restore {
 
 async fn commit(writer: &Writer, version: u64, update: ReplicaUpdate) -> Result<()> {
     let mut unit = UnitOfWork::new();
-    unit.notary_replica = Some(ReplicaCommit {
-        version,
-        transactions: BTreeSet::new(),
-        states: BTreeSet::new(),
-        update: Arc::new(move |_| update.clone()),
-    });
+    unit.notary_replica = Some(ReplicaCommit { version, update });
     writer.commit(unit).await?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! worker's status follows from the view.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use prometheus::{IntCounter, IntGauge};
@@ -12,6 +13,7 @@ use quorate_storage::{HistoryHead, Store, Writer};
 use tokio::sync::watch;
 
 use super::clock_check::{CLOCK_TOLERANCE, ClockCheck, Reading};
+use super::index::Index;
 use super::log::Log;
 use super::record::{Base, Record, RecordId, RecordKeys};
 use super::replica::{MAX_RECORD_AGE, Outcome};
@@ -26,6 +28,8 @@ const MAX_LISTED_MEMBERS: usize = 50;
 pub struct WorkerOptions {
     /// The worker's legal name, which must be unique in the cluster.
     pub name: X500Name,
+    /// The directory in which the worker keeps its [index](super::INDEX_DIRECTORY).
+    pub base_directory: PathBuf,
     /// The keys that encrypt records.
     pub keys: RecordKeys,
     /// The digest of the spends that precede the log, if the notary was migrated from a database.
@@ -84,6 +88,17 @@ pub enum NotServing {
     /// The worker's own database has failed. The worker keeps retrying.
     #[error("the worker cannot use its database: {0}")]
     Database(String),
+    /// The worker is adding pages of its history to its index.
+    #[error("the worker is indexing its spent states: {done} of {total} pages")]
+    Indexing {
+        /// The number of pages in the index.
+        done: u64,
+        /// The number of pages in the history.
+        total: u64,
+    },
+    /// The worker's index is slow or has failed. After a failure, the worker rebuilds it.
+    #[error("the worker cannot use its index: {0}")]
+    Index(String),
     /// Other workers have recorded other spends.
     #[error(
         "the worker has diverged: {0}; compare `quorate notary status` on all workers, and wipe \
@@ -330,6 +345,8 @@ pub(super) struct Shared {
     empty_history: Mutex<Option<NotServing>>,
     /// Why the worker must not sign with any history.
     refusal: Mutex<Option<NotServing>>,
+    /// The index, while it has every decision that the view shows.
+    pub(super) index: Mutex<Option<Index>>,
     view: watch::Sender<View>,
     status: watch::Sender<WorkerStatus>,
 }
@@ -344,6 +361,7 @@ impl Shared {
             required: Mutex::default(),
             empty_history: Mutex::default(),
             refusal: Mutex::default(),
+            index: Mutex::default(),
             view: watch::Sender::default(),
             status: watch::Sender::new(View::default().status(0, RequiredHistory::default())),
         }
@@ -359,6 +377,14 @@ impl Shared {
 
     pub(super) fn check_serving(&self) -> Result<(), NotServing> {
         self.status.borrow().not_serving.clone().map_or(Ok(()), Err)
+    }
+
+    /// Withdraws the index from its readers, and closes it.
+    pub(super) async fn close_index(&self) {
+        let index = lock(&self.index).take();
+        if let Some(index) = index {
+            index.close().await;
+        }
     }
 
     pub(super) fn now(&self) -> Reading {
@@ -430,6 +456,7 @@ fn log_change(status: &WorkerStatus) {
         None => tracing::info!(block, "the notary worker is signing"),
         Some(
             reason @ (NotServing::CatchingUp
+            | NotServing::Indexing { .. }
             | NotServing::Unconfirmed
             | NotServing::AskingMembers
             | NotServing::Stopping),
@@ -439,6 +466,7 @@ fn log_change(status: &WorkerStatus) {
         Some(
             reason @ (NotServing::NoQuorum(_)
             | NotServing::Database(_)
+            | NotServing::Index(_)
             | NotServing::SilentMembers(_)
             | NotServing::NoResponse),
         ) => {

@@ -1,13 +1,17 @@
 //! The handle of a running notary worker.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 
+use quorate_ledger::{StateRef, TxId};
 use quorate_runtime::Tasks;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::NotaryResult;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::follower;
+use super::index::Index;
 use super::log::MAX_RECORD_BYTES;
 use super::proposer::{Barrier, Proposal, Proposer};
 use super::record::Entry;
@@ -29,6 +33,15 @@ pub struct Worker {
     barriers: mpsc::Sender<Barrier>,
 }
 
+/// Releases the index if the worker's task is aborted. A [`Worker`] may outlive that task.
+struct IndexGuard<'a>(&'a Shared);
+
+impl Drop for IndexGuard<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.index).take();
+    }
+}
+
 impl Worker {
     /// Starts following the log. The worker runs until `tasks` shut down. Failures do not stop it,
     /// but appear in its [status](Self::status).
@@ -39,10 +52,12 @@ impl Worker {
         let shared = Arc::clone(&worker.shared);
         let shutdown = tasks.shutdown().clone();
         tasks.spawn_essential("notary worker", async move {
+            let _guard = IndexGuard(&shared);
             let proposer = Proposer::new(&shared).run(proposal_queue, barrier_queue);
             let both = futures::future::join(follower::run(&shared), proposer);
             shutdown.run(both).await;
             shared.update(|view| view.failure = Some(NotServing::Stopping));
+            shared.close_index().await;
         });
         worker
     }
@@ -67,16 +82,43 @@ impl Worker {
         self.shared.refuse(reason);
     }
 
-    /// Returns once the database contains every decision that any worker made before the call.
+    /// Returns once the index contains every decision that any worker made before the call.
     /// Cancellation-safe.
     ///
     /// # Errors
-    /// Returns the reason if the worker does not sign. Its database must then not be trusted.
+    /// Returns the reason if the worker does not sign. Its index must then not be trusted.
     pub async fn barrier(&self) -> Result<(), NotServing> {
         self.shared.check_serving()?;
         let (reply, result) = oneshot::channel();
         self.barriers.send(reply).await.map_err(|_| NotServing::Stopping)?;
         result.await.map_err(|_| NotServing::Stopping)?
+    }
+
+    /// Returns those of `states` that this worker has recorded as spent, each with its consumer.
+    /// Call [`barrier`](Self::barrier) first to see the decisions of all workers.
+    ///
+    /// # Errors
+    /// Returns an error if the worker has no complete index, or cannot read it.
+    pub async fn consumers(
+        &self,
+        states: &[StateRef],
+    ) -> Result<BTreeMap<StateRef, TxId>, NotServing> {
+        let found = self.index()?.consumers(states).await;
+        found.map_err(|error| NotServing::Index(error_chain(&error)))
+    }
+
+    /// Returns those of `transactions` that this worker has recorded as committed.
+    ///
+    /// # Errors
+    /// As for [`consumers`](Self::consumers).
+    pub async fn notarised(&self, transactions: &[TxId]) -> Result<BTreeSet<TxId>, NotServing> {
+        let found = self.index()?.notarised(transactions).await;
+        found.map_err(|error| NotServing::Index(error_chain(&error)))
+    }
+
+    fn index(&self) -> Result<Index, NotServing> {
+        let index = lock(&self.shared.index).clone();
+        index.ok_or_else(|| self.shared.check_serving().err().unwrap_or(NotServing::CatchingUp))
     }
 
     /// Decides entries in order, in as many records as their size requires.

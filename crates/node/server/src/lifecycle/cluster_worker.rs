@@ -39,6 +39,7 @@ impl NotaryCluster {
     ) -> Worker {
         let options = WorkerOptions {
             name: node.configuration.my_legal_name.clone(),
+            base_directory: node.configuration.base_directory.clone(),
             keys: self.keys.clone(),
             initial_digest: self.ordering.initial_digest,
             skip_unreadable_blocks: self.ordering.skip_unreadable_blocks.clone(),
@@ -115,8 +116,7 @@ impl PreparedNode {
             return Ok(None);
         }
         // The channel cannot rebuild spent states that a database provider has recorded.
-        let replica = store.notary_replica().await?;
-        let is_database_notary = replica.has_spent_states && replica.version == 0;
+        let is_database_notary = store.notary_replica().await?.has_database_spends;
         let marker = self.vault_marker();
         let is_marked = move || marker.try_exists().unwrap_or(true);
         let has_vault =

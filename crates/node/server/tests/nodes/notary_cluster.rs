@@ -12,7 +12,9 @@ use quorate_node::{LogConnector, NodeError};
 use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, snapshot};
 use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_node_network::peer_queries::PendingQueries;
-use quorate_notary::cluster::{Log, LogBlock, LogError, LogPosition};
+use quorate_notary::cluster::{
+    Checkpoint, INDEX_DIRECTORY, Log, LogBlock, LogError, LogPosition, find_spent_state,
+};
 use quorate_rpc::Client;
 use quorate_rpc::api::NotaryWorkerStatus;
 use quorate_runtime::Clock;
@@ -152,8 +154,10 @@ async fn stopped_worker_retires_with_its_history_and_never_starts_again() {
     assert_eq!(history.index().transactions, 1);
     assert_eq!(history.index().cluster.as_ref().unwrap().workers.len(), 3);
     // A repeated export asks the members again.
-    let loss = "DELETE FROM notary_states";
-    crate::ledger_recovery::edit_database(world, "One", loss).await;
+    let empty = hex::encode(Checkpoint::initial(quorate_storage::HistoryHead::EMPTY).encode());
+    let loss =
+        format!("DELETE FROM notary_history; UPDATE notary_replica SET checkpoint = x'{empty}'");
+    crate::ledger_recovery::edit_database(world, "One", &loss).await;
     assert_contains(&retire(world, "One", false).await.unwrap_err(), "its database lacks");
     stop_all(members).await;
     let configuration = load_configuration(&world.directory("One"));
@@ -638,7 +642,8 @@ async fn snapshot_of_a_running_worker_restores_an_old_wiped_or_new_one() {
         replace_database(database.path(), &base);
         command(world, "One", restore).await.unwrap();
         let store = connect_store(&base).await;
-        assert_eq!(store.consumers(&[coin]).await.unwrap().len(), 1);
+        assert!(find_spent_state(&store, &coin, &|_, _, _| {}).await.unwrap().is_some());
+        assert!(base.join(INDEX_DIRECTORY).is_dir());
         assert!(store.quarantine_status().await.unwrap().is_some());
         store.close().await;
         one = cluster.start("One").await;

@@ -9,7 +9,7 @@
 //! assumed. Primary keys alone would not ensure this for reference states, which are only read.
 //! Counting suffices, because only a repair changes or deletes a row, and that ends all leases.
 //!
-//! The commits of a notary cluster's replica read and add the same rows. A database takes either
+//! The commits of a notary cluster's replica only add to its history. A database takes either
 //! decisions or replica commits, and a sealed one takes neither.
 
 use std::collections::BTreeSet;
@@ -46,9 +46,9 @@ batch!(READ_SPENT, 0, [tx: Bytes, number: Int],
 batch!(INSERT_STATES, 0, [tx: Bytes, number: Int, consumer: Bytes],
     "INSERT INTO notary_states (tx_id, idx, consumed_by)
      SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true");
-batch!(INSERT_TRANSACTIONS, 0, [tx: Bytes, requester: Text, evidence: Bytes, decided: Int],
+batch!(INSERT_TRANSACTIONS, 0, [tx: Bytes, requester: Text, evidence: Bytes],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at)
-     SELECT d.tx, d.requester, d.evidence, COALESCE(d.decided, {start}) FROM {rows} WHERE true");
+     SELECT d.tx, d.requester, d.evidence, {start} FROM {rows} WHERE true");
 batch!(INSERT_PAGES, 0, [number: Int, hash: Bytes, content: Bytes],
     "INSERT INTO notary_history (page, digest, spends)
      SELECT d.number, d.hash, d.content FROM {rows} WHERE true");
@@ -58,7 +58,7 @@ const WRITE_REPLICA: &str = "INSERT INTO notary_replica (singleton, version, che
 const WRITE_CONFIGURATION: &str = "INSERT INTO notary_log_configuration (singleton, configuration)
     VALUES (1, $1) ON CONFLICT (singleton) DO UPDATE SET configuration = excluded.configuration";
 
-/// The transactions and states that a batch's decisions, or its replica commit, depend on.
+/// The transactions and states that a batch's decisions depend on.
 pub(super) struct NotaryReads {
     transactions: Vec<Value>,
     states: Vec<Value>,
@@ -96,11 +96,7 @@ impl NotaryReads {
                 states.extend(entry.inputs.iter().chain(&entry.references));
             }
             must_read |= unit.notary.is_some() && batch.predictions.is_cautious();
-            if let Some(commit) = &unit.notary_replica {
-                transactions.extend(&commit.transactions);
-                states.extend(&commit.states);
-                must_read = true;
-            }
+            must_read |= unit.notary_replica.is_some();
         }
         let transactions = id_rows(transactions);
         let states = Vec::from_iter(states.iter().flat_map(|it| values![&it.tx, it.index]));
@@ -153,17 +149,15 @@ impl NotaryReads {
             RowLock::Notary.step(),
             Step::new(WRITING, CHECK_PROVIDER, provider).requiring(1),
         ]);
-        // Each change of a replica has its own version.
-        if version == 0 {
-            let transactions = Step::batch(WRITING, &READ_COMMITTED, Vec::new(), self.transactions);
-            let states = Step::batch(WRITING, &READ_SPENT, Vec::new(), self.states);
-            steps.push(transactions.requiring(spent.notarised.len()));
-            steps.push(states.requiring(spent.spent.len()));
+        if let Some((_, commit)) = replica {
+            update_replica(commit, steps)?;
+            return Ok(decisions);
         }
-        let new = match replica {
-            Some((_, commit)) => update_replica(commit, spent, steps)?,
-            None => decide_entries(units, spent, &mut decisions.responses, committed)?,
-        };
+        let transactions = Step::batch(WRITING, &READ_COMMITTED, Vec::new(), self.transactions);
+        let states = Step::batch(WRITING, &READ_SPENT, Vec::new(), self.states);
+        steps.push(transactions.requiring(spent.notarised.len()));
+        steps.push(states.requiring(spent.spent.len()));
+        let new = decide_entries(units, spent, &mut decisions.responses, committed)?;
         decisions.steps.extend(new.into_steps());
         Ok(decisions)
     }
@@ -188,7 +182,7 @@ fn decide_entries(
             {
                 new.states.extend(states.into_iter().map(|state| (state, tx)));
                 let signature = entry.request_signature.as_slice();
-                new.transactions.push((tx, values![&entry.requester, signature, None::<i64>]));
+                new.transactions.push((tx, values![&entry.requester, signature]));
             }
             results.push(result);
         }
@@ -202,14 +196,9 @@ fn decide_entries(
     Ok(new)
 }
 
-/// Adds the steps that write the replica's history, and returns its spends.
-fn update_replica(
-    commit: &ReplicaCommit,
-    spent: SpentIndex,
-    steps: &mut Vec<Step>,
-) -> Result<NewSpends, Error> {
-    let update = (commit.update)(spent);
-    let mut new = NewSpends::default();
+/// Adds the steps that write the replica's history and checkpoint.
+fn update_replica(commit: &ReplicaCommit, steps: &mut Vec<Step>) -> Result<(), Error> {
+    let update = &commit.update;
     let mut pages = Vec::new();
     for page in &update.pages {
         pages.extend(values![
@@ -217,20 +206,14 @@ fn update_replica(
             page.head.digest.as_bytes(),
             page.spends.encode()
         ]);
-        new.states.extend(page.spends.states.iter().copied());
-        for row in &page.spends.transactions {
-            let signature = row.request_signature.as_slice();
-            let columns = values![row.requester.as_str(), signature, row.committed_at.as_micros()];
-            new.transactions.push((row.tx, columns));
-        }
     }
     steps.push(Step::batch(WRITING, &INSERT_PAGES, Vec::new(), pages));
-    let replica = values![int(commit.version + 1)?, update.checkpoint];
+    let replica = values![int(commit.version + 1)?, update.checkpoint.clone()];
     steps.push(Step::new(WRITING, WRITE_REPLICA, replica));
-    if let Some(configuration) = update.configuration {
-        steps.push(Step::new(WRITING, WRITE_CONFIGURATION, values![&*configuration]));
+    if let Some(configuration) = update.configuration.as_deref() {
+        steps.push(Step::new(WRITING, WRITE_CONFIGURATION, values![configuration]));
     }
-    Ok(new)
+    Ok(())
 }
 
 impl NewSpends {

@@ -530,7 +530,7 @@ CREATE TABLE notary_log_configuration (
     configuration {bytes} NOT NULL
 );
 
--- The rows of notary_transactions and notary_states, in the order in which they were added.
+-- A worker's spends in the order of the channel. Its notary_transactions and notary_states are empty.
 -- page: starts at 1 and has no gaps. digest: covers this page and all earlier ones.
 CREATE TABLE notary_history (
     page BIGINT NOT NULL PRIMARY KEY,

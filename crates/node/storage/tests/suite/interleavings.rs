@@ -3,7 +3,7 @@
 //! SQLite never overlaps two transactions, so only these tests can find a missing lock.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -399,12 +399,7 @@ async fn one_writer_commits_each_version_of_a_replica() {
         let writing = |checkpoint: u8| {
             let checkpoint = Some(vec![checkpoint]);
             let update = ReplicaUpdate { checkpoint, ..ReplicaUpdate::default() };
-            let commit = ReplicaCommit {
-                version,
-                transactions: BTreeSet::new(),
-                states: BTreeSet::new(),
-                update: Arc::new(move |_| update.clone()),
-            };
+            let commit = ReplicaCommit { version, update };
             UnitOfWork { notary_replica: Some(commit), ..UnitOfWork::new() }
         };
         let first = pair.a.commit(writing(1));

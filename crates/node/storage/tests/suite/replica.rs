@@ -8,8 +8,7 @@ use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
     Engine, Error, HistoryHead, HistoryPage, NotarisedTransaction, NotaryEntry, NotaryRepair,
-    NotaryResult, Operation, RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, Spends,
-    Store, UnitOfWork,
+    Operation, RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, Spends, Store, UnitOfWork,
 };
 use rstest::rstest;
 
@@ -46,15 +45,8 @@ fn pages(mut head: HistoryHead, spends: Vec<Spends>) -> Vec<HistoryPage> {
 
 fn replicating(version: u64, pages: Vec<HistoryPage>) -> UnitOfWork {
     let mut unit = UnitOfWork::new();
-    unit.notary_replica = Some(ReplicaCommit {
-        version,
-        transactions: [].into(),
-        states: [].into(),
-        update: Arc::new(move |_| ReplicaUpdate {
-            pages: pages.clone(),
-            ..ReplicaUpdate::default()
-        }),
-    });
+    let update = ReplicaUpdate { pages, ..ReplicaUpdate::default() };
+    unit.notary_replica = Some(ReplicaCommit { version, update });
     unit
 }
 
@@ -105,53 +97,50 @@ fn history_digest_is_stable() {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn replica_commit_reads_the_index_and_appends_pages(
-    #[values(Sqlite, Postgres)] engine: Engine,
-) {
+async fn replica_commit_only_appends_pages(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let empty = node.store.notary_replica().await.unwrap();
     assert_eq!((empty.version, empty.head), (0, HistoryHead::EMPTY));
-    assert!(!empty.has_spent_states && empty.checkpoint.is_none());
+    assert!(!empty.has_database_spends && empty.checkpoint.is_none());
 
     let first = pages(HistoryHead::EMPTY, vec![spends(2, 0..2), spends(1, 2..3)]);
     node.commit(replicating(0, first.clone())).await;
     let mut unit = UnitOfWork::new();
-    unit.notary_replica = Some(ReplicaCommit {
-        version: 1,
-        transactions: [tx(1), tx(3)].into(),
-        states: states(1..4).into_iter().collect(),
-        update: Arc::new(|index| {
-            let commits = |(number, inputs)| {
-                index.decide(tx(number), &states(inputs), &[], true) == NotaryResult::Committed
-            };
-            let results = [(1, 2..3), (3, 1..2), (3, 3..4)].map(commits);
-            ReplicaUpdate {
-                pages: Vec::new(),
-                checkpoint: Some(results.map(u8::from).to_vec()),
-                configuration: Some(Arc::from([7_u8])),
-            }
-        }),
-    });
+    let update = ReplicaUpdate {
+        pages: Vec::new(),
+        checkpoint: Some(vec![1, 0, 1]),
+        configuration: Some(Arc::from([7_u8])),
+    };
+    unit.notary_replica = Some(ReplicaCommit { version: 1, update });
     node.commit(unit).await;
     let last = pages(first[1].head, vec![spends(3, 3..4)]);
     node.commit(replicating(2, last.clone())).await;
 
     let stored = node.store.notary_replica().await.unwrap();
     assert_eq!((stored.version, stored.head), (3, last[0].head));
-    assert!(stored.has_spent_states);
+    assert!(!stored.has_database_spends);
     assert_eq!(stored.checkpoint.unwrap(), [1, 0, 1]);
     assert_eq!(*stored.configuration.unwrap(), [7]);
     assert_eq!(node.store.notary_history(0, 2).await.unwrap(), first);
     assert_eq!(node.store.notary_history(2, 9).await.unwrap(), last);
     assert_eq!(node.store.notary_history(3, 9).await.unwrap(), []);
-    let spent = node.store.spent_state(&states(3..4)[0]).await.unwrap();
-    assert_eq!(spent.unwrap().request.unwrap().1.as_micros(), 3);
+    // The empty tables must not pass for "unspent".
+    let store = &node.store;
+    for error in [
+        store.spent_state(&states(3..4)[0]).await.unwrap_err(),
+        store.spent_states(None, 1).await.unwrap_err(),
+        store.consumers(&states(3..4)).await.unwrap_err(),
+        store.notarised(&[tx(3)]).await.unwrap_err(),
+        store.notarised_after(None, 1).await.unwrap_err(),
+    ] {
+        assert!(matches!(error, Error::NotaryReplicated), "{error}");
+    }
 
-    // A repeated commit, and a page that spends a state again, change nothing.
-    let again = pages(last[0].head, vec![spends(4, 3..5)]);
-    let stale = rejection(node.commit_error(replicating(2, again.clone())).await);
+    // A commit with an old version, and one that repeats a page, change nothing.
+    let next = pages(last[0].head, vec![spends(4, 4..5)]);
+    let stale = rejection(node.commit_error(replicating(2, next)).await);
     assert!(matches!(*stale, RejectionError::ReplicaChanged), "{stale}");
-    rejection(node.commit_error(replicating(3, again)).await);
+    rejection(node.commit_error(replicating(3, last)).await);
     for unit in [deciding(5, 9..10), repairing(), sealing()] {
         let rejected = rejection(node.commit_error(unit).await);
         assert!(matches!(*rejected, RejectionError::NotaryReplicated));

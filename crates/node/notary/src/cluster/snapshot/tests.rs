@@ -98,7 +98,7 @@ fn pages_beyond_the_checkpoint_are_an_unfinished_restore() {
         head: history().0.history(),
         checkpoint: Some(Checkpoint::initial(HistoryHead::EMPTY).encode()),
         configuration: None,
-        has_spent_states: true,
+        has_database_spends: true,
     };
     let worker = X500Name::new("Worker", "Osaka", "JP").unwrap();
     let refused = complete_checkpoint(&stored, &worker);

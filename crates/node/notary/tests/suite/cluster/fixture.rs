@@ -4,7 +4,7 @@
 //! Timeouts use real time. The clocks that stamp records move only when the test moves them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
@@ -15,12 +15,14 @@ use quorate_ledger::{
 };
 use quorate_notary::cluster::snapshot::Restore;
 use quorate_notary::cluster::{
-    Log, NotServing, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
+    INDEX_DIRECTORY, Log, NotServing, RecordKeys, Worker, WorkerContext, WorkerOptions,
+    WorkerStatus,
 };
 use quorate_notary::{Identity, NotaryHandle, NotaryMetrics, Options, Service};
 use quorate_runtime::{Clock, Entropy, ManualClock, Metrics, Tasks};
 use quorate_storage::{Engine, Relevance, Store, Writer};
 use quorate_testkit::poll;
+use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
@@ -95,6 +97,7 @@ impl Client {
 /// A worker's database and configuration. A change takes effect at the next start.
 pub(super) struct Member {
     pub(super) database: Arc<TestDatabase>,
+    base_directory: TempDir,
     pub(super) keys: Vec<SealingKey>,
     pub(super) initial_digest: Option<SecureHash>,
     pub(super) skip_unreadable_blocks: BTreeSet<u64>,
@@ -102,6 +105,10 @@ pub(super) struct Member {
 }
 
 impl Member {
+    pub(super) fn index(&self) -> PathBuf {
+        self.base_directory.path().join(INDEX_DIRECTORY)
+    }
+
     pub(super) fn record_keys(&self) -> RecordKeys {
         RecordKeys::new("notary", &notary(), self.keys.clone()).unwrap()
     }
@@ -197,6 +204,7 @@ impl<L: TestLog> Cluster<L> {
         for _ in 0..WORKERS {
             members.push(Member {
                 database: Arc::new(database(engine).await),
+                base_directory: tempfile::tempdir().unwrap(),
                 keys: vec![key.clone()],
                 initial_digest: None,
                 skip_unreadable_blocks: BTreeSet::new(),
@@ -223,6 +231,7 @@ impl<L: TestLog> Cluster<L> {
         let database = opened.await.unwrap();
         let options = WorkerOptions {
             name: X500Name::new(&format!("Worker{number}"), "Osaka", "JP").unwrap(),
+            base_directory: member.base_directory.path().to_owned(),
             keys: member.record_keys(),
             initial_digest: member.initial_digest,
             skip_unreadable_blocks: member.skip_unreadable_blocks.clone(),
@@ -285,7 +294,7 @@ impl<L: TestLog> Cluster<L> {
         self.start(worker).await;
     }
 
-    /// Gives a stopped worker an empty database.
+    /// Gives a stopped worker an empty database. Its index stays.
     pub(super) async fn wipe(&mut self, worker: usize) {
         let engine = self.members[worker].database.options.url.engine();
         self.members[worker].database = Arc::new(database(engine).await);

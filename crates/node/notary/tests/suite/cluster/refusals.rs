@@ -1,6 +1,5 @@
 //! Faults between a request and its signature, and states from which a worker must not start.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_notary::cluster::NotServing;
@@ -85,12 +84,7 @@ async fn worker_halts_after_an_unfinished_restore() {
     let pages_without_checkpoint =
         ReplicaUpdate { pages: vec![HistoryPage { head, spends }], ..ReplicaUpdate::default() };
     let mut unit = UnitOfWork::new();
-    unit.notary_replica = Some(ReplicaCommit {
-        version: 0,
-        transactions: BTreeSet::new(),
-        states: BTreeSet::new(),
-        update: Arc::new(move |_| pages_without_checkpoint.clone()),
-    });
+    unit.notary_replica = Some(ReplicaCommit { version: 0, update: pages_without_checkpoint });
     let (store, fence) = cluster.members[0].database.acquire("node").await;
     let (writer, service) = store.writer(fence, Relevance::default());
     let commit = async move { writer.commit(unit).await };
@@ -147,4 +141,18 @@ async fn worker_stops_signing_on_evidence_of_lost_spends() {
     cluster.worker(1).refuse(signed_before.clone());
     cluster.wait_for(1, |it| it.not_serving.as_ref() == Some(&signed_before)).await;
     assert_eq!(cluster.send(1, &spend(&["a"]).build()).await, None);
+}
+
+#[tokio::test]
+async fn worker_halts_on_a_page_that_cannot_be_decoded() {
+    let mut cluster = Cluster::new(Sqlite).await;
+    let database = Arc::new(database(Postgres).await);
+    cluster.members[0].database = Arc::clone(&database);
+    cluster.start(0).await;
+    cluster.start(1).await;
+    cluster.assert_signs(0, &spend(&["a"]).build()).await;
+    cluster.kill(0).await;
+    database.psql("UPDATE notary_history SET spends = substring(spends FROM 1 FOR 9)");
+    cluster.start(0).await;
+    cluster.wait_for_halt(0, "the history in the database is damaged, at page 1").await;
 }

@@ -248,3 +248,24 @@ async fn worker_backs_off_while_its_records_are_not_applied() {
     cluster.log.release();
     cluster.converge().await;
 }
+
+#[tokio::test]
+async fn worker_signs_nothing_until_it_can_use_its_index() {
+    let mut cluster = Cluster::serving(2).await;
+    let spent = spend(&["a"]).build();
+    cluster.assert_signs(0, &spent).await;
+    let index = cluster.members[2].index();
+    std::fs::write(&index, "not a directory").unwrap();
+    cluster.start(2).await;
+    cluster.wait_for(2, |it| matches!(it.not_serving, Some(NotServing::Index(_)))).await;
+    assert_eq!(cluster.send(2, &spend(&["a"]).build()).await, None);
+    cluster.worker(2).consumers(&[state("a")]).await.unwrap_err();
+    cluster.worker(2).notarised(&[spent.id()]).await.unwrap_err();
+
+    std::fs::remove_file(&index).unwrap();
+    cluster.assert_conflicts(2, &spend(&["a"]).build()).await;
+    let consumers = cluster.worker(2).consumers(&[state("a"), state("b")]).await;
+    assert_eq!(consumers.unwrap(), [(state("a"), spent.id())].into());
+    // A row for each state is what made a large replica slow.
+    assert!(!cluster.store(2).notary_replica().await.unwrap().has_database_spends);
+}

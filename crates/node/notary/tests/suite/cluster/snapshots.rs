@@ -8,7 +8,7 @@ use quorate_notary::Options;
 use quorate_notary::cluster::snapshot::{
     self, FileError, Restore, Snapshot, SnapshotError, SnapshotWriter,
 };
-use quorate_notary::cluster::{Checkpoint, RecordKeys};
+use quorate_notary::cluster::{Checkpoint, RecordKeys, SpentReader};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::{HistoryHead, NotarisedTransaction, Relevance, Spends, Store, Writer};
@@ -261,7 +261,8 @@ async fn interrupted_restore_continues(#[values(Sqlite, Postgres)] engine: Engin
         target.apply(target.prepare(&file).await).await.unwrap();
     }
     let states = ["0", "999", "1000", "1009"].map(state);
-    assert_eq!(target.store.consumers(&states).await.unwrap().len(), 4);
+    let records = SpentReader::open(&target.store, directory.path(), &ignore_progress).await;
+    assert_eq!(records.unwrap().consumers(&states).await.unwrap().len(), 4);
     assert_eq!(create().await.unwrap().checkpoint, file.checkpoint);
 }
 

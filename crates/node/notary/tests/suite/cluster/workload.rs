@@ -4,6 +4,8 @@
 //! The seed determines the faults and their order. Threads and timers still vary between runs.
 
 use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use quorate_identity::SecureHash;
 use quorate_ledger::{NotarisationMessage, TimeWindow, TxId};
 use quorate_runtime::Entropy;
 use quorate_storage::Engine;
-use quorate_testkit::poll;
+use quorate_testkit::{directory, poll};
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinSet;
 
@@ -42,6 +44,10 @@ pub(super) enum WorkerFault {
     Kill,
     Wipe,
     Rollback,
+    /// The index is replaced by an earlier copy, and the database stays.
+    IndexRollback,
+    /// Bytes in the index change while the worker is stopped.
+    IndexDamage,
     Partition,
     /// The worker stops running, but its clocks go on.
     Freeze,
@@ -52,10 +58,12 @@ pub(super) enum WorkerFault {
     LongPause,
 }
 
-pub(super) const WORKER_FAULTS: [WorkerFault; 7] = [
+pub(super) const WORKER_FAULTS: [WorkerFault; 9] = [
     WorkerFault::Kill,
     WorkerFault::Wipe,
     WorkerFault::Rollback,
+    WorkerFault::IndexRollback,
+    WorkerFault::IndexDamage,
     WorkerFault::Partition,
     WorkerFault::Freeze,
     WorkerFault::ShortPause,
@@ -80,6 +88,12 @@ fn transaction(spec: &TxSpec) -> Transaction {
 
 fn below(random: &Entropy, bound: usize) -> usize {
     random.below(bound as u64) as usize
+}
+
+/// Waits until a killed worker's threads have closed its index.
+async fn wait_until_closed(index: &Path) {
+    let lock = fs::File::open(index.join("lock")).unwrap();
+    poll::until("the index is closed", async || lock.try_lock().is_ok()).await;
 }
 
 /// The state that all clients share.
@@ -257,6 +271,29 @@ impl Workload {
                 cluster.members[worker].database = Arc::new(backup);
                 cluster.start(worker).await;
             }
+            WorkerFault::IndexRollback => {
+                let index = cluster.members[worker].index();
+                let backup = tempfile::tempdir().unwrap();
+                cluster.kill(worker).await;
+                wait_until_closed(&index).await;
+                directory::copy(&index, backup.path()).unwrap();
+                cluster.start(worker).await;
+                cluster.wait_for_barrier(worker).await;
+                self.run_phase().await;
+                cluster.kill(worker).await;
+                wait_until_closed(&index).await;
+                fs::remove_dir_all(&index).unwrap();
+                directory::copy(backup.path(), &index).unwrap();
+                cluster.start(worker).await;
+            }
+            WorkerFault::IndexDamage => {
+                let index = cluster.members[worker].index();
+                cluster.kill(worker).await;
+                wait_until_closed(&index).await;
+                self.damage_files(&index);
+                self.run_phase().await;
+                cluster.start(worker).await;
+            }
             WorkerFault::Partition => {
                 cluster.log.set_partitioned(worker, true);
                 self.run_phase().await;
@@ -270,6 +307,20 @@ impl Workload {
             WorkerFault::LongPause => self.pause(cluster, worker, 20 + self.below(40), true).await,
         }
         cluster.wait_for_barrier(worker).await;
+    }
+
+    /// Changes one byte in about every fourth file below `path`.
+    fn damage_files(&self, path: &Path) {
+        if path.is_dir() {
+            fs::read_dir(path).unwrap().for_each(|entry| self.damage_files(&entry.unwrap().path()));
+        } else if self.below(4) == 0 {
+            let mut bytes = fs::read(path).unwrap();
+            // A journal may end with preallocated space.
+            if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
+                bytes[self.below(last + 1)] ^= 1 << self.below(8);
+                fs::write(path, bytes).unwrap();
+            }
+        }
     }
 
     /// Pauses a worker whose clock has just been confirmed, and sends it transactions that expire

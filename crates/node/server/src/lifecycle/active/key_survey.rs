@@ -157,12 +157,12 @@ impl KeySurvey {
         Some(())
     }
 
-    /// Returns whether the history lacks one of `spends`, or `None` if the database fails.
+    /// Returns whether the history lacks one of `spends`, or `None` if it cannot be read now.
     async fn lacks_any(&self, spends: &BTreeMap<TxId, Vec<StateRef>>) -> Option<bool> {
         let spending = spends.iter().filter(|(_, inputs)| !inputs.is_empty());
         let ids = Vec::from_iter(spending.map(|(id, _)| *id));
         // The inputs would not do: a recovery records one consumer of a state that was spent twice.
-        Some(self.store.notarised(&ids).await.ok()?.len() < ids.len())
+        Some(self.worker.notarised(&ids).await.ok()?.len() < ids.len())
     }
 
     /// Returns a member that holds a signed transaction which the history lacks, if there ever is one

@@ -37,6 +37,5 @@ async fn needs_deposits(store: &Store) -> Result<bool, NodeError> {
 
 /// Returns whether this is a single-node notary that has signed. Its members' money needs it to run.
 async fn is_irreplaceable(store: &Store) -> Result<bool, NodeError> {
-    let replica = store.notary_replica().await?;
-    Ok(replica.has_spent_states && replica.version == 0)
+    Ok(store.notary_replica().await?.has_database_spends)
 }

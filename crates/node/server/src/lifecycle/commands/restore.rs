@@ -131,10 +131,9 @@ pub async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, Rec
     }
     let node = OfflineNode::open(options).await?;
     // Two different URLs can name the same database.
-    let store = &node.prepared.store;
-    let is_replica = node.prepared.configuration.notary_ordering().is_some()
-        && store.notary_replica().await?.version > 0;
-    if !is_replica && !store.spent_states(None, 1).await?.is_empty() {
+    let replica = node.prepared.store.notary_replica().await?;
+    let is_worker = node.prepared.configuration.notary_ordering().is_some();
+    if replica.has_database_spends || (replica.head.pages > 0 && !is_worker) {
         node.close().await;
         return Err(RecoveryError::Notary);
     }

@@ -1,0 +1,347 @@
+//! The files of an index: a `fjall` LSM tree, its lock, and the format of its entries. Every function
+//! blocks. Nothing here knows the database.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use fjall::config::PartitioningPolicy;
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use quorate_ledger::{StateRef, Timestamp, TxId};
+use quorate_runtime::tasks::{TaskFailure, lock};
+use quorate_storage::{HistoryHead, HistoryPage, NotarisedTransaction, SpentState};
+use xxhash_rust::xxh3::xxh3_128;
+
+const FORMAT_VERSION: u8 = 1;
+
+const LOCK_FILE: &str = "lock";
+const TREE_DIRECTORY: &str = "tree";
+/// While this file exists, the tree is deleted instead of opened.
+pub(super) const REBUILD_FILE: &str = "rebuild";
+
+/// The first byte of each kind of key.
+const STATE: u8 = 0;
+const TRANSACTION: u8 = 1;
+const HEAD: u8 = 2;
+
+/// The memory for blocks and Bloom filters, in bytes. The filters of 40 million keys fit.
+const CACHE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// The size of the write buffer, in bytes, at which it is flushed, and at which writes wait.
+/// This crate's unit tests use less, so that they reach flushes and compactions.
+const FLUSH_BYTES: u64 = if cfg!(test) { 128 * 1024 } else { 16 * 1024 * 1024 };
+const MAX_BUFFER_BYTES: u64 = 3 * FLUSH_BYTES;
+
+/// The number of tables in the first level at which the writer compacts the tree itself.
+const MAX_FIRST_LEVEL_TABLES: usize = 20;
+
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+const MAX_OPEN_FILES: usize = 128;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TreeError {
+    #[error("another process is using it, or it is still being closed")]
+    Locked,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Library(fjall::Error),
+    #[error("a flush or a compaction has failed; the disk may be full or faulty")]
+    Poisoned,
+    #[error(transparent)]
+    Task(#[from] TaskFailure),
+    #[error("{0}")]
+    Invalid(&'static str),
+}
+
+impl From<fjall::Error> for TreeError {
+    fn from(error: fjall::Error) -> Self {
+        match error {
+            fjall::Error::Poisoned => Self::Poisoned,
+            fjall::Error::Io(error) => Self::Io(error),
+            error => Self::Library(error),
+        }
+    }
+}
+
+type Result<T> = std::result::Result<T, TreeError>;
+
+const MALFORMED: TreeError = TreeError::Invalid("an entry is malformed");
+
+/// The part of the history that a tree contains, and the numbers of its entries.
+#[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
+pub(super) struct Head {
+    version: u8,
+    pub(super) history: HistoryHead,
+    transactions: u64,
+    states: u64,
+    /// The number of states that are cancellation markers.
+    markers: u64,
+    heads: u64,
+}
+
+impl Head {
+    const EMPTY: Self = Self {
+        version: FORMAT_VERSION,
+        history: HistoryHead::EMPTY,
+        transactions: 0,
+        states: 0,
+        markers: 0,
+        heads: 0,
+    };
+
+    /// Returns whether there is more than cancellations, each of which spends one marker.
+    pub(super) fn has_notarised(&self) -> bool {
+        self.transactions.max(self.states) > self.markers
+    }
+
+    fn entries(&self) -> u64 {
+        self.transactions + self.states + self.heads
+    }
+}
+
+/// The value of a transaction's entry.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct Request {
+    committed_at: Timestamp,
+    requester: String,
+}
+
+/// A key and its value.
+pub(super) type Entry = (Vec<u8>, Vec<u8>);
+
+fn state_key(state: &StateRef) -> Vec<u8> {
+    [&[STATE][..], state.tx.as_bytes(), &state.index.to_be_bytes()].concat()
+}
+
+fn transaction_key(tx: &TxId) -> Vec<u8> {
+    [&[TRANSACTION][..], tx.as_bytes()].concat()
+}
+
+pub(super) fn state_entry((state, consumer): &(StateRef, TxId)) -> Entry {
+    (state_key(state), encode(consumer))
+}
+
+pub(super) fn transaction_entry(row: &NotarisedTransaction) -> Entry {
+    let request = Request { committed_at: row.committed_at, requester: row.requester.clone() };
+    (transaction_key(&row.tx), encode(&request))
+}
+
+fn encode(value: &impl BorshSerialize) -> Vec<u8> {
+    borsh::to_vec(value).expect("writing to memory does not fail")
+}
+
+fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T> {
+    borsh::from_slice(bytes).map_err(|_| MALFORMED)
+}
+
+/// An open tree. Dropping it waits for a running compaction.
+pub(super) struct Tree {
+    entries: Keyspace,
+    database: Database,
+    head: Mutex<Head>,
+    /// The last field, because `fjall` opens and deletes files by their paths until it has closed.
+    _lock: File,
+}
+
+impl Tree {
+    /// Opens or creates the tree in `directory`, and checks that it has lost no entries. After an
+    /// error other than [`TreeError::Locked`], or a crash, the next call starts an empty tree.
+    pub(super) fn open(directory: &Path) -> Result<Self> {
+        fs::create_dir_all(directory)?;
+        let lock = File::create(directory.join(LOCK_FILE))?;
+        lock.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => TreeError::Locked,
+            TryLockError::Error(error) => error.into(),
+        })?;
+        let path = directory.join(TREE_DIRECTORY);
+        let rebuild = directory.join(REBUILD_FILE);
+        if rebuild.try_exists()? && path.try_exists()? {
+            fs::remove_dir_all(&path)?;
+        }
+        File::create(&rebuild)?;
+        check_manifests(&path)?;
+        // With more threads, one of them spins for as long as another compacts.
+        let database = Database::builder(path)
+            .worker_threads(1)
+            .cache_size(CACHE_BYTES)
+            .max_cached_files(Some(MAX_OPEN_FILES))
+            .open()?;
+        let entries = database.keyspace("entries", keyspace_options)?;
+        let tree = Self { entries, database, head: Mutex::new(Head::EMPTY), _lock: lock };
+        tree.load_head()?;
+        fs::remove_file(rebuild)?;
+        Ok(tree)
+    }
+
+    fn load_head(&self) -> Result<()> {
+        let head = match self.entries.prefix([HEAD]).next_back() {
+            Some(entry) => decode(&entry.value()?)?,
+            None => Head::EMPTY,
+        };
+        if head.version != FORMAT_VERSION {
+            return Err(TreeError::Invalid("another release has written it"));
+        }
+        // No key is overwritten or deleted, so the count is exact except during a flush.
+        self.wait_while(|| self.entries.sealed_memtable_count() > 0)?;
+        if self.entries.approximate_len() as u64 != head.entries() {
+            return Err(TreeError::Invalid("it does not have as many entries as were written"));
+        }
+        *lock(&self.head) = head;
+        Ok(())
+    }
+
+    /// Waits for the background thread. Unlike the waits in `fjall`, it ends if that thread fails.
+    fn wait_while(&self, condition: impl Fn() -> bool) -> Result<()> {
+        while condition() {
+            self.database.persist(PersistMode::Buffer)?;
+            std::thread::sleep(FLUSH_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    pub(super) fn head(&self) -> Head {
+        *lock(&self.head)
+    }
+
+    /// Adds the pages that follow the head, atomically and without a sync. Calls must not overlap.
+    pub(super) fn append(&self, pages: &[HistoryPage]) -> Result<()> {
+        let mut head = self.head();
+        let mut batch = self.database.batch();
+        for HistoryPage { head: history, spends } in pages {
+            assert_eq!(history.pages, head.history.pages + 1, "the index would miss a page");
+            // Readers see a batch entry by entry, and expect to find a spent state's consumer.
+            let transactions = spends.transactions.iter().map(transaction_entry);
+            for (key, value) in transactions.chain(spends.states.iter().map(state_entry)) {
+                batch.insert(&self.entries, key, value);
+            }
+            let markers = spends.states.iter().filter(|(state, _)| state.is_cancellation_marker());
+            head.history = *history;
+            head.transactions += spends.transactions.len() as u64;
+            head.states += spends.states.len() as u64;
+            head.markers += markers.count() as u64;
+        }
+        head.heads += 1;
+        let key = [&[HEAD][..], &head.history.pages.to_be_bytes()].concat();
+        batch.insert(&self.entries, key, encode(&head));
+        batch.commit()?;
+        *lock(&self.head) = head;
+        self.limit_buffer()
+    }
+
+    /// `fjall` would request a flush with every write until its thread is free. Those requests can
+    /// fill the queue to which that thread also sends, which is a deadlock.
+    fn limit_buffer(&self) -> Result<()> {
+        let is_flushing = || self.entries.sealed_memtable_count() > 0;
+        self.wait_while(|| is_flushing() && self.database.write_buffer_size() > MAX_BUFFER_BYTES)?;
+        if !is_flushing() && self.database.write_buffer_size() > FLUSH_BYTES {
+            // `fjall` runs one step of compaction for each flush, which a large rebuild can outpace.
+            // At 30 tables it would stop all writes, and with them all flushes.
+            if self.entries.l0_table_count() >= MAX_FIRST_LEVEL_TABLES {
+                self.entries.major_compact()?;
+            }
+            self.entries.rotate_memtable()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn contains(&self, (key, value): &Entry) -> Result<bool> {
+        Ok(self.entries.get(key)?.is_some_and(|found| *found == value[..]))
+    }
+
+    fn get<T: BorshDeserialize>(&self, key: &[u8]) -> Result<Option<T>> {
+        self.entries.get(key)?.map(|value| decode(&value)).transpose()
+    }
+
+    pub(super) fn consumers(&self, states: &[StateRef]) -> Result<BTreeMap<StateRef, TxId>> {
+        let mut found = BTreeMap::new();
+        for state in states {
+            found.extend(self.get(&state_key(state))?.map(|consumer| (*state, consumer)));
+        }
+        Ok(found)
+    }
+
+    pub(super) fn notarised(&self, transactions: &[TxId]) -> Result<BTreeSet<TxId>> {
+        let mut found = BTreeSet::new();
+        for tx in transactions {
+            found.extend(self.entries.get(transaction_key(tx))?.map(|_| *tx));
+        }
+        Ok(found)
+    }
+
+    /// Returns up to `limit` entries of one `kind` whose keys follow `after`, in key order.
+    fn scan(&self, kind: u8, after: Option<Vec<u8>>, limit: u32) -> Result<Vec<fjall::KvPair>> {
+        let start = Bound::Excluded(after.unwrap_or_else(|| vec![kind]));
+        let entries = self.entries.range((start, Bound::Excluded(vec![kind + 1])));
+        entries.take(limit as usize).map(|entry| Ok(entry.into_inner()?)).collect()
+    }
+
+    pub(super) fn notarised_after(&self, after: Option<TxId>, limit: u32) -> Result<Vec<TxId>> {
+        let entries = self.scan(TRANSACTION, after.as_ref().map(transaction_key), limit)?;
+        entries.iter().map(|(key, _)| decode(&key[1..])).collect()
+    }
+
+    pub(super) fn spent_states(
+        &self,
+        after: Option<StateRef>,
+        limit: u32,
+    ) -> Result<Vec<SpentState>> {
+        let mut states = Vec::new();
+        for (key, value) in self.scan(STATE, after.as_ref().map(state_key), limit)? {
+            let (tx, index) = key[1..].split_last_chunk().ok_or(MALFORMED)?;
+            let consumed_by = decode(&value)?;
+            let request: Option<Request> = self.get(&transaction_key(&consumed_by))?;
+            states.push(SpentState {
+                state: StateRef::new(decode(tx)?, u32::from_be_bytes(*index)),
+                consumed_by,
+                request: request.and_then(|it| Some((it.requester.parse().ok()?, it.committed_at))),
+            });
+        }
+        Ok(states)
+    }
+}
+
+fn keyspace_options() -> KeyspaceCreateOptions {
+    KeyspaceCreateOptions::default()
+        // Never reached. See `limit_buffer`.
+        .max_memtable_size(1024 * 1024 * 1024)
+        // A whole table's filter may exceed a shard of the cache, and would be read for every key.
+        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+}
+
+/// Verifies the checksums of the lists of tables, which `fjall` 3.1 writes but does not check. A
+/// changed byte in a list can hide all keys of a table.
+fn check_manifests(tree: &Path) -> Result<()> {
+    let keyspaces = match fs::read_dir(tree.join("keyspaces")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        keyspaces => keyspaces?,
+    };
+    for keyspace in keyspaces {
+        let keyspace: PathBuf = keyspace?.path();
+        let current = fs::read(keyspace.join("current"))?;
+        let (version, checksum, _algorithm): (u64, u128, u8) = decode(&current)?;
+        if xxh3_128(&fs::read(keyspace.join(format!("v{version}")))?) != checksum {
+            return Err(TreeError::Invalid("its list of files is damaged"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+impl Tree {
+    /// Moves all entries from the journal to a table.
+    pub(super) fn flush(&self) {
+        self.entries.rotate_memtable_and_wait().unwrap();
+    }
+
+    pub(super) fn count_entries(&self) -> usize {
+        self.entries.len().unwrap()
+    }
+}
