@@ -134,11 +134,19 @@ impl LocalOrderers {
         self.directory.path()
     }
 
-    /// Issues `count` more identities that may write to the channel.
+    /// Issues `count` more identities that may write to the channel, in groups as they are needed.
     ///
     /// They stay in memory, because writing and deleting a thousand MSP directories takes longer
     /// than a benchmark.
-    pub(crate) fn issue_signers(&self, count: usize) -> Result<Vec<SigningIdentity>> {
+    pub(crate) fn issue_signers(
+        &self,
+        count: usize,
+    ) -> impl Iterator<Item = Result<Vec<SigningIdentity>>> {
+        const GROUP: usize = 500;
+        (0..count).step_by(GROUP).map(move |first| self.issue_users(GROUP.min(count - first)))
+    }
+
+    fn issue_users(&self, count: usize) -> Result<Vec<SigningIdentity>> {
         let config = crypto_config(self.orderers.len(), 1 + count);
         let now = OffsetDateTime::now_utc();
         let material = crypto_material::extend(&config, &self.path().join("crypto"), now)?;

@@ -13,12 +13,12 @@ mod channels;
 mod comparison;
 mod failover;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ use crate::local_orderers::{
     ChannelSpec, ClusterSpec, LocalOrderer, LocalOrderers, signed_message,
 };
 
-/// Number of distinct pre-signed messages. The senders cycle through them.
+/// Minimum number of distinct pre-signed messages. The senders cycle through them.
 const POOL_SIZE: usize = 20_000;
 /// Timeout for a Broadcast response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,7 +74,8 @@ pub(super) struct Arguments {
     /// Measurement time, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Warm-up time before the measurement, in seconds
+    /// Minimum warm-up time before the measurement, in seconds. The warm-up also lasts until every
+    /// returning signer has sent a message
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warmup: u64,
     /// Maximum number of unacknowledged messages, across all connections
@@ -85,8 +86,8 @@ pub(super) struct Arguments {
     connections: u8,
     /// Number of identities that sign the messages round-robin (--channels and --kill-leader always
     /// use one)
-    #[arg(long, default_value_t = 1000, conflicts_with_all = ["channels", "kill_leader"],
-          value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(long, default_value_t = 50, conflicts_with_all = ["channels", "kill_leader"],
+          value_parser = clap::value_parser!(u16).range(1..=50_000))]
     signers: u16,
     /// Messages per second, across all connections [default: unlimited]
     #[arg(long)]
@@ -173,35 +174,85 @@ struct Measurement {
     loaded: Vec<MemoryUsage>,
 }
 
+/// The senders and the size of a benchmark's messages.
+#[derive(Clone, Copy)]
+struct Traffic {
+    signers: usize,
+    /// Whether a signer sends more than one message.
+    signers_return: bool,
+    /// The size of each payload.
+    bytes: usize,
+}
+
 /// The state that a benchmark's Broadcast senders and its block reader share.
 struct Workload {
+    traffic: Traffic,
     /// The pre-signed messages. Each payload starts with the message's index in this list.
     messages: Vec<RawEnvelope>,
     /// For each pre-signed message, when its undelivered copies were sent, oldest first.
     send_times: Vec<Mutex<VecDeque<Instant>>>,
+    /// The number of signers of which the reader has received a message.
+    seen_signers: AtomicUsize,
     stop: AtomicBool,
 }
 
+impl Arguments {
+    fn traffic(&self) -> Traffic {
+        Traffic { signers: self.signers.into(), signers_return: true, bytes: self.bytes as usize }
+    }
+}
+
 impl Workload {
-    fn new(cluster: &LocalOrderers, count: usize, arguments: &Arguments) -> Result<Arc<Self>> {
-        progress::announce("signing the messages");
-        let signers = cluster.issue_signers(arguments.signers.into())?;
-        let bytes = arguments.bytes as usize;
+    /// Signs a pool of at most `limit` messages. Within that limit, every signer has at least one.
+    fn new(cluster: &LocalOrderers, traffic: Traffic, limit: usize) -> Result<Arc<Self>> {
+        let count = POOL_SIZE.max(traffic.signers).min(limit);
+        let signers = traffic.signers.min(count);
+        progress::announce(&format!("signing {count} messages with {signers} identities"));
         let entropy = Entropy::system();
-        let sign_message = |number: usize| {
-            let signer = &signers[number % signers.len()];
-            signed_message(signer, &entropy, &format!("{number};"), bytes)
-        };
-        let messages = (0..count).map(sign_message).collect::<Result<_>>()?;
-        Ok(Self::from_messages(messages))
+        let mut messages = BTreeMap::new();
+        let mut first = 0;
+        for group in cluster.issue_signers(signers) {
+            for signer in group? {
+                for number in (first..count).step_by(signers) {
+                    let text = format!("{number};");
+                    let message = signed_message(&signer, &entropy, &text, traffic.bytes)?;
+                    messages.insert(number, message);
+                }
+                first += 1;
+            }
+        }
+        Ok(Self::from_messages(traffic, messages.into_values().collect()))
     }
 
-    fn from_messages(messages: Vec<RawEnvelope>) -> Arc<Self> {
+    /// Returns the same messages for another run.
+    fn repeat(&self) -> Arc<Self> {
+        Self::from_messages(self.traffic, self.messages.clone())
+    }
+
+    fn from_messages(traffic: Traffic, messages: Vec<RawEnvelope>) -> Arc<Self> {
         Arc::new(Self {
+            traffic,
             send_times: messages.iter().map(|_| Mutex::default()).collect(),
             messages,
+            seen_signers: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
         })
+    }
+
+    /// Waits for `duration`, and then until every returning signer has sent its first message.
+    async fn warm_up(&self, duration: Duration) {
+        progress::wait("warming up", duration).await;
+        let Traffic { signers, signers_return, .. } = self.traffic;
+        let seen = || self.seen_signers.load(Ordering::Relaxed);
+        if signers_return && seen() < signers {
+            let describe = || format!("{} of {signers} signers have sent a message", seen());
+            let waiting = async {
+                while seen() < signers {
+                    sleep(Duration::from_millis(20)).await;
+                }
+            };
+            progress::during(describe, waiting).await;
+        }
     }
 }
 
@@ -247,7 +298,7 @@ async fn prepare(
         signers,
         committed_acks: committed,
     };
-    // A comparison has several block sizes, and prints its conditions with its results.
+    // A comparison has several cases, and prints its conditions with its results.
     if !arguments.output.json && arguments.comparison.fabric.is_none() {
         println!("{}\n{}\n{settings}", settings.machine, settings.limits);
     }
@@ -302,7 +353,7 @@ async fn start_senders(
 
 async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
-    let workload = Workload::new(&cluster, POOL_SIZE, arguments)?;
+    let workload = Workload::new(&cluster, arguments.traffic(), usize::MAX)?;
     cluster.start().await?;
     sleep(IDLE_DELAY).await;
     let idle = ProcessMonitor::from_cluster(&cluster).memory()?;
@@ -344,11 +395,25 @@ async fn apply_load(
     let mut readers = JoinSet::new();
     readers.spawn(read_blocks(reader, seek, Arc::clone(workload)));
 
-    progress::wait("warming up", Duration::from_secs(arguments.warmup)).await;
+    tokio::select! {
+        () = workload.warm_up(Duration::from_secs(arguments.warmup)) => {}
+        Some(sender) = senders.join_next() => {
+            sender??;
+            bail!("all identities were used during the warm-up; use a shorter --warmup");
+        }
+        Some(reader) = readers.join_next() => {
+            reader??;
+            bail!("the block reader has stopped during the warm-up");
+        }
+    }
     let fsyncs_before = total_wal_fsyncs(cluster).await?;
     let before = processes.cpu()?;
     let started_at = Instant::now();
-    progress::wait("measuring", Duration::from_secs(arguments.seconds)).await;
+    tokio::select! {
+        () = progress::wait("measuring", Duration::from_secs(arguments.seconds)) => {}
+        // Signers that never return can run out.
+        Some(sender) = senders.join_next() => sender??,
+    }
     let ended_at = Instant::now();
     let cpu = processes.cpu_since(&before)?;
     let fsyncs = total_wal_fsyncs(cluster).await? - fsyncs_before;
@@ -424,13 +489,18 @@ impl BroadcastSender {
         let call = client.broadcast(ReceiverStream::new(receiver));
         let mut responses = pin!(call.try_flatten_stream());
         let messages = &self.workload.messages;
-        let mut numbers = (self.first..messages.len()).step_by(self.step).cycle();
+        let own_numbers = (self.first..messages.len()).step_by(self.step);
+        let limit = match self.workload.traffic.signers_return {
+            true => self.limit,
+            false => self.limit.min(own_numbers.len()),
+        };
+        let mut numbers = own_numbers.cycle();
         let mut pending = 0_usize;
         let started_at = Instant::now();
         let mut count = 0_u32;
         let mut total = 0;
         loop {
-            let stopping = self.workload.stop.load(Ordering::Relaxed) || total == self.limit;
+            let stopping = self.workload.stop.load(Ordering::Relaxed) || total == limit;
             let is_due =
                 self.interval.is_none_or(|interval| started_at.elapsed() >= interval * count);
             if !stopping && is_due && pending < self.in_flight {
@@ -483,6 +553,7 @@ async fn read_blocks(
     let call = client.deliver(tokio_stream::iter([seek]));
     let mut responses = pin!(call.try_flatten_stream());
     let mut arrivals = Vec::new();
+    let mut seen_signers = BTreeSet::new();
     while !workload.stop.load(Ordering::Relaxed) {
         let Ok(response) = timeout(Duration::from_millis(500), responses.try_next()).await else {
             continue;
@@ -501,8 +572,10 @@ async fn read_blocks(
             let times =
                 times.context("a block contains a message that the benchmark did not send")?;
             let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
+            seen_signers.insert(number % workload.traffic.signers);
             arrivals.extend(times.pop_front().map(|sent_at| (now, now - sent_at)));
         }
+        workload.seen_signers.store(seen_signers.len(), Ordering::Relaxed);
     }
     Ok(arrivals)
 }

@@ -15,7 +15,7 @@ use serde::Serialize;
 use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
-use super::{Arguments, POOL_SIZE, Settings, Workload, prepare, restart, start_senders};
+use super::{Arguments, Settings, Workload, prepare, restart, start_senders};
 use crate::bench::processes::ProcessMonitor;
 use crate::bench::progress;
 use crate::local_orderers::{CHANNEL, LocalOrderers};
@@ -64,7 +64,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 1, true).await?;
     let disk_bytes_per_second =
         disk_throughput(cluster.path()).context("cannot measure disk throughput")?;
-    let workload = Workload::new(&cluster, POOL_SIZE.min(count as usize), arguments)?;
+    let workload = Workload::new(&cluster, arguments.traffic(), count as usize)?;
     cluster.start().await?;
     let mut senders = start_senders(&cluster, arguments, &workload, Some(count as usize)).await?;
     let storing = async {

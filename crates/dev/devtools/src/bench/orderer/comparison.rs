@@ -9,10 +9,10 @@ use std::process::{Command, ExitCode};
 use std::{env, fmt, fs};
 
 use anyhow::{Context, Result};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use super::{Arguments, Measurement, POOL_SIZE, Settings, Workload, apply_load, prepare, restart};
+use super::{Arguments, Measurement, Settings, Traffic, Workload, apply_load, prepare, restart};
 use crate::bench::chart::{self, BarGroup};
 use crate::bench::latency::millis;
 use crate::bench::progress;
@@ -24,19 +24,65 @@ pub(super) struct ComparisonOptions {
     /// Alternate with the `orderer` program of Hyperledger Fabric in this directory, and compare
     /// throughput, memory and restart time
     #[arg(long, value_name = "DIR",
-          conflicts_with_all = ["block", "committed", "channels", "stored", "kill_leader"])]
+          conflicts_with_all = ["block", "bytes", "signers", "committed", "channels", "stored",
+                                "kill_leader"])]
     pub(super) fabric: Option<PathBuf>,
-    /// With --fabric: the block sizes to compare, in messages
-    #[arg(long, requires = "fabric", value_delimiter = ',', default_value = "500,10",
-          value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    blocks: Vec<u32>,
-    /// With --fabric: the number of runs of each program for each block size
+    /// With --fabric: the cases to compare [default: all]
+    #[arg(long, requires = "fabric", value_delimiter = ',')]
+    cases: Vec<Case>,
+    /// With --fabric: the number of runs of each program in each case
     #[arg(long, requires = "fabric", default_value_t = 3,
           value_parser = clap::value_parser!(u8).range(1..=99))]
     rounds: u8,
     /// With --fabric: write a chart of the comparison to this SVG file
     #[arg(long, requires = "fabric", value_name = "FILE")]
     chart: Option<PathBuf>,
+}
+
+/// Each case differs from the typical one in one respect.
+#[derive(Clone, Copy, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+enum Case {
+    /// 50 signers, which fit the identity caches of both programs, 1 KiB and blocks of 500
+    Typical,
+    /// Blocks of 10
+    SmallBlocks,
+    /// Messages of 10 KiB
+    LargeMessages,
+    /// 5,000 signers, which fit only Quorate's cache
+    ManySigners,
+    /// 50,000 signers, which fit only Quorate's cache
+    VeryManySigners,
+    /// A new signer for each of up to 100,000 messages, so that no cache helps
+    NewSigners,
+}
+
+impl Case {
+    fn title(self) -> &'static str {
+        match self {
+            Self::Typical => "Typical case",
+            Self::SmallBlocks => "Blocks of 10",
+            Self::LargeMessages => "Messages of 10 KiB",
+            Self::ManySigners => "5,000 signers",
+            Self::VeryManySigners => "50,000 signers",
+            Self::NewSigners => "No signer returns",
+        }
+    }
+
+    fn block(self) -> u32 {
+        if matches!(self, Self::SmallBlocks) { 10 } else { 500 }
+    }
+
+    fn traffic(self) -> Traffic {
+        let typical = Traffic { signers: 50, signers_return: true, bytes: 1024 };
+        match self {
+            Self::Typical | Self::SmallBlocks => typical,
+            Self::LargeMessages => Traffic { bytes: 10 * 1024, ..typical },
+            Self::ManySigners => Traffic { signers: 5_000, ..typical },
+            Self::VeryManySigners => Traffic { signers: 50_000, ..typical },
+            Self::NewSigners => Traffic { signers: 100_000, signers_return: false, ..typical },
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -46,11 +92,11 @@ struct Report {
     comparisons: Vec<Comparison>,
 }
 
-/// The results for one block size.
+/// The results of one case.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Comparison {
-    block: u32,
+    case: Case,
     per_second: Figure,
     /// The peak resident memory of the orderer that used the most.
     peak_mebibytes: Figure,
@@ -95,18 +141,20 @@ pub(super) async fn run(arguments: &Arguments, program: &Path) -> Result<ExitCod
         chart::check_writable(file)?;
     }
     let (mut cluster, settings) = prepare(arguments, 0, false).await?;
-    let signed = Workload::new(&cluster, POOL_SIZE, arguments)?;
-    let mut comparisons = Vec::new();
-    for &block in &options.blocks {
-        let channel = ChannelSpec::with_batching(block, arguments.batch_timeout);
-        let mut rounds = Vec::new();
-        for round in 1..=options.rounds {
+    let cases = if options.cases.is_empty() { Case::value_variants() } else { &options.cases };
+    let mut series = Vec::new();
+    for &case in cases {
+        series.push((case, Workload::new(&cluster, case.traffic(), usize::MAX)?, Vec::new()));
+    }
+    // The cases take turns too, so that they can be compared with each other.
+    for round in 1..=options.rounds {
+        for (case, signed, rounds) in &mut series {
+            let channel = ChannelSpec::with_batching(case.block(), arguments.batch_timeout);
             let mut measure = async |name: &str, fabric: Option<&Path>| {
-                progress::announce(&format!("blocks of {block}, round {round}: {name}"));
+                progress::announce(&format!("{}, round {round}: {name}", case.title()));
                 cluster.reset(&channel, fabric)?;
                 cluster.start().await?;
-                let workload = Workload::from_messages(signed.messages.clone());
-                let measured = apply_load(&cluster, arguments, &workload).await?;
+                let measured = apply_load(&cluster, arguments, &signed.repeat()).await?;
                 let restarted_at = restart(&mut cluster.orderers, true).await?;
                 anyhow::Ok(Run { measured, restart_millis: millis(restarted_at.elapsed()) })
             };
@@ -115,8 +163,9 @@ pub(super) async fn run(arguments: &Arguments, program: &Path) -> Result<ExitCod
                 fabric: measure("Fabric", Some(program)).await?,
             });
         }
-        comparisons.push(Comparison::new(block, rounds));
     }
+    let comparisons =
+        series.into_iter().map(|(case, _, rounds)| Comparison::new(case, rounds)).collect();
     let report = Report { conditions: conditions(arguments, &settings, &version), comparisons };
     arguments.output.print(&report)?;
     if let Some(file) = &options.chart {
@@ -141,17 +190,8 @@ fn fabric_version(program: &Path) -> Result<String> {
 }
 
 fn conditions(arguments: &Arguments, settings: &Settings, fabric_version: &str) -> String {
-    let Arguments {
-        orderers,
-        bytes,
-        signers,
-        connections,
-        in_flight,
-        seconds,
-        warmup,
-        batch_timeout,
-        ..
-    } = arguments;
+    let Arguments { orderers, connections, in_flight, seconds, warmup, batch_timeout, .. } =
+        arguments;
     let Settings { machine, limits, release, .. } = settings;
     let warning = build_warning(settings.optimised);
     let rounds = arguments.comparison.rounds;
@@ -163,21 +203,21 @@ fn conditions(arguments: &Arguments, settings: &Settings, fabric_version: &str) 
          Programs    Quorate {release}{warning} and Fabric {fabric_version}, log level {logging}\n\
          Cluster     {orderers} orderer(s) and the clients on one machine, TLS, batch timeout \
          {batch_timeout} ms, SUCCESS when enqueued\n\
-         Load        {bytes} bytes, {signers} P-256 signer(s), {in_flight} in flight over \
-         {connections} connection(s){rate}\n\
-         Method      medians of {rounds} pair(s) of alternating runs, {seconds} s each after \
-         {warmup} s of warm-up"
+         Load        {in_flight} in flight over {connections} connection(s){rate}; typically 50 \
+         P-256 signers, 1 KiB and blocks of 500\n\
+         Method      medians of {rounds} pair(s) of alternating runs, up to {seconds} s each after \
+         at least {warmup} s of warm-up"
     )
 }
 
 impl Comparison {
-    fn new(block: u32, rounds: Vec<Round>) -> Self {
+    fn new(case: Case, rounds: Vec<Round>) -> Self {
         let figure = |value: fn(&Run) -> f64| {
             let pair = |round: &Round| (value(&round.quorate), value(&round.fabric));
             Figure::new(&Vec::from_iter(rounds.iter().map(pair)))
         };
         Self {
-            block,
+            case,
             per_second: figure(|run| run.measured.per_second),
             peak_mebibytes: figure(|run| {
                 let orderers = run.measured.loaded.iter();
@@ -204,10 +244,10 @@ impl Figure {
         }
     }
 
-    fn bars(&self, quantity: &str, block: u32) -> BarGroup {
+    fn bars(&self, quantity: &str, case: Case) -> BarGroup {
         let ratio = self.ratio;
         BarGroup {
-            title: format!("{quantity}, blocks of {block}: {ratio:.2} times Fabric's"),
+            title: format!("{}: {quantity}, {ratio:.2} times Fabric's", case.title()),
             bars: vec![("Quorate", self.quorate), ("Fabric", self.fabric)],
         }
     }
@@ -222,9 +262,9 @@ impl Report {
     fn draw(&self) -> String {
         let results = || self.comparisons.iter();
         let throughput =
-            results().map(|result| result.per_second.bars("Messages per second", result.block));
-        let title = "Peak memory of an orderer in MiB";
-        let memory = results().map(|result| result.peak_mebibytes.bars(title, result.block));
+            results().map(|result| result.per_second.bars("messages per second", result.case));
+        let title = "peak memory of an orderer in MiB";
+        let memory = results().map(|result| result.peak_mebibytes.bars(title, result.case));
         // SVG collapses the spaces that separate a line's label from its text.
         let lines = self.conditions.lines().map(|line| line.replacen(' ', ": ", 1) + "\n");
         chart::render_bars(&Vec::from_iter(throughput.chain(memory)), &String::from_iter(lines))
@@ -235,7 +275,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.conditions)?;
         for result in &self.comparisons {
-            let heading = format!("Blocks of {}", result.block);
+            let heading = result.case.title();
             write!(f, "\n\n{heading:<32} Quorate   Fabric  Ratio  In each round")?;
             for (name, figure) in [
                 ("messages per second", &result.per_second),

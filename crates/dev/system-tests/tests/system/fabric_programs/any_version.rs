@@ -188,8 +188,8 @@ async fn envelopes_from_fabric_follower_survive_leader_change() {
 #[ignore = "full tier: needs FABRIC_BIN"]
 async fn benchmark_compares_both_programs() {
     let directory = TestDir::new().unwrap();
-    let line = "bench orderer --dir=cluster --chart=chart.svg --json --blocks=10 --rounds=1 \
-                --seconds=2 --warmup=0 --signers=3 --rate=100 --fabric";
+    let line = "bench orderer --dir=cluster --chart=chart.svg --json --cases=small-blocks \
+                --rounds=1 --seconds=2 --warmup=0 --rate=100 --fabric";
     let mut command = quorate_command(directory.path(), &Vec::from_iter(line.split(' ')));
     command.arg(env::var_os("FABRIC_BIN").expect("FABRIC_BIN is set"));
     let output = run(&mut command.into()).await;
@@ -200,7 +200,7 @@ async fn benchmark_compares_both_programs() {
         assert!(ratio > Some(0.0), "{report}");
     }
     let chart = fs::read_to_string(directory.path().join("chart.svg")).unwrap();
-    assert_contains(&chart, "3 P-256 signer(s)");
+    assert_contains(&chart, "Blocks of 10: messages per second");
     // Only Fabric's orderer, which ran last, writes a LevelDB index.
     assert!(directory.path().join("cluster/orderer0/data/ledger/index/CURRENT").exists());
 }
