@@ -2,6 +2,9 @@
 //!
 //! Four parties each issue one cash state, and then pay each other random amounts. Unlike in
 //! `quorate bench node`, payments have change and compete for cash, and backchains keep growing.
+//! At the end, this network takes turns with a new one, because a machine's speed varies.
+
+mod database_work;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -11,7 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use futures::{StreamExt, stream};
 use quorate_cash::{Amount, Currency, Decimal, Issue, Payment};
@@ -22,14 +25,15 @@ use quorate_runtime::Entropy;
 use serde::Serialize;
 use serde_json::json;
 
+use self::database_work::DatabaseWork;
 use super::chart::{self, Panel};
 use super::load::run_flow;
 use super::machine_info::MachineInfo;
 use super::options::{NetworkOptions, OutputOptions};
-use super::processes::{MemoryUsage, ProcessMonitor};
+use super::processes::{MemoryUsage, OTHERS, ProcessMonitor};
 use super::report::build_warning;
 use super::{SETTLE_TIMEOUT, progress};
-use crate::local_network::{DatabaseLocation, LocalNetwork, LocalNode, NodeSpec};
+use crate::local_network::{DatabaseLocation, LocalNetwork, LocalNode, NetworkSpec, NodeSpec};
 use crate::{holdings, process};
 
 const PARTIES: [&str; 4] = ["PartyA", "PartyB", "PartyC", "PartyD"];
@@ -42,6 +46,8 @@ const MAX_AMOUNT: u64 = 10_000;
 const MAX_FAILURES: u32 = 100;
 /// Maximum number of samples in a run.
 const MAX_SAMPLES: u32 = 10_000;
+/// The number of windows in which the grown network and a new one take turns.
+const ROUNDS: u32 = 3;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -78,8 +84,11 @@ struct Report {
     seed: u64,
     #[serde(flatten)]
     run: Run,
-    /// The throughput of the last window divided by that of the second. The first window is the
-    /// warm-up. `None` if the run ended before the second.
+    samples: Vec<Sample>,
+    /// The windows after `samples`, each with that of a new network that ran next.
+    rounds: Vec<Round>,
+    /// The grown network's throughput in `rounds`, divided by the new network's. `None` if a
+    /// payment has failed.
     throughput_ratio: Option<f64>,
     /// Whether no state is in two vaults, and each balance matches the completed payments.
     conserved: bool,
@@ -96,7 +105,12 @@ struct Run {
     first_failure: Option<String>,
     /// The balance that each party should have, in minor units.
     expected_balances: [i64; PARTIES.len()],
-    samples: Vec<Sample>,
+}
+
+#[derive(Serialize)]
+struct Round {
+    grown: Sample,
+    new: Sample,
 }
 
 /// The state of the network at the end of a window.
@@ -107,6 +121,10 @@ struct Sample {
     payments: u32,
     /// The throughput in this window.
     per_second: f64,
+    /// The CPU time of each process per payment in this window, in milliseconds.
+    cpu_millis: Vec<(String, f64)>,
+    /// The work per payment in this window, with PostgreSQL.
+    database_work: Option<DatabaseWork>,
     memory: Vec<MemoryUsage>,
     databases: Vec<DatabaseSize>,
 }
@@ -131,37 +149,26 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     if let Some(file) = &arguments.chart {
         chart::check_writable(file)?;
     }
-    progress::announce("starting the nodes");
     let nodes = ["Notary"].into_iter().chain(PARTIES);
-    let nodes = nodes.map(NodeSpec::single).collect();
-    let mut network = LocalNetwork::prepare(&arguments.network.spec(process::quorate, nodes))?;
-    let machine = MachineInfo::inspect(network.path())?;
-    network.start().await?;
-    let currency: Currency = "GBP".parse()?;
-    let funds = Decimal::from(Amount::new(FUNDS, currency));
-    let issue = json!({ "amount": funds, "currency": currency });
-    let mut members = Vec::new();
-    for party in PARTIES {
-        let node = network.node(party);
-        let name = node.name.clone();
-        let client = node.client().await?;
-        run_flow(&client, Issue::NAME, &issue).await?;
-        members.push(Member { name, client });
+    let spec = arguments.network.spec(process::quorate, nodes.map(NodeSpec::single).collect());
+    let mut ledger = Ledger::start(&arguments, &spec).await?;
+    let samples = ledger.pay(windows).await?;
+    let mut rounds = Vec::new();
+    if ledger.run.failed == 0 {
+        rounds = alternate(&mut ledger, NetworkSpec { directory: None, ..spec }).await?;
     }
 
-    let completed = Cell::new(0);
-    let describe = || format!("{} of {} payments", completed.get(), arguments.payments);
-    let paying = pay(&arguments, &network, &members, currency, &completed);
-    let run = progress::during(describe, paying).await?;
-
     progress::announce("checking the balances");
+    let Ledger { mut network, machine, members, currency, run, .. } = ledger;
     let clients = std::array::from_fn(|index| &members[index].client);
     let held = holdings::settle(clients, currency, run.expected_balances, SETTLE_TIMEOUT).await?;
     network.stop().await?;
     let balances = held.each_ref().map(|held| held.quantity);
     let mut seen = BTreeSet::new();
     let is_disjoint = held.iter().flat_map(|held| &held.states).all(|state| seen.insert(state));
-    let compared = run.samples.last().zip(run.samples.get(1));
+    // All windows have the same number of payments.
+    let grown_time: f64 = rounds.iter().map(|round| round.grown.per_second.recip()).sum();
+    let new_time: f64 = rounds.iter().map(|round| round.new.per_second.recip()).sum();
     let report = Report {
         machine,
         release: env!("CARGO_PKG_VERSION"),
@@ -169,14 +176,16 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         database: arguments.network.database.name(),
         in_flight: arguments.clients,
         seed: arguments.seed,
-        throughput_ratio: compared.map(|(last, second)| last.per_second / second.per_second),
+        throughput_ratio: (run.failed == 0).then_some(new_time / grown_time),
         conserved: is_disjoint && balances == run.expected_balances,
         balances,
         run,
+        samples,
+        rounds,
     };
     arguments.output.print(&report)?;
     if let Some(file) = &arguments.chart {
-        fs::write(file, draw(&report.run.samples))
+        fs::write(file, draw(&report.samples))
             .with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(match report.conserved && report.run.failed == 0 {
@@ -185,67 +194,185 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     })
 }
 
-/// Makes the payments, with a constant number in flight, and takes a sample after each window.
-/// `completed` counts the payments for the progress display.
-async fn pay(
-    arguments: &Arguments,
-    network: &LocalNetwork,
-    members: &[Member],
-    currency: Currency,
-    completed: &Cell<u32>,
-) -> Result<Run> {
-    let entropy = Entropy::seeded(arguments.seed);
-    let failed = Cell::new(0);
-    let numbers = (0..arguments.payments).take_while(|_| failed.get() < MAX_FAILURES);
-    let payments = numbers.map(|_| {
-        let count = members.len() as u64;
-        let payer = entropy.below(count);
-        let payee = (payer + 1 + entropy.below(count - 1)) % count;
-        let payer = payer as usize;
-        let payee = payee as usize;
-        let quantity = 1 + entropy.below(MAX_AMOUNT) as i64;
-        let payment = json!({
-            "amount": Decimal::from(Amount::new(quantity, currency)),
-            "currency": currency,
-            "recipient": members[payee].name,
-        });
-        async move {
-            let result = run_flow(&members[payer].client, Payment::NAME, &payment).await;
-            result.map(|()| (payer, payee, quantity))
-        }
-    });
-    let mut results = stream::iter(payments).buffer_unordered(arguments.clients.into());
-    let processes = ProcessMonitor::from_network(network);
-    let mut run = Run { expected_balances: [FUNDS; PARTIES.len()], ..Run::default() };
-    let mut window_start = Instant::now();
-    while let Some(result) = results.next().await {
-        match result {
-            Ok((payer, payee, quantity)) => {
-                run.expected_balances[payer] -= quantity;
-                run.expected_balances[payee] += quantity;
-                run.completed += 1;
-                completed.set(run.completed);
-            }
-            Err(error) => {
-                run.failed += 1;
-                failed.set(run.failed);
-                run.first_failure.get_or_insert(error.to_string());
-            }
-        }
-        if (run.completed + run.failed).is_multiple_of(arguments.window) {
-            // The time for sampling counts towards the next window, because payments continue.
-            let start = std::mem::replace(&mut window_start, Instant::now());
-            let before = run.samples.last().map_or(0, |sample| sample.payments);
-            run.samples.push(Sample {
-                payments: run.completed,
-                per_second: f64::from(run.completed - before)
-                    / (window_start - start).as_secs_f64(),
-                memory: processes.memory()?,
-                databases: network.nodes.iter().map(database_size).collect::<Result<_>>()?,
-            });
-        }
+/// Starts a new network, warms it up for one window, and lets it take turns with `grown`.
+async fn alternate(grown: &mut Ledger<'_>, spec: NetworkSpec) -> Result<Vec<Round>> {
+    let mut new = Ledger::start(grown.arguments, &spec).await?;
+    new.pay(1).await?;
+    let mut rounds = Vec::new();
+    for _ in 0..ROUNDS {
+        let samples = grown.pay(1).await?.into_iter().zip(new.pay(1).await?);
+        rounds.extend(samples.map(|(grown, new)| Round { grown, new }));
     }
-    Ok(run)
+    if let Some(failure) = new.run.first_failure {
+        bail!("a payment in the new network has failed: {failure}");
+    }
+    new.network.stop().await?;
+    Ok(rounds)
+}
+
+/// A running network, and the payments that its parties have made.
+struct Ledger<'a> {
+    arguments: &'a Arguments,
+    network: LocalNetwork,
+    machine: MachineInfo,
+    members: Vec<Member>,
+    currency: Currency,
+    entropy: Entropy,
+    run: Run,
+}
+
+/// The totals at the start or the end of a window.
+struct Counters {
+    at: Instant,
+    payments: u32,
+    cpu: Vec<(String, f64)>,
+    database_work: Option<DatabaseWork>,
+}
+
+impl<'a> Ledger<'a> {
+    /// Starts the nodes, and issues each party's cash.
+    async fn start(arguments: &'a Arguments, spec: &NetworkSpec) -> Result<Self> {
+        progress::announce("starting the nodes");
+        let mut network = LocalNetwork::prepare(spec)?;
+        let machine = MachineInfo::inspect(network.path())?;
+        if let Some(server) = &network.postgres {
+            let size = machine.shared_buffers();
+            server.psql("postgres", &format!("ALTER SYSTEM SET shared_buffers = '{size}'"))?;
+            server.stop()?;
+            server.ensure_running()?;
+        }
+        network.start().await?;
+        let currency: Currency = "GBP".parse()?;
+        let funds = Decimal::from(Amount::new(FUNDS, currency));
+        let issue = json!({ "amount": funds, "currency": currency });
+        let mut members = Vec::new();
+        for party in PARTIES {
+            let node = network.node(party);
+            let name = node.name.clone();
+            let client = node.client().await?;
+            run_flow(&client, Issue::NAME, &issue).await?;
+            members.push(Member { name, client });
+        }
+        Ok(Self {
+            arguments,
+            network,
+            machine,
+            members,
+            currency,
+            entropy: Entropy::seeded(arguments.seed),
+            run: Run { expected_balances: [FUNDS; PARTIES.len()], ..Run::default() },
+        })
+    }
+
+    /// Makes the payments of some windows, with a constant number in flight, and takes a sample
+    /// after each window.
+    async fn pay(&mut self, windows: u32) -> Result<Vec<Sample>> {
+        let Self { arguments, network, members, currency, entropy, run, .. } = self;
+        let members = &*members;
+        let total = windows * arguments.window;
+        let finished = Cell::new(0_u32);
+        let failed = Cell::new(run.failed);
+        let numbers = (0..total).take_while(|_| failed.get() < MAX_FAILURES);
+        let payments = numbers.map(|_| {
+            let count = members.len() as u64;
+            let payer = entropy.below(count);
+            let payee = (payer + 1 + entropy.below(count - 1)) % count;
+            let payer = payer as usize;
+            let payee = payee as usize;
+            let quantity = 1 + entropy.below(MAX_AMOUNT) as i64;
+            let payment = json!({
+                "amount": Decimal::from(Amount::new(quantity, *currency)),
+                "currency": currency,
+                "recipient": members[payee].name,
+            });
+            async move {
+                let result = run_flow(&members[payer].client, Payment::NAME, &payment).await;
+                result.map(|()| (payer, payee, quantity))
+            }
+        });
+        let mut results = stream::iter(payments).buffer_unordered(arguments.clients.into());
+        let paying = async {
+            let mut samples = Vec::new();
+            let mut start = Counters::read(network, run)?;
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok((payer, payee, quantity)) => {
+                        run.expected_balances[payer] -= quantity;
+                        run.expected_balances[payee] += quantity;
+                        run.completed += 1;
+                    }
+                    Err(error) => {
+                        run.failed += 1;
+                        failed.set(run.failed);
+                        run.first_failure.get_or_insert(error.to_string());
+                    }
+                }
+                finished.set(finished.get() + 1);
+                if finished.get().is_multiple_of(arguments.window) {
+                    // The time for sampling counts towards the next window, because payments
+                    // continue.
+                    let end = Counters::read(network, run)?;
+                    samples.push(Sample::new(network, &start, &end)?);
+                    start = end;
+                }
+            }
+            Ok(samples)
+        };
+        progress::during(|| format!("{} of {total} payments", finished.get()), paying).await
+    }
+}
+
+impl Counters {
+    fn read(network: &LocalNetwork, run: &Run) -> Result<Self> {
+        Ok(Self {
+            at: Instant::now(),
+            payments: run.completed,
+            cpu: ProcessMonitor::from_network(network).cpu()?,
+            database_work: DatabaseWork::read(network)?,
+        })
+    }
+}
+
+impl Sample {
+    fn new(network: &LocalNetwork, start: &Counters, end: &Counters) -> Result<Self> {
+        let payments = f64::from(end.payments - start.payments);
+        let cpu = end.cpu.iter().zip(&start.cpu);
+        let cpu_millis = cpu.map(|((name, after), (_, before))| {
+            (name.clone(), 1000.0 * (after - before) / payments)
+        });
+        let work = end.database_work.zip(start.database_work);
+        Ok(Self {
+            payments: end.payments,
+            per_second: payments / (end.at - start.at).as_secs_f64(),
+            cpu_millis: cpu_millis.collect(),
+            database_work: work.map(|(end, start)| end.per_payment_since(start, payments)),
+            memory: ProcessMonitor::from_network(network).memory()?,
+            databases: network.nodes.iter().map(database_size).collect::<Result<_>>()?,
+        })
+    }
+}
+
+/// One row of the report's table.
+impl fmt::Display for Sample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { payments, per_second, .. } = self;
+        let own = self.cpu_millis.iter().filter(|(process, _)| process != OTHERS);
+        let cpu: f64 = own.map(|(_, millis)| millis).sum();
+        let stored = mebibytes(self.databases.iter().map(|size| size.bytes).sum());
+        write!(f, "{payments:>10}  {per_second:>10.1}  {cpu:>6.1}")?;
+        if let Some(work) = &self.database_work {
+            let DatabaseWork { buffer_hits, buffer_reads, transactions, .. } = work;
+            let wal = work.wal_bytes / 1024.0;
+            write!(
+                f,
+                "  {buffer_hits:>6.0}  {buffer_reads:>6.2}  {wal:>7.1}  {transactions:>6.2}"
+            )?;
+        }
+        write!(f, "  {stored:>13.1}{:10}", "")?;
+        self.memory
+            .iter()
+            .try_for_each(|usage| write!(f, " {:>10.1}", mebibytes(usage.resident_bytes)))
+    }
 }
 
 /// Returns the size of a node's database, without its WAL.
@@ -297,31 +424,27 @@ impl fmt::Display for Report {
             self.in_flight,
             self.seed
         )?;
-        write!(f, "  payments  per second  databases MiB  RSS MiB:")?;
-        for usage in run.samples.iter().take(1).flat_map(|first| &first.memory) {
-            write!(f, " {:>10}", usage.process)?;
-        }
-        for sample in &run.samples {
-            let stored = mebibytes(sample.databases.iter().map(|size| size.bytes).sum());
-            let payments = sample.payments;
-            let per_second = sample.per_second;
-            write!(f, "\n{payments:>10}  {per_second:>10.1}  {stored:>13.1}{:10}", "")?;
-            for usage in &sample.memory {
-                write!(f, " {:>10.1}", mebibytes(usage.resident_bytes))?;
+        if let Some(first) = self.samples.first() {
+            write!(f, "  payments  per second  CPU ms")?;
+            if first.database_work.is_some() {
+                write!(f, "    hits   reads  WAL KiB  stored")?;
             }
+            write!(f, "  databases MiB  RSS MiB:")?;
+            first.memory.iter().try_for_each(|usage| write!(f, " {:>10}", usage.process))?;
+        }
+        self.samples.iter().try_for_each(|sample| write!(f, "\n{sample}"))?;
+        if !self.rounds.is_empty() {
+            write!(f, "\n\nTaking turns with a new network:")?;
+        }
+        for Round { grown, new } in &self.rounds {
+            write!(f, "\n{grown}\n{new}")?;
         }
         writeln!(f, "\n\nPayments    {} completed, {} failed", run.completed, run.failed)?;
         if let Some(failure) = &run.first_failure {
             writeln!(f, "            first failure: {failure}")?;
         }
-        // The baseline is the second window, which starts after the payments of the first.
-        if let Some((ratio, first)) = self.throughput_ratio.zip(run.samples.first()) {
-            writeln!(
-                f,
-                "Throughput  at the end, {:.0} % of that after {} payments",
-                100.0 * ratio,
-                first.payments
-            )?;
+        if let Some(ratio) = self.throughput_ratio {
+            writeln!(f, "Throughput  at the end, {:.0} % of a new network's", 100.0 * ratio)?;
         }
         write!(
             f,

@@ -92,9 +92,10 @@ async fn notary_bench_commits_all_requests() {
     assert!((1.0..=500.0).contains(&commits), "{report}");
     assert!(figure("latencyMillisP50") > 0.0, "{report}");
     let cluster = &report["cluster"];
-    for result in [cluster, &cluster["filled"]] {
+    for result in [&report["filled"], cluster, &cluster["filled"]] {
         assert!(result["requestsPerSecond"].as_f64() > Some(0.0), "{report}");
     }
+    assert!(cluster["restartMillis"].as_f64() > Some(0.0), "{report}");
     // Each of the four inputs has a 32-byte hash.
     for size in ["workerBytesPerTransaction", "ordererBytesPerTransaction"] {
         assert!(cluster[size].as_u64() > Some(4 * 32), "{report}");
@@ -174,9 +175,15 @@ async fn growth_bench_samples_each_window_and_conserves_money() {
         let samples = report["samples"].as_array().unwrap();
         let payments = Vec::from_iter(samples.iter().map(|sample| sample["payments"].clone()));
         assert_eq!(payments, [20, 40, 60]);
-        let rate = |index: usize| samples[index]["perSecond"].as_f64().unwrap();
+        let rounds = report["rounds"].as_array().unwrap();
+        assert_eq!([&rounds[2]["grown"]["payments"], &rounds[2]["new"]["payments"]], [120, 80]);
+        let time = |network: &str| -> f64 {
+            rounds.iter().map(|round| round[network]["perSecond"].as_f64().unwrap().recip()).sum()
+        };
         let ratio = report["throughputRatio"].as_f64().unwrap();
-        assert!((ratio - rate(2) / rate(1)).abs() < 1e-6, "{report}");
+        assert!((ratio - time("new") / time("grown")).abs() < 1e-6, "{report}");
+        let wal_bytes = samples[2]["databaseWork"]["walBytes"].as_f64();
+        assert_eq!(wal_bytes > Some(0.0), database == "--database=postgres", "{report}");
         for (list, size) in [("databases", "bytes"), ("memory", "residentBytes")] {
             let nodes = &samples[2][list].as_array().unwrap()[..5];
             assert!(nodes.iter().all(|node| node[size].as_u64().unwrap() > 0));
