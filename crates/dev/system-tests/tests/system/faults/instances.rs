@@ -178,11 +178,14 @@ async fn check_freezes(mode: Mode) -> Result<()> {
         recover(&mut network, "PartyB").await?;
         traffic.settle().await?;
         let victim = traffic.serving_instance(&network).await?;
-        if in_transaction {
-            freeze_in_transaction(network.node(&victim)).await?;
+        let frozen_at = if in_transaction {
+            freeze_in_transaction(network.node(&victim)).await?
         } else {
             network.node(&victim).signal(Signal::STOP)?;
-        }
+            Instant::now()
+        };
+        // The attempts to freeze the instance in a transaction also delay the running payments.
+        traffic.loads.iter().for_each(|load| load.time_from(frozen_at));
         slowest.push(traffic.settle().await?);
         network.node(&victim).signal(Signal::CONT)?;
     }
@@ -193,9 +196,11 @@ async fn check_freezes(mode: Mode) -> Result<()> {
 }
 
 /// Suspends an instance while it has uncommitted writes. On PostgreSQL, it needs separate commits.
-async fn freeze_in_transaction(node: &mut LocalNode) -> Result<()> {
+/// Returns the time of the last signal.
+async fn freeze_in_transaction(node: &mut LocalNode) -> Result<Instant> {
     let mut database = NodeDatabase::open(&node.database).await?;
     for _ in 0..FREEZE_ATTEMPTS {
+        let frozen_at = Instant::now();
         node.signal(Signal::STOP)?;
         // Another instance's transaction would not stay open through all of these checks.
         let mut is_open = true;
@@ -207,7 +212,7 @@ async fn freeze_in_transaction(node: &mut LocalNode) -> Result<()> {
             }
         }
         if is_open {
-            return Ok(());
+            return Ok(frozen_at);
         }
         node.signal(Signal::CONT)?;
         sleep(Duration::from_millis(7)).await;
@@ -232,7 +237,7 @@ async fn unaffected_flows_resume_promptly_in_hot_hot() -> Result<()> {
             tokio::select! {
                 frozen = freeze_in_transaction(network.node(victim)) => frozen?,
                 issued = slowest_issue(&client, TIMEOUT) => bail!("{issued:?}"),
-            }
+            };
             slowest.push(slowest_issue(&bystander, RESUME_LIMIT).await?);
             network.node(victim).kill()?;
         }

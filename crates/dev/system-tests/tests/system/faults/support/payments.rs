@@ -289,6 +289,8 @@ struct Progress {
     running: BTreeMap<u64, Instant>,
     settled: u64,
     slowest: Duration,
+    /// The time before this instant does not count towards `slowest`.
+    timed_from: Option<Instant>,
 }
 
 /// A background task that starts payments at a fixed rate or a fixed concurrency.
@@ -348,7 +350,8 @@ impl Load {
                         match payment {
                             Outcome::Settled(payment) => {
                                 progress.settled += 1;
-                                progress.slowest = progress.slowest.max(payment.elapsed);
+                                let timed = progress.timed_from.map_or(Duration::MAX, |at| at.elapsed());
+                                progress.slowest = progress.slowest.max(payment.elapsed.min(timed));
                                 settled.push(payment);
                             }
                             Outcome::InDoubt(payment) => in_doubt.push(*payment),
@@ -401,6 +404,11 @@ impl Load {
     /// Returns the duration of the slowest payment that has settled since the previous call.
     pub(crate) fn take_slowest(&self) -> Duration {
         std::mem::take(&mut self.progress.lock().unwrap().slowest)
+    }
+
+    /// Makes [`Self::take_slowest`] count only the part of a running payment after `instant`.
+    pub(crate) fn time_from(&self, instant: Instant) {
+        self.progress.lock().unwrap().timed_from = Some(instant);
     }
 
     /// Waits until each of the first `count` payments has ended.
