@@ -51,7 +51,8 @@ const ROUNDS: u32 = 3;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Number of payments, a multiple of --window
+    /// Number of payments, a multiple of --window. The network then makes three more windows of
+    /// payments, in turns with the second to fourth window of a new network
     #[arg(long, default_value_t = 200_000,
           value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
     payments: u32,
@@ -88,7 +89,7 @@ struct Report {
     /// The windows after `samples`, each with that of a new network that ran next.
     rounds: Vec<Round>,
     /// The grown network's throughput in `rounds`, divided by the new network's. `None` if a
-    /// payment has failed.
+    /// payment or the new network has failed.
     throughput_ratio: Option<f64>,
     /// Whether no state is in two vaults, and each balance matches the completed payments.
     conserved: bool,
@@ -155,7 +156,12 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let samples = ledger.pay(windows).await?;
     let mut rounds = Vec::new();
     if ledger.run.failed == 0 {
-        rounds = alternate(&mut ledger, NetworkSpec { directory: None, ..spec }).await?;
+        let directory = spec.directory.as_ref().map(|directory| directory.join("new-network"));
+        match alternate(&mut ledger, NetworkSpec { directory, ..spec }).await {
+            Ok(alternated) => rounds = alternated,
+            // The samples of the long run are still worth reporting.
+            Err(error) => eprintln!("cannot compare with a new network: {error:#}"),
+        }
     }
 
     progress::announce("checking the balances");
@@ -176,7 +182,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         database: arguments.network.database.name(),
         in_flight: arguments.clients,
         seed: arguments.seed,
-        throughput_ratio: (run.failed == 0).then_some(new_time / grown_time),
+        throughput_ratio: (run.failed == 0 && !rounds.is_empty()).then_some(new_time / grown_time),
         conserved: is_disjoint && balances == run.expected_balances,
         balances,
         run,
@@ -188,7 +194,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         fs::write(file, draw(&report.samples))
             .with_context(|| format!("cannot write {}", file.display()))?;
     }
-    Ok(match report.conserved && report.run.failed == 0 {
+    Ok(match report.conserved && report.throughput_ratio.is_some() {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
     })
@@ -294,6 +300,7 @@ impl<'a> Ledger<'a> {
         let paying = async {
             let mut samples = Vec::new();
             let mut start = Counters::read(network, run)?;
+            start.at = Instant::now();
             while let Some(result) = results.next().await {
                 match result {
                     Ok((payer, payee, quantity)) => {
@@ -309,11 +316,10 @@ impl<'a> Ledger<'a> {
                 }
                 finished.set(finished.get() + 1);
                 if finished.get().is_multiple_of(arguments.window) {
-                    // The time for sampling counts towards the next window, because payments
-                    // continue.
                     let end = Counters::read(network, run)?;
                     samples.push(Sample::new(network, &start, &end)?);
-                    start = end;
+                    // No payment starts during the sampling.
+                    start = Counters { at: Instant::now(), ..end };
                 }
             }
             Ok(samples)
@@ -358,17 +364,17 @@ impl fmt::Display for Sample {
         let Self { payments, per_second, .. } = self;
         let own = self.cpu_millis.iter().filter(|(process, _)| process != OTHERS);
         let cpu: f64 = own.map(|(_, millis)| millis).sum();
-        let stored = mebibytes(self.databases.iter().map(|size| size.bytes).sum());
+        let size = mebibytes(self.databases.iter().map(|size| size.bytes).sum());
         write!(f, "{payments:>10}  {per_second:>10.1}  {cpu:>6.1}")?;
         if let Some(work) = &self.database_work {
             let DatabaseWork { buffer_hits, buffer_reads, transactions, .. } = work;
             let wal = work.wal_bytes / 1024.0;
             write!(
                 f,
-                "  {buffer_hits:>6.0}  {buffer_reads:>6.2}  {wal:>7.1}  {transactions:>6.2}"
+                "  {buffer_hits:>6.0}  {buffer_reads:>6.2}  {wal:>7.1}  {transactions:>12.2}"
             )?;
         }
-        write!(f, "  {stored:>13.1}{:10}", "")?;
+        write!(f, "  {size:>13.1}{:10}", "")?;
         self.memory
             .iter()
             .try_for_each(|usage| write!(f, " {:>10.1}", mebibytes(usage.resident_bytes)))
@@ -425,16 +431,24 @@ impl fmt::Display for Report {
             self.seed
         )?;
         if let Some(first) = self.samples.first() {
+            writeln!(f, "CPU time is per payment.")?;
+            if first.database_work.is_some() {
+                let size = self.machine.shared_buffers();
+                writeln!(
+                    f,
+                    "So are the hits and reads of shared_buffers ({size}), the WAL and the stored transactions."
+                )?;
+            }
             write!(f, "  payments  per second  CPU ms")?;
             if first.database_work.is_some() {
-                write!(f, "    hits   reads  WAL KiB  stored")?;
+                write!(f, "    hits   reads  WAL KiB  transactions")?;
             }
             write!(f, "  databases MiB  RSS MiB:")?;
             first.memory.iter().try_for_each(|usage| write!(f, " {:>10}", usage.process))?;
         }
         self.samples.iter().try_for_each(|sample| write!(f, "\n{sample}"))?;
         if !self.rounds.is_empty() {
-            write!(f, "\n\nTaking turns with a new network:")?;
+            write!(f, "\n\nThis network and a new one, in turns:")?;
         }
         for Round { grown, new } in &self.rounds {
             write!(f, "\n{grown}\n{new}")?;

@@ -147,7 +147,7 @@ fn print_report(report: &Report) {
             filled.print("Filled");
             let states = report.spent_states;
             println!(
-                "  ratio     {:.0}% of empty, with {states} spent states",
+                "  ratio     {:.0}% of empty, with at least {states} spent states",
                 percent(filled, empty)
             );
         }
@@ -156,10 +156,10 @@ fn print_report(report: &Report) {
     let cluster = &report.cluster;
     cluster.empty.print("Cluster");
     println!("  ratio     {:.0}% of the single notary", percent(&cluster.empty, &report.single));
+    print_filled(&cluster.filled, &cluster.empty);
     println!(
         "  disk      {} bytes per transaction on each worker, {} on each orderer",
         cluster.worker_bytes_per_transaction, cluster.orderer_bytes_per_transaction
     );
-    println!("  restart   {:.0} ms until a worker signs again", cluster.restart_millis);
-    print_filled(&cluster.filled, &cluster.empty);
+    println!("  restart   {:.0} ms for one worker, within this process", cluster.restart_millis);
 }

@@ -49,8 +49,12 @@ use crate::local_orderers::{
     ChannelSpec, ClusterSpec, LocalOrderer, LocalOrderers, signed_message,
 };
 
-/// Minimum number of distinct pre-signed messages. The senders cycle through them.
+/// The usual number of distinct pre-signed messages. The senders cycle through them.
 const POOL_SIZE: usize = 20_000;
+/// The limit of the pre-signed messages' payloads, in bytes.
+const MAX_POOL_BYTES: usize = 1 << 30;
+/// Timeout for the next block during the warm-up. It exceeds the longest `--batch-timeout`.
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a Broadcast response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the orderers stay idle before their idle memory usage is read.
@@ -75,7 +79,7 @@ pub(super) struct Arguments {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
     /// Minimum warm-up time before the measurement, in seconds. The warm-up also lasts until every
-    /// returning signer has sent a message
+    /// signer has sent a message
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warmup: u64,
     /// Maximum number of unacknowledged messages, across all connections
@@ -179,7 +183,7 @@ struct Measurement {
 struct Traffic {
     signers: usize,
     /// Whether a signer sends more than one message.
-    signers_return: bool,
+    reuses_signers: bool,
     /// The size of each payload.
     bytes: usize,
 }
@@ -198,14 +202,19 @@ struct Workload {
 
 impl Arguments {
     fn traffic(&self) -> Traffic {
-        Traffic { signers: self.signers.into(), signers_return: true, bytes: self.bytes as usize }
+        Traffic { signers: self.signers.into(), reuses_signers: true, bytes: self.bytes as usize }
     }
 }
 
 impl Workload {
     /// Signs a pool of at most `limit` messages. Within that limit, every signer has at least one.
     fn new(cluster: &LocalOrderers, traffic: Traffic, limit: usize) -> Result<Arc<Self>> {
-        let count = POOL_SIZE.max(traffic.signers).min(limit);
+        let max_count = MAX_POOL_BYTES / traffic.bytes;
+        ensure!(
+            traffic.signers <= max_count,
+            "one message for each signer would take more than 1 GiB; reduce --signers or --bytes"
+        );
+        let count = POOL_SIZE.clamp(traffic.signers, max_count).min(limit);
         let signers = traffic.signers.min(count);
         progress::announce(&format!("signing {count} messages with {signers} identities"));
         let entropy = Entropy::system();
@@ -239,20 +248,33 @@ impl Workload {
         })
     }
 
-    /// Waits for `duration`, and then until every returning signer has sent its first message.
-    async fn warm_up(&self, duration: Duration) {
-        progress::wait("warming up", duration).await;
-        let Traffic { signers, signers_return, .. } = self.traffic;
-        let seen = || self.seen_signers.load(Ordering::Relaxed);
-        if signers_return && seen() < signers {
-            let describe = || format!("{} of {signers} signers have sent a message", seen());
-            let waiting = async {
-                while seen() < signers {
-                    sleep(Duration::from_millis(20)).await;
-                }
+    /// Waits for `duration`, and then until every signer has sent its first message. With
+    /// single-use signers, it waits for `duration` or until a fifth of them are used.
+    async fn warm_up(&self, duration: Duration) -> Result<()> {
+        let signers = self.traffic.signers;
+        let timer = progress::wait("warming up", duration);
+        if !self.traffic.reuses_signers {
+            return tokio::select! {
+                () = timer => Ok(()),
+                seen = self.wait_for_signers(signers / 5) => seen,
             };
-            progress::during(describe, waiting).await;
         }
+        timer.await;
+        let describe = || format!("waiting for a message from each of {signers} signers");
+        progress::during(describe, self.wait_for_signers(signers)).await
+    }
+
+    async fn wait_for_signers(&self, count: usize) -> Result<()> {
+        let seen = || self.seen_signers.load(Ordering::Relaxed);
+        while seen() < count {
+            let before = seen();
+            let started_at = Instant::now();
+            while seen() == before {
+                ensure!(started_at.elapsed() < BLOCK_TIMEOUT, "timed out waiting for a block");
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -396,10 +418,10 @@ async fn apply_load(
     readers.spawn(read_blocks(reader, seek, Arc::clone(workload)));
 
     tokio::select! {
-        () = workload.warm_up(Duration::from_secs(arguments.warmup)) => {}
+        warmed_up = workload.warm_up(Duration::from_secs(arguments.warmup)) => warmed_up?,
         Some(sender) = senders.join_next() => {
             sender??;
-            bail!("all identities were used during the warm-up; use a shorter --warmup");
+            bail!("a sender has stopped during the warm-up");
         }
         Some(reader) = readers.join_next() => {
             reader??;
@@ -411,7 +433,7 @@ async fn apply_load(
     let started_at = Instant::now();
     tokio::select! {
         () = progress::wait("measuring", Duration::from_secs(arguments.seconds)) => {}
-        // Signers that never return can run out.
+        // Single-use signers can run out.
         Some(sender) = senders.join_next() => sender??,
     }
     let ended_at = Instant::now();
@@ -490,7 +512,7 @@ impl BroadcastSender {
         let mut responses = pin!(call.try_flatten_stream());
         let messages = &self.workload.messages;
         let own_numbers = (self.first..messages.len()).step_by(self.step);
-        let limit = match self.workload.traffic.signers_return {
+        let limit = match self.workload.traffic.reuses_signers {
             true => self.limit,
             false => self.limit.min(own_numbers.len()),
         };

@@ -28,7 +28,7 @@ use crate::process;
 /// Timeout for the workers to start signing, or to catch up with each other.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a filled cluster and a new one take turns.
+/// How many times a filled cluster and a new one take turns.
 const ROUNDS: u32 = 3;
 
 #[derive(Serialize)]
@@ -38,7 +38,8 @@ pub(super) struct ClusterReport {
     pub(super) empty: Throughput,
     /// The result with `--spent-states`.
     pub(super) filled: Option<Throughput>,
-    /// The time from starting a worker of the largest cluster until it signs again.
+    /// The time from opening the database and index of a stopped worker until all workers agree.
+    /// Like the sizes below, it belongs to the filled cluster if there is one.
     pub(super) restart_millis: f64,
     /// The size of a worker's database and index, divided by all transactions in it.
     pub(super) worker_bytes_per_transaction: u64,
@@ -62,6 +63,8 @@ pub(super) async fn measure(
             let timings = cluster.measure(requests).await?;
             filled.get_or_insert_with(Timings::default).add(timings);
             let mut new_cluster = Cluster::start(load).await?;
+            // The warm-up, which the filled cluster has had.
+            new_cluster.measure(requests.div_ceil(10)).await?;
             empty.add(new_cluster.measure(requests).await?);
             new_cluster.stop_workers().await;
         }
@@ -137,7 +140,7 @@ impl<'a> Cluster<'a> {
         self.settle().await
     }
 
-    /// Stops one worker, and returns the time from its start until it signs again.
+    /// Stops one worker, and returns the time from its start until all workers agree.
     async fn restart_worker(&mut self) -> Result<Duration> {
         progress::announce("restarting a worker");
         self.members.pop().context("no worker is running")?.stop().await;

@@ -65,7 +65,7 @@ impl Case {
             Self::LargeMessages => "Messages of 10 KiB",
             Self::ManySigners => "5,000 signers",
             Self::VeryManySigners => "50,000 signers",
-            Self::NewSigners => "No signer returns",
+            Self::NewSigners => "One message per signer",
         }
     }
 
@@ -74,13 +74,13 @@ impl Case {
     }
 
     fn traffic(self) -> Traffic {
-        let typical = Traffic { signers: 50, signers_return: true, bytes: 1024 };
+        let typical = Traffic { signers: 50, reuses_signers: true, bytes: 1024 };
         match self {
             Self::Typical | Self::SmallBlocks => typical,
             Self::LargeMessages => Traffic { bytes: 10 * 1024, ..typical },
             Self::ManySigners => Traffic { signers: 5_000, ..typical },
             Self::VeryManySigners => Traffic { signers: 50_000, ..typical },
-            Self::NewSigners => Traffic { signers: 100_000, signers_return: false, ..typical },
+            Self::NewSigners => Traffic { signers: 100_000, reuses_signers: false, ..typical },
         }
     }
 }
