@@ -6,6 +6,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use memchr::memmem::find;
+use memchr::{memchr, memchr3};
 
 /// Standard base64 that ignores the unused bits of the last digit, as Go does.
 const BASE64: GeneralPurpose =
@@ -118,16 +120,27 @@ fn block(text: &[u8]) -> ParseOutcome<'_> {
     if end_line.strip_suffix(DASHES) != Some(label) {
         return Malformed;
     }
-    let digits: Vec<u8> = rest[..end]
-        .iter()
-        .copied()
-        .filter(|byte| !matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
-        .collect();
-    let Ok(bytes) = BASE64.decode(digits) else {
+    let Ok(bytes) = BASE64.decode(without_whitespace(&rest[..end])) else {
         return Malformed;
     };
     let block = Block { label: String::from_utf8_lossy(label).into_owned(), encrypted, bytes };
     Valid(block, after)
+}
+
+/// Removes spaces, tabs and line endings. It copies whole lines, because an orderer decodes a
+/// certificate for every message.
+fn without_whitespace(text: &[u8]) -> Vec<u8> {
+    let mut digits = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(newline) = memchr(b'\n', rest) {
+        digits.extend_from_slice(&rest[..newline]);
+        rest = &rest[newline + 1..];
+    }
+    digits.extend_from_slice(rest);
+    if memchr3(b' ', b'\t', b'\r', &digits).is_some() {
+        digits.retain(|byte| !matches!(byte, b' ' | b'\t' | b'\r'));
+    }
+    digits
 }
 
 /// Splits off the first line, without its line ending and trailing whitespace, and returns it with
@@ -143,10 +156,6 @@ fn line(text: &[u8]) -> (&[u8], &[u8]) {
 /// Returns the offset of the first occurrence of `marker` that directly follows a newline.
 fn find_after_newline(text: &[u8], marker: &[u8]) -> Option<usize> {
     find(text, &[&b"\n"[..], marker].concat()).map(|newline| newline + 1)
-}
-
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack.windows(needle.len()).position(|window| window == needle)
 }
 
 #[cfg(test)]
@@ -165,6 +174,7 @@ mod tests {
         assert_eq!(bytes(&format!("before\n{pem}after")).unwrap(), b"hello");
         assert_eq!(bytes(&format!("before{pem}")), None);
         assert_eq!(bytes(&pem.replace('\n', "\r\n")).unwrap(), b"hello");
+        assert_eq!(bytes(&pem.replace("aGVs", " aG\tV\n\ns")).unwrap(), b"hello");
         assert_eq!(bytes(pem.trim_end()).unwrap(), b"hello");
     }
 
