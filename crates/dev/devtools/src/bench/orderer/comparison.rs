@@ -19,6 +19,8 @@ use crate::bench::progress;
 use crate::bench::report::build_warning;
 use crate::local_orderers::ChannelSpec;
 
+const LOGGING_VARIABLE: &str = "FABRIC_LOGGING_SPEC";
+
 #[derive(Args)]
 pub(super) struct ComparisonOptions {
     /// Alternate with the `orderer` program of Hyperledger Fabric in this directory, and compare
@@ -141,6 +143,9 @@ pub(super) async fn run(arguments: &Arguments, program: &Path) -> Result<ExitCod
         chart::check_writable(file)?;
     }
     let (mut cluster, settings) = prepare(arguments, 0, false).await?;
+    for orderer in &mut cluster.orderers {
+        orderer.environment.insert(LOGGING_VARIABLE.to_owned(), logging_spec());
+    }
     let cases = if options.cases.is_empty() { Case::value_variants() } else { &options.cases };
     let mut series = Vec::new();
     for &case in cases {
@@ -175,6 +180,11 @@ pub(super) async fn run(arguments: &Arguments, program: &Path) -> Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the log level of both programs. At `info`, only Fabric would log every forwarded message.
+fn logging_spec() -> String {
+    env::var(LOGGING_VARIABLE).unwrap_or_else(|_| "warn".to_owned())
+}
+
 fn fabric_version(program: &Path) -> Result<String> {
     let failure = || {
         format!(
@@ -195,7 +205,7 @@ fn conditions(arguments: &Arguments, settings: &Settings, fabric_version: &str) 
     let Settings { machine, limits, release, .. } = settings;
     let warning = build_warning(settings.optimised);
     let rounds = arguments.comparison.rounds;
-    let logging = env::var("FABRIC_LOGGING_SPEC").unwrap_or_else(|_| "info".to_owned());
+    let logging = logging_spec();
     let rate = arguments.rate.map(|rate| format!(", at most {rate}/s"));
     let rate = rate.unwrap_or_default();
     format!(
