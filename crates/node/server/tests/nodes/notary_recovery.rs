@@ -507,6 +507,10 @@ async fn late_signature_is_discarded(#[case] case: Payer) {
     let flow = paying.id().clone();
     b.stop().await;
     wait_until_delivered(&payer).await;
+    // The in-flight resolver would get the signature from the notary. It skips what is an hour ahead.
+    let postpone =
+        "UPDATE transactions SET recorded_at = recorded_at + 3600000000 WHERE status = 0";
+    edit_database(&world, "PartyA", postpone).await;
     let from_notary = "FROM inbox WHERE peer LIKE '%Notary%'";
     let select = format!("SELECT 1 {from_notary}");
     let has_response = async || !rows(&world, "PartyA", &select).await.is_empty();
@@ -526,6 +530,7 @@ async fn late_signature_is_discarded(#[case] case: Payer) {
     resume(&world, "Notary").await.unwrap();
     edit_database(&world, "PartyA", "INSERT INTO inbox SELECT * FROM late; DROP TABLE late").await;
     let store = connect_store(&world.directory("Notary")).await;
+    assert_eq!(store.spent_state(&coin).await.unwrap(), None, "the signature was not late");
     if case == Payer::Restarts {
         a.stop().await;
         a = world.start("PartyA").await;
