@@ -38,9 +38,11 @@ const MAX_EXAMINED_BYTES: u64 = 8 * 1024 * 1024;
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
 /// A worker may replace the recovery token this many times at once, and then once in each interval.
-/// The interval is well below the timeout of a query.
 const TOKEN_BURST: u32 = 20;
 const TOKEN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The longest wait for the rate limit. It is well below the timeout of a query.
+const MAX_TOKEN_WAIT: Duration = Duration::from_secs(10);
 
 /// A position among a member's transactions: the first half of a transaction id. A whole id would
 /// reveal a transaction that the notary may have no right to know.
@@ -123,6 +125,12 @@ async fn respond(
     query: EvidenceQuery,
 ) -> Result<EvidencePage, QueryFailure> {
     let name = &query.notary.name;
+    // Every member can act for itself, so it could otherwise pose as a notary of its own.
+    if !network.parameters().is_or_was_notary(&query.notary) {
+        return Err(QueryFailure::refused(format!(
+            "{name} is not a notary in this node's network parameters"
+        )));
+    }
     if network.party(name) != Some(&query.notary) || !network.can_act_for(&peer, name) {
         return Err(QueryFailure::refused(format!(
             "{peer} is not a worker of the notary {name} in the network map"
@@ -130,7 +138,7 @@ async fn respond(
     }
     if query.require_recorded {
         if let Some(writer) = &writer {
-            limit.wait(peer).await;
+            limit.wait(peer).await?;
             // A decision that is still on its way into the database is now requested again.
             let token = store.replace_recovery_token::<QueryFailure>(writer, name).await?;
             let mut signatures = UnrecordedSignatures::of_all_flows(&store, &network).await?;
@@ -156,15 +164,25 @@ struct TokenRateLimit {
 }
 
 impl TokenRateLimit {
-    async fn wait(&self, worker: X500Name) {
+    /// Waits for the worker's turn. A refusal costs no turn, so a flood has no effect once it ends.
+    async fn wait(&self, worker: X500Name) -> Result<(), QueryFailure> {
         let now = Instant::now();
-        let backlog = {
+        let delay = {
             let mut workers = lock(&self.refilled_at);
             let refilled_at = workers.entry(worker).or_insert(now);
-            *refilled_at = now.max(*refilled_at) + TOKEN_INTERVAL;
-            *refilled_at - now
+            let next = now.max(*refilled_at) + TOKEN_INTERVAL;
+            let delay = (next - now).saturating_sub(TOKEN_INTERVAL * TOKEN_BURST);
+            if delay > MAX_TOKEN_WAIT {
+                return Err(QueryFailure::refused(
+                    "this worker has started too many recoveries; stop any others, and retry in \
+                     ten seconds",
+                ));
+            }
+            *refilled_at = next;
+            delay
         };
-        sleep(backlog.saturating_sub(TOKEN_INTERVAL * TOKEN_BURST)).await;
+        sleep(delay).await;
+        Ok(())
     }
 }
 
@@ -258,18 +276,35 @@ fn evidence(transaction: &SignedTransaction) -> Option<Evidence> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    fn name(organisation: &str) -> X500Name {
+        X500Name::new(organisation, "Oslo", "NO").unwrap()
+    }
 
     #[tokio::test(start_paused = true)]
     async fn worker_that_exceeds_its_burst_delays_only_itself() {
-        let name = |name| X500Name::new(name, "Oslo", "NO").unwrap();
         let limit = TokenRateLimit::default();
         let start = Instant::now();
         for _ in 0..TOKEN_BURST + 3 {
-            limit.wait(name("Hostile")).await;
+            limit.wait(name("Hostile")).await.unwrap();
         }
         assert_eq!(start.elapsed(), TOKEN_INTERVAL * 3);
-        limit.wait(name("Honest")).await;
+        limit.wait(name("Honest")).await.unwrap();
         assert_eq!(start.elapsed(), TOKEN_INTERVAL * 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_queries_leave_no_backlog() {
+        let limit = TokenRateLimit::default();
+        for _ in 0..1_000 {
+            limit.wait(name("Worker")).now_or_never();
+        }
+        sleep(MAX_TOKEN_WAIT).await;
+        let start = Instant::now();
+        limit.wait(name("Worker")).await.unwrap();
+        assert_eq!(start.elapsed(), TOKEN_INTERVAL);
     }
 }

@@ -325,9 +325,12 @@ async fn members_return_evidence_only_to_the_notary() {
     command(&world, "PartyB", async |options| {
         let hostile = OfflineNode::open(options).await.unwrap();
         let victim = name("PartyA");
-        let query = EvidenceQuery(notary, 0, false);
-        let refused = hostile.peers().ask(&victim, query, TIMEOUT).await;
-        assert!(matches!(refused, Err(QueryError::Refused(_))), "{refused:?}");
+        let itself = hostile.prepared.network.borrow().party(&name("PartyB")).unwrap().clone();
+        for claimed in [notary, itself] {
+            let query = EvidenceQuery(claimed, 0, false);
+            let refused = hostile.peers().ask(&victim, query, TIMEOUT).await;
+            assert!(matches!(refused, Err(QueryError::Refused(_))), "{refused:?}");
+        }
     })
     .await;
     a.stop().await;
