@@ -105,7 +105,7 @@ enum Command {
 
 #[derive(Args)]
 struct MemberTimeout {
-    /// Maximum time to spend on one member. What it has returned until then is kept
+    /// Time after which a member is asked for no further page. What it has returned is kept
     #[arg(long, value_name = "SECONDS", default_value_t = notary::DEFAULT_MEMBER_TIMEOUT.as_secs())]
     member_timeout: u64,
 }
@@ -136,11 +136,12 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             if !unasked.is_empty() {
                 show!(
                     "WARNING: {} member(s) could not confirm that this notary has never signed. \
-                     That is expected in a new network. If it has ever signed, this database \
-                     lacks its spent states, and the notary will sign DOUBLE SPENDS. In that \
-                     case, stop all its instances now, because a waiting instance starts to sign \
-                     by itself. Then restore the latest copy of its database, if there is one, \
-                     and run `quorate notary recover`.",
+                     That is expected in a new network, and until the network parameters list \
+                     this notary. If it has ever signed, this database lacks its spent states, \
+                     and the notary will sign DOUBLE SPENDS. In that case, stop all its \
+                     instances now, because a waiting instance starts to sign by itself. Then \
+                     restore the latest copy of its database, if there is one, and run \
+                     `quorate notary recover`.",
                     unasked.len()
                 );
             }
