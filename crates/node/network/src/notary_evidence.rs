@@ -126,7 +126,7 @@ async fn respond(
 ) -> Result<EvidencePage, QueryFailure> {
     let name = &query.notary.name;
     // Every member can act for itself, so it could otherwise pose as a notary of its own.
-    if !network.parameters().is_or_was_notary(&query.notary) {
+    if !network.is_known_notary(&query.notary) {
         return Err(QueryFailure::refused(format!(
             "{name} is not a notary in this node's network parameters"
         )));
@@ -164,7 +164,7 @@ struct TokenRateLimit {
 }
 
 impl TokenRateLimit {
-    /// Waits for the worker's turn. A refusal costs no turn, so a flood has no effect once it ends.
+    /// Waits for the worker's turn. A refusal costs no turn, so a flood leaves no backlog.
     async fn wait(&self, worker: X500Name) -> Result<(), QueryFailure> {
         let now = Instant::now();
         let delay = {

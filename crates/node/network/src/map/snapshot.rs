@@ -288,6 +288,14 @@ impl NetworkSnapshot {
         &self.known.current.notaries
     }
 
+    /// Returns true if `party` is a current, former or proposed notary. The proposal is already in
+    /// effect for the other members if this node has missed its flag day.
+    #[must_use]
+    pub fn is_known_notary(&self, party: &Party) -> bool {
+        self.parameters().is_or_was_notary(party)
+            || self.proposed_parameters().is_some_and(|it| it.parameters.is_or_was_notary(party))
+    }
+
     /// Returns the current network parameters.
     #[must_use]
     pub fn parameters(&self) -> &NetworkParameters {

@@ -395,6 +395,21 @@ fn proposed_parameters_apply_only_where_accepted() {
 }
 
 #[test]
+fn proposed_notary_is_known_but_a_member_is_not() {
+    let mut fixture = NetworkDir::with_three_nodes();
+    fixture.run().unwrap();
+    fixture.add_node("Notary2", 10030, &format!("{DEVELOPMENT}notary.validating = false"));
+    fixture.propose(100_000);
+    let mut map = fixture.start("PartyA");
+    map.poll();
+    let network = map.snapshot();
+    let party = |organisation| network.party(&name(organisation)).unwrap();
+    assert!(!network.parameters().is_notary(party("Notary2")));
+    let known = ["Notary", "Notary2", "PartyB"].map(|it| network.is_known_notary(party(it)));
+    assert_eq!(known, [true, true, false]);
+}
+
+#[test]
 #[ignore = "full tier: runs the bootstrapper many times"]
 fn proposal_lasts_until_deadline_or_next_change() {
     let mut fixture = NetworkDir::with_three_nodes();
