@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -35,6 +35,9 @@ const INDEX_FAILURE_WINDOW: Duration = Duration::from_secs(3_600);
 /// The duration of a commit, or of a use of the index, after which the worker reports a failure. The
 /// writer retries silently while its database is down.
 const SLOW_OPERATION: Duration = Duration::from_secs(2);
+
+/// The time between two log lines about the progress of indexing.
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Applies the log until the worker halts.
 pub(super) async fn run(shared: &Shared) {
@@ -102,7 +105,15 @@ fn index_failure(error: IndexError) -> NotServing {
 /// Opens the worker's index, and reports the progress while that adds pages.
 async fn open_index(shared: &Shared, end: HistoryHead) -> Result<Index, NotServing> {
     let directory = shared.options.base_directory.join(INDEX_DIRECTORY);
+    // After a failure, its cause remains the more useful reason.
+    shared.update(|view| view.failure = view.failure.take().or(Some(NotServing::CheckingIndex)));
+    let logged_at = Mutex::new(Instant::now());
     let progress = |_: &str, done, total| {
+        let mut logged_at = lock(&logged_at);
+        if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
+            *logged_at = Instant::now();
+            tracing::info!("{}", NotServing::Indexing { done, total });
+        }
         shared.update(|view| view.failure = Some(NotServing::Indexing { done, total }));
     };
     Index::open(&directory, &shared.context.store, end, &progress).await.map_err(index_failure)

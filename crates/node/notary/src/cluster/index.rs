@@ -131,7 +131,7 @@ impl Index {
         let index = match Self::open_prefix(directory, store, end).await {
             Err(error) if needs_rebuild(&error) => {
                 let error = error_chain(&error);
-                tracing::warn!(error, "rebuilding the index of spent states from the history");
+                tracing::warn!(error, "the index of spent states has failed a check");
                 Self::open_prefix(directory, store, end).await?
             }
             opened => opened?,

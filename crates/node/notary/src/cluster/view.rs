@@ -88,6 +88,9 @@ pub enum NotServing {
     /// The worker's own database has failed. The worker keeps retrying.
     #[error("the worker cannot use its database: {0}")]
     Database(String),
+    /// The worker is opening its index, which reads all of its files.
+    #[error("the worker is checking its index of spent states")]
+    CheckingIndex,
     /// The worker is adding pages of its history to its index.
     #[error("the worker is indexing its spent states: {done} of {total} pages")]
     Indexing {
@@ -108,7 +111,8 @@ pub enum NotServing {
     /// A member of the network holds proof of a longer history than the channel has.
     #[error(
         "the channel has lost spent states: a member's witness shows {required} history pages, but \
-         the channel has {found}; stop all workers and bring back the orderers' latest data"
+         the channel has {found}; unless a worker has diverged, stop all workers and bring back the \
+         orderers' latest data"
     )]
     LostSpends {
         /// The number of pages that a worker is known to have had, without accepted losses.
@@ -456,6 +460,7 @@ fn log_change(status: &WorkerStatus) {
         None => tracing::info!(block, "the notary worker is signing"),
         Some(
             reason @ (NotServing::CatchingUp
+            | NotServing::CheckingIndex
             | NotServing::Indexing { .. }
             | NotServing::Unconfirmed
             | NotServing::AskingMembers

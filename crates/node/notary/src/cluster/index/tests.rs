@@ -1,4 +1,5 @@
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_identity::SecureHash;
@@ -218,6 +219,30 @@ async fn table_of_another_index_is_detected() {
     history.assert_rebuilds(files.path()).await;
 }
 
+/// Each block has a valid checksum, and the sample of entries need not touch it.
+#[tokio::test]
+async fn block_in_the_place_of_another_is_detected() {
+    let history = History::new(&["a", "b", "c", "d"]).await;
+    let files = tempdir().unwrap();
+    let tree = Tree::open(files.path()).unwrap();
+    tree.append(&history.pages).unwrap();
+    tree.flush();
+    drop(tree);
+    let path = files.path().join(FIRST_TABLE);
+    let mut table = fs::read(&path).unwrap();
+    // Every block starts with the same magic number.
+    let starts = (0..table.len()).filter(|start| table[*start..].starts_with(&table[..4]));
+    let starts = Vec::from_iter(starts);
+    let blocks = Vec::from_iter(starts.windows(2).map(|pair| pair[0]..pair[1]));
+    let mut pairs =
+        blocks.iter().flat_map(|first| blocks.iter().map(move |second| (first, second)));
+    let (source, target) =
+        pairs.find(|(one, other)| one != other && one.len() == other.len()).unwrap();
+    table.copy_within(source.clone(), target.start);
+    fs::write(&path, table).unwrap();
+    assert_contains(&Tree::open(files.path()).err().unwrap().to_string(), "tables is damaged");
+}
+
 /// `fjall` accepts a changed table checksum or sequence number in the list.
 #[tokio::test]
 async fn every_byte_of_the_list_of_tables_is_verified() {
@@ -233,6 +258,18 @@ async fn every_byte_of_the_list_of_tables_is_verified() {
         assert!(Tree::open(original.path()).is_err(), "byte {offset}");
         fs::remove_file(original.path().join(REBUILD_FILE)).unwrap();
     }
+}
+
+#[test]
+fn new_index_is_private_and_a_broken_link_is_explained() {
+    let parent = tempdir().unwrap();
+    let directory = parent.path().join(INDEX_DIRECTORY);
+    drop(Tree::open(&directory).unwrap());
+    assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o777, 0o700);
+
+    let link = parent.path().join("link");
+    std::os::unix::fs::symlink("missing", &link).unwrap();
+    assert_contains(&Tree::open(&link).err().unwrap().to_string(), "a broken link");
 }
 
 #[tokio::test]

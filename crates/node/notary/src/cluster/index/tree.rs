@@ -2,20 +2,21 @@
 //! blocks. Nothing here knows the database.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, BufRead as _, BufReader, ErrorKind};
 use std::ops::Bound;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use fjall::config::PartitioningPolicy;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use fjall::config::{PartitioningPolicy, PinningPolicy};
+use fjall::{AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_runtime::tasks::{TaskFailure, lock};
 use quorate_storage::{HistoryHead, HistoryPage, NotarisedTransaction, SpentState};
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -29,7 +30,7 @@ const STATE: u8 = 0;
 const TRANSACTION: u8 = 1;
 const HEAD: u8 = 2;
 
-/// The memory for blocks and Bloom filters, in bytes. The filters of 40 million keys fit.
+/// The memory for blocks, and for the Bloom filters that are not pinned, in bytes.
 const CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The size of the write buffer, in bytes, at which it is flushed, and at which writes wait.
@@ -37,12 +38,17 @@ const CACHE_BYTES: u64 = 64 * 1024 * 1024;
 const FLUSH_BYTES: u64 = if cfg!(test) { 128 * 1024 } else { 16 * 1024 * 1024 };
 const MAX_BUFFER_BYTES: u64 = 3 * FLUSH_BYTES;
 
-/// The number of tables in the first level at which the writer compacts the tree itself.
-const MAX_FIRST_LEVEL_TABLES: usize = 20;
+/// A size of the write buffer that is never reached, so that only `limit_buffer` starts a flush.
+const UNREACHED_BUFFER_BYTES: u64 = 1024 * 1024 * 1024;
+
+/// The number of tables in level 0 at which the writer compacts the tree itself.
+const MAX_LEVEL_0_TABLES: usize = 20;
 
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const MAX_OPEN_FILES: usize = 128;
+
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TreeError {
@@ -154,7 +160,12 @@ impl Tree {
     /// Opens or creates the tree in `directory`, and checks that it has lost no entries. After an
     /// error other than [`TreeError::Locked`], or a crash, the next call starts an empty tree.
     pub(super) fn open(directory: &Path) -> Result<Self> {
-        fs::create_dir_all(directory)?;
+        // The entries name the requesters, so they are as private as the database.
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        created.map_err(|error| match error.kind() {
+            ErrorKind::AlreadyExists => TreeError::Invalid("it is a file or a broken link"),
+            _ => error.into(),
+        })?;
         let lock = File::create(directory.join(LOCK_FILE))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => TreeError::Locked,
@@ -163,6 +174,7 @@ impl Tree {
         let path = directory.join(TREE_DIRECTORY);
         let rebuild = directory.join(REBUILD_FILE);
         if rebuild.try_exists()? && path.try_exists()? {
+            tracing::warn!("rebuilding the index of spent states from the history");
             fs::remove_dir_all(&path)?;
         }
         File::create(&rebuild)?;
@@ -175,9 +187,30 @@ impl Tree {
             .open()?;
         let entries = database.keyspace("entries", keyspace_options)?;
         let tree = Self { entries, database, head: Mutex::new(Head::EMPTY), _lock: lock };
+        tree.check_tables()?;
         tree.load_head()?;
         fs::remove_file(rebuild)?;
         Ok(tree)
+    }
+
+    /// Verifies the checksum of each whole table, which `fjall` 3.1 writes but does not check. A block's
+    /// own checksum does not cover its position, so a misplaced block would hide keys without an error.
+    fn check_tables(&self) -> Result<()> {
+        // The version keeps a compaction from deleting its tables.
+        let version = self.entries.tree.current_version();
+        for table in version.iter_tables() {
+            let mut file = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(&*table.path)?);
+            let mut hasher = Xxh3Default::new();
+            while let chunk @ [_, ..] = file.fill_buf()? {
+                hasher.update(chunk);
+                let length = chunk.len();
+                file.consume(length);
+            }
+            if hasher.digest128() != table.checksum().into_u128() {
+                return Err(TreeError::Invalid("one of its tables is damaged"));
+            }
+        }
+        Ok(())
     }
 
     fn load_head(&self) -> Result<()> {
@@ -241,9 +274,10 @@ impl Tree {
         let is_flushing = || self.entries.sealed_memtable_count() > 0;
         self.wait_while(|| is_flushing() && self.database.write_buffer_size() > MAX_BUFFER_BYTES)?;
         if !is_flushing() && self.database.write_buffer_size() > FLUSH_BYTES {
-            // `fjall` runs one step of compaction for each flush, which a large rebuild can outpace.
-            // At 30 tables it would stop all writes, and with them all flushes.
-            if self.entries.l0_table_count() >= MAX_FIRST_LEVEL_TABLES {
+            // `fjall` runs one step of compaction for each flush. A step moves the data of several
+            // flushes down one level, so only a very deep tree can fall behind. At 30 tables it would
+            // stop all writes, and with them all flushes.
+            if self.entries.l0_table_count() >= MAX_LEVEL_0_TABLES {
                 self.entries.major_compact()?;
             }
             self.entries.rotate_memtable()?;
@@ -309,10 +343,13 @@ impl Tree {
 
 fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
-        // Never reached. See `limit_buffer`.
-        .max_memtable_size(1024 * 1024 * 1024)
-        // A whole table's filter may exceed a shard of the cache, and would be read for every key.
-        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .max_memtable_size(UNREACHED_BUFFER_BYTES)
+        // Nearly every lookup ends at the Bloom filters, and a pinned filter is faster than a cached one.
+        // Those that are written for levels 0 to 2 take up to 60 MB for 45 million keys, and twice that
+        // while a level is added. Larger levels have partitioned filters, of which only the top-level
+        // index is pinned.
+        .filter_block_pinning_policy(PinningPolicy::all(true))
+        .filter_block_partitioning_policy(PartitioningPolicy::new([false, false, false, true]))
         .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
 }
 
