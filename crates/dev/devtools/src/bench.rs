@@ -50,8 +50,9 @@ use crate::holdings;
 use crate::local_network::{Engine, LocalNetwork, Mode, NodeSpec, Program};
 use crate::process::{self, run_until_signal};
 
-/// How long the nodes stay idle before their idle memory usage is read.
-const IDLE_DELAY: Duration = Duration::from_secs(2);
+/// How long the nodes stay idle before their idle memory usage is read. The allocator keeps free
+/// memory for 3 s.
+const IDLE_DELAY: Duration = Duration::from_secs(4);
 /// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The payer's lease renewal interval in a simulation. It is the default of hot-warm and hot-hot.

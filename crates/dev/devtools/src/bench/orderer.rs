@@ -57,8 +57,9 @@ const MAX_POOL_BYTES: usize = 1 << 30;
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a Broadcast response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the orderers stay idle before their idle memory usage is read.
-const IDLE_DELAY: Duration = Duration::from_secs(2);
+/// How long the orderers stay idle before their idle memory usage is read. The allocator keeps free
+/// memory for 3 s.
+const IDLE_DELAY: Duration = Duration::from_secs(4);
 
 #[derive(Args)]
 pub(super) struct Arguments {
