@@ -1,5 +1,5 @@
-//! Tests that a node vacuums its tables, and measures how many bytes a payment adds to the payer's
-//! PostgreSQL database. Run the measurement with
+//! Tests that a node vacuums its tables, and what a payment adds to its PostgreSQL database. Run the
+//! measurement of the bytes with
 //! `cargo test -p quorate-node --test nodes -- --ignored measure_storage --nocapture`.
 //! `TEST_PAYMENTS` sets the number of payments.
 
@@ -53,9 +53,83 @@ async fn node_vacuums_only_its_tables_that_need_it() {
 async fn sizes(world: &TestNetwork) -> BTreeMap<String, i64> {
     let sql = "SELECT relname || ' ' || pg_table_size(oid) FROM pg_class
                WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'i')";
-    let rows = world.spawn_sql(PAYER, sql).await.unwrap().unwrap();
+    named_numbers(world, PAYER, sql).await
+}
+
+/// Runs a query whose rows each have a name and a number, separated by a space.
+async fn named_numbers(world: &TestNetwork, node: &str, sql: &str) -> BTreeMap<String, i64> {
+    let rows = world.spawn_sql(node, sql).await.unwrap().unwrap();
     let rows = rows.lines().map(|row| row.trim().split_once(' ').unwrap());
-    rows.map(|(name, bytes)| (name.to_owned(), bytes.parse().unwrap())).collect()
+    rows.map(|(name, number)| (name.to_owned(), number.parse().unwrap())).collect()
+}
+
+/// Returns the number of live entries in each index of a node, except in those of queues and streams,
+/// which do not grow with the ledger.
+async fn index_entries(world: &TestNetwork, node: &str) -> BTreeMap<String, i64> {
+    let generate = "SELECT string_agg(format('SELECT %L || count(*) FROM %I WHERE %s',
+            indexrelname || ' ', relname, coalesce(pg_get_expr(indpred, indrelid), 'true')),
+            ' UNION ALL ')
+        FROM pg_index JOIN pg_stat_user_indexes USING (indexrelid)
+        WHERE relname NOT IN ('inbox', 'outbox', 'journal', 'flow_changes')
+          AND relname NOT IN ('inbound_streams', 'outbound_streams')";
+    let sql = world.spawn_sql(node, generate).await.unwrap().unwrap();
+    named_numbers(world, node, &sql).await
+}
+
+/// In a large database, each new entry of an index of hashes changes a page of its own. Run
+/// `quorate bench growth` before you add to these lists.
+#[tokio::test(flavor = "multi_thread")]
+async fn payment_adds_a_fixed_number_of_index_entries() {
+    const PAYMENTS: u32 = 8;
+    let payer = [
+        ("cash_states_by_owner", 1),
+        ("cash_states_pkey", 1),
+        ("distributions_peer", 1),
+        ("distributions_pkey", 1),
+        // A flow with a client id keeps its result.
+        ("flows_client_id", 1),
+        ("flows_finished", 1),
+        ("flows_pkey", 1),
+        ("flows_started", 1),
+        ("transactions_pkey", 1),
+        ("vault_consumed", 1),
+        ("vault_produced", 1),
+        ("vault_states_pkey", 1),
+    ];
+    let payee = [
+        ("cash_states_by_owner", 1),
+        ("cash_states_pkey", 1),
+        ("distributions_peer", 1),
+        ("distributions_pkey", 1),
+        ("transactions_pkey", 1),
+        ("vault_pool", 1),
+        ("vault_produced", 1),
+        // The second entry records that the payer's coin is consumed.
+        ("vault_states_pkey", 2),
+        ("vault_subpool", 1),
+        ("vault_unconsumed", 1),
+        ("vault_unconsumed_order", 1),
+    ];
+    let parties = [PAYER, "PartyB"].map(|name| node_spec(name).on_postgres());
+    let specs = parties.into_iter().chain([node_spec("Notary").notary()]);
+    let world = TestNetwork::new(specs.collect()).await;
+    let nodes = world.start_all([PAYER, "PartyB", "Notary"]).await;
+    let client = nodes[0].client().await;
+    issue(&client, "1000").await;
+    let before = [index_entries(&world, PAYER).await, index_entries(&world, "PartyB").await];
+    run_payments(&client, "cash.Payment", 0, PAYMENTS).await;
+    let received = async || index_entries(&world, "PartyB").await["cash_states_pkey"];
+    until("the payee has all coins", async || received().await == i64::from(PAYMENTS)).await;
+    stop_all(nodes).await;
+
+    let expected = [(PAYER, &payer[..]), ("PartyB", &payee[..])];
+    for ((node, expected), before) in expected.into_iter().zip(before) {
+        let after = index_entries(&world, node).await;
+        let per_payment = |name: &str| (after[name] - before[name]) / i64::from(PAYMENTS);
+        let added = after.keys().map(|name| (name.as_str(), per_payment(name)));
+        let added = Vec::from_iter(added.filter(|(_, entries)| *entries > 0));
+        assert_eq!(added, expected, "{node}");
+    }
 }
 
 async fn run_payments(client: &Client, flow: &str, round: u32, count: u32) {
