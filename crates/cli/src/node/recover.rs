@@ -262,9 +262,9 @@ fn print_conclusion(report: &RecoveryReport, dry_run: bool) {
     match (report.is_complete(), dry_run) {
         (true, true) if !report.found_missing() => show!("Nothing is known to be missing."),
         (true, true) => show!("Everything that is known to be missing will be recovered."),
-        (false, true) => {
-            show!("The recovery will be INCOMPLETE. Prefer a newer copy of the database.")
-        }
+        (false, true) => show!(
+            "The recovery will be INCOMPLETE. If the database has lost commits, prefer a newer copy."
+        ),
         (true, false) => show!("Nothing is known to be missing, and the node can run again."),
         (false, false) => show!("The recovery is INCOMPLETE, but the node can run again."),
     }
