@@ -106,15 +106,25 @@ impl LocalNotaryCluster {
         self.start_orderers().await?;
         self.network.start().await?;
         for machine in 0..WORKERS.len() {
-            let worker = self.worker(machine);
-            let description = format!("{} signs", worker.label);
-            let signs = poll::within(CATCH_UP_TIMEOUT, &description, async || {
+            self.start_worker(machine, CATCH_UP_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a machine's worker unless it is running, and waits until it signs.
+    pub(crate) async fn start_worker(&mut self, machine: usize, timeout: Duration) -> Result<()> {
+        let worker = self.worker(machine);
+        worker.spawn()?;
+        let description = format!("{} signs", worker.label);
+        let signs = poll::within(timeout, &description, async || {
+            if worker.is_running()? {
                 let (status, body) = worker.get("/healthz").await?;
                 ensure!(status == 200, "{body}");
-                Ok(())
-            });
-            signs.await.with_context(|| worker.tail())?;
-        }
+            }
+            Ok(())
+        });
+        signs.await.with_context(|| worker.tail())?;
+        ensure!(worker.is_running()?, "{} has exited:\n{}", worker.label, worker.tail());
         Ok(())
     }
 

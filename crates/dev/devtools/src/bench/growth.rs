@@ -47,12 +47,12 @@ const MAX_FAILURES: u32 = 100;
 /// Maximum number of samples in a run.
 const MAX_SAMPLES: u32 = 10_000;
 /// The number of windows in which the grown network and a new one take turns.
-const ROUNDS: u32 = 3;
+const ROUNDS: u32 = 6;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Number of payments, a multiple of --window. The network then makes three more windows of
-    /// payments, in turns with the second to fourth window of a new network
+    /// Number of payments, a multiple of --window. The network then makes six more windows of
+    /// payments, in turns with the second to seventh window of a new network
     #[arg(long, default_value_t = 200_000,
           value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
     payments: u32,
@@ -145,7 +145,8 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let windows = arguments.payments / arguments.window;
     ensure!(
         (2..=MAX_SAMPLES).contains(&windows) && windows * arguments.window == arguments.payments,
-        "--payments must be a multiple of --window, from 2 to {MAX_SAMPLES} times as large"
+        "--payments must be a multiple of --window ({}), from 2 to {MAX_SAMPLES} times as large",
+        arguments.window
     );
     if let Some(file) = &arguments.chart {
         chart::check_writable(file)?;
@@ -205,7 +206,10 @@ async fn alternate(grown: &mut Ledger<'_>, spec: NetworkSpec) -> Result<Vec<Roun
     let mut new = Ledger::start(grown.arguments, &spec).await?;
     new.pay(1).await?;
     let mut rounds = Vec::new();
-    for _ in 0..ROUNDS {
+    for round in 1..=ROUNDS {
+        progress::announce(&format!(
+            "round {round} of {ROUNDS}: the grown network, then the new one"
+        ));
         let samples = grown.pay(1).await?.into_iter().zip(new.pay(1).await?);
         rounds.extend(samples.map(|(grown, new)| Round { grown, new }));
     }
@@ -242,8 +246,9 @@ impl<'a> Ledger<'a> {
         let mut network = LocalNetwork::prepare(spec)?;
         let machine = MachineInfo::inspect(network.path())?;
         if let Some(server) = &network.postgres {
-            let size = machine.shared_buffers();
-            server.psql("postgres", &format!("ALTER SYSTEM SET shared_buffers = '{size}'"))?;
+            for (name, value) in machine.postgres_settings(network.nodes.len()) {
+                server.psql("postgres", &format!("ALTER SYSTEM SET {name} = '{value}'"))?;
+            }
             server.stop()?;
             server.ensure_running()?;
         }
@@ -436,7 +441,8 @@ impl fmt::Display for Report {
                 let size = self.machine.shared_buffers();
                 writeln!(
                     f,
-                    "So are the hits and reads of shared_buffers ({size}), the WAL and the stored transactions."
+                    "So are the hits and reads of shared_buffers ({size}), the WAL and the stored transactions.\n\
+                     max_wal_size is PostgreSQL's default of 1 GB for each node."
                 )?;
             }
             write!(f, "  payments  per second  CPU ms")?;
@@ -448,7 +454,10 @@ impl fmt::Display for Report {
         }
         self.samples.iter().try_for_each(|sample| write!(f, "\n{sample}"))?;
         if !self.rounds.is_empty() {
-            write!(f, "\n\nThis network and a new one, in turns:")?;
+            write!(
+                f,
+                "\n\nIn turns; the first row of each pair is this network, the second a new one:"
+            )?;
         }
         for Round { grown, new } in &self.rounds {
             write!(f, "\n{grown}\n{new}")?;
@@ -462,7 +471,7 @@ impl fmt::Display for Report {
         }
         write!(
             f,
-            "Balances    {}: expected {:?}, found {:?}",
+            "Balances    {}: expected {:?} pence, found {:?}",
             if self.conserved { "correct" } else { "WRONG" },
             run.expected_balances,
             self.balances

@@ -60,6 +60,16 @@ impl MachineInfo {
     pub(super) fn shared_buffers(&self) -> String {
         format!("{}MB", (self.memory_bytes >> 22).max(128))
     }
+
+    /// Returns the settings of a PostgreSQL server on which the databases of several nodes grow.
+    pub(super) fn postgres_settings(&self, databases: usize) -> Vec<(String, String)> {
+        vec![
+            ("shared_buffers".to_owned(), self.shared_buffers()),
+            // PostgreSQL's default for each database, which would have its own server in production.
+            // A private server's small WAL segments would reduce the default to a quarter.
+            ("max_wal_size".to_owned(), format!("{databases}GB")),
+        ]
+    }
 }
 
 /// Returns the value of the `name : value` line in the text of a `/proc` file.

@@ -18,8 +18,8 @@ use quorate_storage::DatabaseUrl;
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use serde::Serialize;
 
-use self::cluster::ClusterReport;
-use self::load::{Load, Throughput};
+use self::cluster::{ClusterReport, ProcessReport};
+use self::load::{Load, Throughput, warm_up_requests};
 use self::server::Server;
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
@@ -76,7 +76,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let postgres = match arguments.database {
         Engine::Sqlite => None,
         Engine::Postgres => {
-            let settings = vec![("shared_buffers".to_owned(), machine.shared_buffers())];
+            let settings = machine.postgres_settings(1);
             Some(Postgres::start(&PostgresOptions { durable: true, settings })?)
         }
     };
@@ -89,16 +89,18 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let server = Server::open(url).await?;
     let provider = || LocalDatabaseProvider::new(server.writer.clone());
     let handles = [server.serve(&load, provider())];
-    let single = load.measure(&handles, 0..requests).await?.summarise(&load);
-    let commits =
-        MetricsSnapshot::parse(&server.metrics.render()).commits_since(&MetricsSnapshot::default());
+    let first = warm_up_requests(requests);
+    load.measure(&handles, 0..first).await?;
+    let before = MetricsSnapshot::parse(&server.metrics.render());
+    let single = load.measure(&handles, first..first + requests).await?.summarise(&load);
+    let commits = MetricsSnapshot::parse(&server.metrics.render()).commits_since(&before);
     let mut filled = None;
     if arguments.spent_states > 0 {
-        let next = load.fill(&provider(), requests, arguments.spent_states).await?;
+        let next = load.fill(&provider(), first + requests, arguments.spent_states).await?;
         filled = Some(load.measure(&handles, next..next + requests).await?.summarise(&load));
     }
     drop(handles);
-    server.stop().await;
+    server.stop().await?;
     drop(postgres);
 
     let report = Report {
@@ -134,9 +136,9 @@ fn print_report(report: &Report) {
         report.in_flight
     );
     println!();
-    report.single.print("Notary");
+    report.single.print("Single");
     println!(
-        "  commits   {:.1} per second, {:.2} ms each",
+        "  commits   {:.1} database transactions per second, {:.2} ms each",
         report.commits_per_second, report.mean_commit_millis
     );
     let percent = |part: &Throughput, whole: &Throughput| {
@@ -144,7 +146,7 @@ fn print_report(report: &Report) {
     };
     let print_filled = |filled: &Option<Throughput>, empty: &Throughput| {
         if let Some(filled) = filled {
-            filled.print("Filled");
+            filled.print("  filled");
             let states = report.spent_states;
             println!(
                 "  ratio     {:.0}% of empty, with at least {states} spent states",
@@ -158,8 +160,11 @@ fn print_report(report: &Report) {
     println!("  ratio     {:.0}% of the single notary", percent(&cluster.empty, &report.single));
     print_filled(&cluster.filled, &cluster.empty);
     println!(
-        "  disk      {} bytes per transaction on each worker, {} on each orderer",
+        "  disk      {} bytes per transaction on each worker, with its index, and {} on each orderer",
         cluster.worker_bytes_per_transaction, cluster.orderer_bytes_per_transaction
     );
-    println!("  restart   {:.0} ms for one worker, within this process", cluster.restart_millis);
+    let ProcessReport { worker_peak_bytes, restart_millis, rebuild_millis } = cluster.process;
+    println!("  memory    {} MiB at the peak of a worker's process", worker_peak_bytes >> 20);
+    println!("  restart   {restart_millis:.0} ms until a killed worker signs again");
+    println!("  rebuild   {rebuild_millis:.0} ms until a worker without its index signs again");
 }

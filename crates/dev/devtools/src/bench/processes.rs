@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use quorate_testkit::postgres::child_pids;
 use serde::Serialize;
 
-use crate::local_network::LocalNetwork;
+use crate::local_network::{LocalNetwork, LocalNode};
 use crate::local_orderers::LocalOrderers;
 
 /// The report label for the benchmark process itself.
@@ -46,6 +46,11 @@ impl ProcessMonitor {
             nodes: nodes.map(|node| (node.label.clone(), node.pid())).collect(),
             postgres: network.postgres.as_ref().and_then(|server| server.pid()),
         }
+    }
+
+    /// Monitors one running node.
+    pub(super) fn from_node(node: &LocalNode) -> Self {
+        Self { nodes: vec![(node.label.clone(), node.pid())], postgres: None }
     }
 
     /// Monitors the orderers of `cluster` that are running.

@@ -27,6 +27,11 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of an Ed25519 signature.
 const SIGNATURE_BYTES: usize = 64;
 
+/// Returns the number of requests with which an empty notary warms up for a measurement.
+pub(super) fn warm_up_requests(requests: u64) -> u64 {
+    requests.div_ceil(10)
+}
+
 /// The parties and the shape of the requests.
 pub(super) struct Load {
     pub(super) notary: Party,

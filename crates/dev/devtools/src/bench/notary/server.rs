@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use quorate_flow::Owner;
 use quorate_notary::{Identity, NotaryHandle, NotaryMetrics, Options, Service, UniquenessProvider};
 use quorate_runtime::{Clock, Metrics, Tasks};
-use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{DatabaseUrl, Relevance, Store, Writer, migrate};
 
 use super::load::Load;
@@ -62,10 +62,14 @@ impl Server {
         handle
     }
 
-    /// Stops the service and closes the database. All other clones of the writer must be dropped.
-    pub(super) async fn stop(self) {
+    /// Stops the service, releases the lease and closes the database. All other clones of the writer
+    /// must be dropped.
+    pub(super) async fn stop(self) -> Result<()> {
+        let fence = self.writer.fence().clone();
         drop(self.writer);
         self.tasks.stop(STOP_TIMEOUT).await;
+        lease::release(&self.store, &fence).await?;
         self.store.close().await;
+        Ok(())
     }
 }

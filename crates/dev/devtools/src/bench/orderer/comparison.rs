@@ -216,7 +216,8 @@ fn conditions(arguments: &Arguments, settings: &Settings, fabric_version: &str) 
          Load        {in_flight} in flight over {connections} connection(s){rate}; typically 50 \
          P-256 signers, 1 KiB and blocks of 500\n\
          Method      medians of {rounds} pair(s) of alternating runs, up to {seconds} s each after \
-         at least {warmup} s of warm-up"
+         at least {warmup} s of warm-up, or after a fifth of the single-use signers\n\
+         Ratio       Quorate's figure divided by Fabric's"
     )
 }
 
@@ -290,7 +291,7 @@ impl fmt::Display for Report {
             for (name, figure) in [
                 ("messages per second", &result.per_second),
                 ("peak RSS of an orderer, MiB", &result.peak_mebibytes),
-                ("CPU per message, microseconds", &result.cpu_micros),
+                ("cluster CPU per message, us", &result.cpu_micros),
                 ("restart after kill -9, ms", &result.restart_millis),
             ] {
                 let Figure { quorate, fabric, ratio, ratios } = figure;

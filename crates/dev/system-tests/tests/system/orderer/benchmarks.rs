@@ -95,7 +95,10 @@ async fn notary_bench_commits_all_requests() {
     for result in [&report["filled"], cluster, &cluster["filled"]] {
         assert!(result["requestsPerSecond"].as_f64() > Some(0.0), "{report}");
     }
-    assert!(cluster["restartMillis"].as_f64() > Some(0.0), "{report}");
+    for time in ["restartMillis", "rebuildMillis"] {
+        assert!(cluster[time].as_f64() > Some(0.0), "{report}");
+    }
+    assert!(cluster["workerPeakBytes"].as_u64() > Some(1 << 20), "{report}");
     // Each of the four inputs has a 32-byte hash.
     for size in ["workerBytesPerTransaction", "ordererBytesPerTransaction"] {
         assert!(cluster[size].as_u64() > Some(4 * 32), "{report}");
