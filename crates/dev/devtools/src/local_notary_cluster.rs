@@ -118,6 +118,9 @@ impl LocalNotaryCluster {
         let description = format!("{} signs", worker.label);
         let signs = poll::within(timeout, &description, async || {
             if worker.is_running()? {
+                // A process that is still starting is healthy too.
+                let role = worker.role().await;
+                ensure!(role == "active", "its role is {role:?}");
                 let (status, body) = worker.get("/healthz").await?;
                 ensure!(status == 200, "{body}");
             }
