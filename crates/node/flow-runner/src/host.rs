@@ -5,8 +5,9 @@
 //! either changes nothing or is deduplicated by flow id and operation number.
 
 mod ancestors;
+mod transactions;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ use quorate_storage::{
 };
 use tokio::sync::{SemaphorePermit, watch};
 
+use self::transactions::FinalTransactions;
 use super::contracts::Contracts;
 use super::deposits::{Cause, DepositError, Depositor};
 use super::forgeries::Forgeries;
@@ -67,13 +69,6 @@ pub(crate) enum FlowCategory {
     System,
 }
 
-/// The maximum number of verified transactions cached in memory. Their outputs are likely to be
-/// spent soon.
-const MAX_CACHED_TRANSACTIONS: usize = 4_096;
-
-/// The approximate maximum size of the cached transactions, in bytes.
-const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
-
 /// The maximum number of unfinalised transactions that a recovery flow receives per request.
 const IN_FLIGHT_PAGE_SIZE: u32 = 100;
 
@@ -94,7 +89,7 @@ pub struct FlowHost {
     initiator_permits: CategoryPermits,
     responder_permits: CategoryPermits,
     system_permits: CategoryPermits,
-    cache: Mutex<TransactionCache>,
+    transactions: FinalTransactions,
     pub(crate) load_budget: LoadBudget,
     selector: Selector,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
@@ -102,33 +97,6 @@ pub struct FlowHost {
     in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
     /// The network parameter hashes seen in transactions, so that a mismatch is logged only once.
     parameters: Mutex<SeenParameters>,
-}
-
-/// A FIFO cache of recently recorded transactions.
-#[derive(Default)]
-struct TransactionCache {
-    transactions: HashMap<TxId, SignedTransaction>,
-    order: VecDeque<TxId>,
-    bytes: usize,
-}
-
-impl TransactionCache {
-    fn insert(&mut self, transaction: &SignedTransaction) {
-        let id = transaction.id();
-        self.bytes += transaction.encoded_len();
-        match self.transactions.insert(id, transaction.clone()) {
-            Some(replaced) => self.bytes -= replaced.encoded_len(),
-            None => self.order.push_back(id),
-        }
-        while self.order.len() > MAX_CACHED_TRANSACTIONS || self.bytes > MAX_CACHED_BYTES {
-            let Some(oldest) = self.order.pop_front() else {
-                return;
-            };
-            if let Some(evicted) = self.transactions.remove(&oldest) {
-                self.bytes -= evicted.encoded_len();
-            }
-        }
-    }
 }
 
 /// Signs with `key`. An HSM key signs on a blocking thread, because the HSM may be slow.
@@ -167,6 +135,7 @@ impl FlowHost {
         Self {
             selector: Selector::new(store.clone(), writer.clone(), Duration::ZERO),
             forgeries: Arc::new(Forgeries::new(store.clone(), network.clone(), None)),
+            transactions: FinalTransactions::new(store.clone()),
             store,
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
@@ -181,7 +150,6 @@ impl FlowHost {
             initiator_permits: permits(),
             responder_permits: permits(),
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
-            cache: Mutex::new(TransactionCache::default()),
             load_budget: LoadBudget::new(),
             in_flight_cursor: tokio::sync::Mutex::default(),
             parameters: Mutex::default(),
@@ -248,15 +216,7 @@ impl FlowHost {
                 && recording.transaction.missing_signers().is_empty()
         };
         let recorded = recorded.iter().filter(is_complete);
-        self.cache_transactions(recorded.map(|recording| &recording.transaction));
-    }
-
-    /// Adds transactions to the cache. They must already be stored as final.
-    fn cache_transactions<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
-        let mut cache = lock(&self.cache);
-        for transaction in transactions {
-            cache.insert(transaction);
-        }
+        self.transactions.cache(recorded.map(|recording| &recording.transaction));
     }
 
     /// Returns whether a request may wait for other flows, a peer or an audit. A node that is
@@ -359,7 +319,7 @@ impl FlowHost {
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
-                let known = self.final_sizes(&ids).await?;
+                let known = self.transactions.sizes(&ids).await.map_err(store_error)?;
                 let missing = ids.into_iter().filter(|id| !known.contains_key(id));
                 Ok(Reply::TxIds(missing.collect()))
             }
@@ -594,57 +554,6 @@ impl FlowHost {
         }
     }
 
-    /// Returns the size in bytes of each finalised transaction among `ids`, without loading any.
-    async fn final_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, HostError> {
-        let mut sizes = BTreeMap::new();
-        let mut uncached = Vec::new();
-        {
-            let cache = lock(&self.cache);
-            for id in ids {
-                match cache.transactions.get(id) {
-                    Some(cached) => drop(sizes.insert(*id, cached.encoded_len() as u64)),
-                    None => uncached.push(*id),
-                }
-            }
-        }
-        if !uncached.is_empty() {
-            let stored = self.store.final_transaction_sizes(&uncached).await;
-            sizes.extend(stored.map_err(store_error)?);
-        }
-        Ok(sizes)
-    }
-
-    /// Returns the finalised transactions among `ids`, from the cache or the database. The caller
-    /// must first reserve their size in the load budget.
-    async fn final_transactions(
-        &self,
-        ids: &[TxId],
-    ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
-        let mut found = BTreeMap::new();
-        let mut uncached = Vec::new();
-        {
-            let cache = lock(&self.cache);
-            for id in ids {
-                match cache.transactions.get(id) {
-                    Some(transaction) => drop(found.insert(*id, transaction.clone())),
-                    None => uncached.push(*id),
-                }
-            }
-        }
-        if !uncached.is_empty() {
-            let stored = self.store.transactions(&uncached).await;
-            let stored: Vec<SignedTransaction> = stored
-                .map_err(store_error)?
-                .into_values()
-                .filter(|stored| stored.is_final)
-                .map(|stored| stored.transaction)
-                .collect();
-            self.cache_transactions(stored.iter());
-            found.extend(stored.into_iter().map(|t| (t.id(), t)));
-        }
-        Ok(found)
-    }
-
     /// Handles [`HostRequest::Transactions`]. Returns the requested transactions in order, up to
     /// `max_bytes` in total. The first one is returned even if it exceeds the limit.
     async fn transactions_within(
@@ -652,7 +561,7 @@ impl FlowHost {
         ids: Vec<TxId>,
         max_bytes: usize,
     ) -> Result<Vec<SignedTransaction>, HostError> {
-        let mut sizes = self.final_sizes(&ids).await?;
+        let mut sizes = self.transactions.sizes(&ids).await.map_err(store_error)?;
         let mut selected = Vec::new();
         let mut bytes = 0;
         for id in ids {
@@ -666,7 +575,7 @@ impl FlowHost {
             selected.push(id);
         }
         let _reserved = self.load_budget.reserve(bytes).await;
-        let mut found = self.final_transactions(&selected).await?;
+        let mut found = self.transactions.load(&selected).await.map_err(store_error)?;
         Ok(selected.iter().filter_map(|id| found.remove(id)).collect())
     }
 
@@ -716,7 +625,7 @@ impl FlowHost {
     async fn states(&self, refs: &[StateRef]) -> Result<Reply, HostError> {
         let ids: BTreeSet<TxId> = refs.iter().map(|reference| reference.tx).collect();
         let ids = Vec::from_iter(ids);
-        let bytes = self.final_sizes(&ids).await?.values().sum();
+        let bytes = self.transactions.sizes(&ids).await.map_err(store_error)?.values().sum();
         if bytes > MAX_LOAD_BYTES {
             return Err(FlowError::internal(format!(
                 "cannot load states from transactions of {bytes} bytes at once: the limit is \
@@ -725,7 +634,7 @@ impl FlowHost {
             .into());
         }
         let _reserved = self.load_budget.reserve(bytes).await;
-        let found = self.final_transactions(&ids).await?;
+        let found = self.transactions.load(&ids).await.map_err(store_error)?;
         let mut states = Vec::with_capacity(refs.len());
         for reference in refs {
             let state = found
@@ -800,7 +709,7 @@ impl<'a> verifier::Host for VerifierHost<'a> {
     type Reservation = Option<SemaphorePermit<'a>>;
 
     async fn transaction_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, HostError> {
-        self.0.final_sizes(ids).await
+        self.0.transactions.sizes(ids).await.map_err(store_error)
     }
 
     async fn attachment_sizes(
@@ -818,7 +727,7 @@ impl<'a> verifier::Host for VerifierHost<'a> {
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
-        self.0.final_transactions(ids).await
+        self.0.transactions.load(ids).await.map_err(store_error)
     }
 
     async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, HostError> {

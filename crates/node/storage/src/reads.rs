@@ -32,6 +32,10 @@ batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
 batch!(WEIGH_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT), t.recorded_at
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
+batch!(READ_SIZES_AND_SMALL, 1, [tx: Bytes],
+    "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT),
+            CASE WHEN t.status > 0 AND LENGTH(t.bytes) <= $1 THEN t.bytes END
+     FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_JOURNALS, 0, [flow: Bytes],
     "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = {key d.flow}");
 batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
@@ -178,19 +182,33 @@ impl Store {
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, u64>, Error> {
+        Ok(self.sizes_and_small_transactions(ids, 0).await?.0)
+    }
+
+    /// Like [`Self::final_transaction_sizes`], but the same query also loads those of the transactions
+    /// that have at most `max_bytes`. It omits one that it cannot decode, and leaves that error to
+    /// [`Self::transactions`].
+    pub async fn sizes_and_small_transactions(
+        &self,
+        ids: &[TxId],
+        max_bytes: u32,
+    ) -> Result<(BTreeMap<TxId, u64>, Vec<SignedTransaction>), Error> {
         let operation = "reading the sizes of transactions";
+        let scalars = values![max_bytes];
         let rows = retry_if_disconnected(|| async {
             let mut reader = self.reader().await?;
-            let rows = reader.fetch_batch(operation, &WEIGH_TRANSACTIONS, &[], id_rows(ids));
-            rows.await
+            reader.fetch_batch(operation, &READ_SIZES_AND_SMALL, &scalars, id_rows(ids)).await
         });
         let mut sizes = BTreeMap::new();
+        let mut small = Vec::new();
         for row in rows.await? {
             if row.int(1)? != 0 {
-                sizes.insert(row.tx_id(0)?, row.count(2)?);
+                let tx = row.tx_id(0)?;
+                sizes.insert(tx, row.count(2)?);
+                small.extend(row.opt_bytes(3)?.and_then(|it| decode_transaction(tx, &it).ok()));
             }
         }
-        Ok(sizes)
+        Ok((sizes, small))
     }
 
     /// Returns up to `limit` transactions that are not final yet and were recorded before `before`,
@@ -636,6 +654,7 @@ pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &READ_TRANSACTIONS,
         &WEIGH_TRANSACTIONS,
+        &READ_SIZES_AND_SMALL,
         &READ_JOURNALS,
         &WEIGH_JOURNALS,
         takeover::statement(),

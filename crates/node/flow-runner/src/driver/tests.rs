@@ -412,6 +412,29 @@ async fn verification_waits_for_the_load_budget() {
     assert!(verifying.await.is_err(), "the input is unknown");
 }
 
+/// A payee first asks which parents it lacks, and then loads the others. In a large vault they are
+/// rarely cached, so each further query lowers the result of `quorate bench growth`.
+#[tokio::test]
+async fn uncached_parents_take_one_query() {
+    let (node, _driver) = TestNode::with_idle_driver().await;
+    let [first, second, missing] = [1, 2, 3].map(|salt| transaction(&node.me, salt));
+    let stored = vec![first, second];
+    let mut unit = UnitOfWork::new();
+    let recording = |it| Recording::new(it, StatesToRecord::None, Finality::Final);
+    unit.recordings.extend(stored.iter().map(recording));
+    node.writer.commit(unit).await.unwrap();
+    let flow = FlowId::from_bytes([1; 16]);
+    let ask = |request| node.host.handle_request(flow, FlowCategory::Responder, 0, request);
+    let ids = Vec::from_iter(stored.iter().map(SignedTransaction::id));
+    let named = [&ids[..], &[missing.id()]].concat();
+    let reply = ask(HostRequest::MissingTransactions { ids: named }).await.unwrap();
+    assert_eq!(reply, Reply::TxIds(vec![missing.id()]));
+
+    node.store.close().await;
+    let reply = ask(HostRequest::Transactions { ids, max_bytes: usize::MAX }).await.unwrap();
+    assert_eq!(reply, Reply::Transactions(stored));
+}
+
 #[tokio::test]
 async fn rejected_start_frees_client_id() {
     let node = TestNode::new().await;

@@ -10,7 +10,6 @@ use quorate_flow::standard::{AncestorWalk, MAX_DEPENDENCY_BYTES, is_entitled};
 use quorate_flow::{AncestorQuery, Audience, HostError};
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{SignedTransaction, TxId};
-use quorate_runtime::tasks::lock;
 
 use super::{FlowHost, store_error};
 
@@ -112,13 +111,10 @@ impl FlowHost {
         ids: &[TxId],
         recorded: &[SignedTransaction],
     ) -> BTreeMap<TxId, Option<SignedTransaction>> {
-        let cache = lock(&self.cache);
-        let find = |id: &TxId| {
-            let own = recorded.iter().find(|it| it.id() == *id);
-            let found = own.or_else(|| cache.transactions.get(id))?;
-            Some((*id, Some(found.clone())))
-        };
-        ids.iter().filter_map(find).collect()
+        let (mut found, _) = self.transactions.cached(ids);
+        let own = recorded.iter().filter(|it| ids.contains(&it.id()));
+        found.extend(own.map(|it| (it.id(), it.clone())));
+        found.into_iter().map(|(id, it)| (id, Some(it))).collect()
     }
 }
 

@@ -110,6 +110,19 @@ async fn read_of_ancestors_skips_what_the_peer_has_and_what_is_large(
     assert_eq!(found.await.unwrap(), [(large.id(), None)].into());
 }
 
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn read_of_sizes_loads_only_small_transactions(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let small = node.issue("GBP", &[1]).await;
+    let large = node.issue("GBP", &[1, 2, 3]).await;
+    let missing = transaction(&[], [coin(1, "GBP", &us())]);
+    let ids = [small.id(), large.id(), missing.id()];
+    let read = node.store.sizes_and_small_transactions(&ids, small.encoded_len() as u32);
+    let sizes = [&small, &large].map(|it| (it.id(), it.encoded_len() as u64));
+    assert_eq!(read.await.unwrap(), (sizes.into(), vec![small]));
+}
+
 /// The query depends on the position of the first input in the encoding of a transaction.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
