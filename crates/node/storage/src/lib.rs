@@ -149,8 +149,8 @@ pub use running_time::timeout_while_running;
 pub use schedules::ScheduledState;
 pub use selection::{SelectionError, Selector};
 pub use spends::{
-    HistoryHead, HistoryPage, NotarisedTransaction, NotaryResult, ReplicaCommit, ReplicaUpdate,
-    Spends, SpentIndex,
+    HistoryHead, HistoryPage, KnownSpends, NotarisedTransaction, NotaryResult, ReplicaCommit,
+    ReplicaUpdate, Spends,
 };
 pub use spent::{DoubleSpend, SpentState};
 pub use unit::{

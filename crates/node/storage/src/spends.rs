@@ -28,13 +28,13 @@ pub enum NotaryResult {
 
 /// The notarised transactions and spent states that a set of decisions depends on.
 #[derive(Debug, Clone, Default)]
-pub struct SpentIndex {
+pub struct KnownSpends {
     pub(crate) notarised: BTreeSet<TxId>,
     pub(crate) spent: BTreeMap<StateRef, TxId>,
 }
 
-impl SpentIndex {
-    /// Creates an index from the notarised transactions, and the spent states with their consumers.
+impl KnownSpends {
+    /// Creates the value from the notarised transactions, and the spent states with their consumers.
     pub fn new(notarised: BTreeSet<TxId>, spent: BTreeMap<StateRef, TxId>) -> Self {
         Self { notarised, spent }
     }

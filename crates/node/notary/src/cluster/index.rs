@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use quorate_ledger::{StateRef, TxId};
 use quorate_runtime::tasks::{blocking, error_chain};
-use quorate_storage::{HistoryHead, HistoryPage, SpentIndex, SpentState, Store};
+use quorate_storage::{HistoryHead, HistoryPage, KnownSpends, SpentState, Store};
 use tokio::sync::watch;
 
 use self::tree::{REBUILD_FILE, Tree, TreeError, state_entry, transaction_entry};
@@ -264,12 +264,12 @@ impl Index {
         &self,
         transactions: Vec<TxId>,
         states: Vec<StateRef>,
-    ) -> Result<SpentIndex> {
+    ) -> Result<KnownSpends> {
         if transactions.is_empty() && states.is_empty() {
-            return Ok(SpentIndex::default());
+            return Ok(KnownSpends::default());
         }
         self.run(move |tree| {
-            Ok(SpentIndex::new(tree.notarised(&transactions)?, tree.consumers(&states)?))
+            Ok(KnownSpends::new(tree.notarised(&transactions)?, tree.consumers(&states)?))
         })
         .await
     }

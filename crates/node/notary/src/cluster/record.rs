@@ -191,7 +191,7 @@ mod tests {
             last_key: Some(SealingKeyId([9; 8])),
         };
         let mut checkpoint = Checkpoint::initial(quorate_storage::HistoryHead::EMPTY);
-        checkpoint.apply(&block, &mut quorate_storage::SpentIndex::default());
+        checkpoint.apply(&block, &mut quorate_storage::KnownSpends::default());
         assert_eq!(checkpoint.history().pages, 1);
         let hashes = [encoded, checkpoint.encode()].map(|it| SecureHash::sha256(&it).to_string());
         assert_eq!(

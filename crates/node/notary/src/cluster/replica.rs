@@ -7,7 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SealingKeyId, SecureHash};
 use quorate_ledger::{TimeWindow, Timestamp};
 use quorate_storage::{
-    HistoryHead, HistoryPage, NotarisedTransaction, NotaryResult, Spends, SpentIndex,
+    HistoryHead, HistoryPage, KnownSpends, NotarisedTransaction, NotaryResult, Spends,
 };
 
 use super::record::{Base, Entry, Record, RecordError, decode, encode};
@@ -153,11 +153,11 @@ impl Checkpoint {
     }
 
     /// Applies the next block. Returns the outcome of each record, and the page with the new spends.
-    /// `index` must cover every transaction and state that the block names.
+    /// `known` must cover every transaction and state that the block names.
     pub(super) fn apply(
         &mut self,
         block: &Block,
-        index: &mut SpentIndex,
+        known: &mut KnownSpends,
     ) -> (Vec<Outcome>, Option<HistoryPage>) {
         let mut spends = Spends::default();
         let mut outcomes = Vec::new();
@@ -170,7 +170,7 @@ impl Checkpoint {
             let agrees = self.update_worker(record, block.number, is_time_confirmed);
             // The log's time may be far behind unless this record has just advanced it.
             let now = self.log_time().filter(|_| is_time_confirmed);
-            let decide = |entry| decide(entry, record, now, index, &mut spends);
+            let decide = |entry| decide(entry, record, now, known, &mut spends);
             let results = record.entries.iter().map(decide).collect();
             outcomes.push(Outcome::Applied { agrees, results });
         }
@@ -288,17 +288,17 @@ fn decide(
     entry: &Entry,
     record: &Record,
     now: Option<Timestamp>,
-    index: &mut SpentIndex,
+    known: &mut KnownSpends,
     spends: &mut Spends,
 ) -> NotaryResult {
     let is_in_time = |window: TimeWindow| now.is_some_and(|now| window.contains(now));
     let may_commit = entry.is_valid && entry.window.is_none_or(is_in_time);
-    let result = index.decide(entry.tx, &entry.inputs, &entry.references, may_commit);
+    let result = known.decide(entry.tx, &entry.inputs, &entry.references, may_commit);
     if result == NotaryResult::OutsideTimeWindow && entry.is_valid && now.is_none() {
         return NotaryResult::Undecided;
     }
     if result == NotaryResult::Committed
-        && let Some(states) = index.record(entry.tx, &entry.inputs)
+        && let Some(states) = known.record(entry.tx, &entry.inputs)
     {
         let states = states.into_iter().map(|state| (state, entry.tx));
         spends.states.extend(states);
@@ -331,7 +331,7 @@ mod tests {
         };
         let block =
             Block { number: block + 1, hash: [0; 32], records: vec![record], last_key: None };
-        checkpoint.apply(&block, &mut SpentIndex::default());
+        checkpoint.apply(&block, &mut KnownSpends::default());
     }
 
     #[test]
@@ -362,7 +362,7 @@ mod tests {
 
     fn apply(checkpoint: &mut Checkpoint, number: u64, record: Record) -> Outcome {
         let block = Block { number, hash: [0; 32], records: vec![record], last_key: None };
-        checkpoint.apply(&block, &mut SpentIndex::default()).0.remove(0)
+        checkpoint.apply(&block, &mut KnownSpends::default()).0.remove(0)
     }
 
     /// Returns the state after "A" has written block 1 and "B" block 2, both at time 0.

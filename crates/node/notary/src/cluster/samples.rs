@@ -2,7 +2,7 @@
 
 use quorate_identity::{KeyPair, Party, SealingKey, SecureHash, X500Name};
 use quorate_ledger::{StateRef, TimeWindow, Timestamp, TxId};
-use quorate_storage::{HistoryHead, HistoryPage, SpentIndex};
+use quorate_storage::{HistoryHead, HistoryPage, KnownSpends};
 
 use super::record::{Base, Entry, Record, RecordKeys};
 use super::replica::{Block, Checkpoint};
@@ -47,7 +47,7 @@ pub(super) fn apply(checkpoint: &mut Checkpoint, record: Record) -> Option<Histo
         records: vec![record],
         last_key: None,
     };
-    let (_, page) = checkpoint.apply(&block, &mut SpentIndex::default());
+    let (_, page) = checkpoint.apply(&block, &mut KnownSpends::default());
     let _ = checkpoint.dispute("A");
     if let Ok(loaded) = Checkpoint::decode(&checkpoint.encode()) {
         assert_eq!(loaded, *checkpoint);

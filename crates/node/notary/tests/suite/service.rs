@@ -13,7 +13,7 @@ use quorate_notary::{
     UniquenessError, UniquenessProvider,
 };
 use quorate_runtime::{Clock, Metrics, Tasks};
-use quorate_storage::{CommitError, NotaryEntry, NotaryResult, Queued, SpentIndex};
+use quorate_storage::{CommitError, KnownSpends, NotaryEntry, NotaryResult, Queued};
 use quorate_testkit::assert_contains;
 use rstest::rstest;
 use tokio::time::sleep;
@@ -24,7 +24,7 @@ const COMMIT_TIME: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 struct MemoryProvider {
-    index: Mutex<SpentIndex>,
+    index: Mutex<KnownSpends>,
     /// For each of the first commits, which fail, whether the failure is transient.
     failures: Vec<bool>,
     /// The number of inbox messages in each commit so far.

@@ -22,7 +22,7 @@ use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::{Outgoing, PreparedUnit};
 use crate::row_locks::RowLock;
-use crate::spends::{NotaryResult, ReplicaCommit, SEALED_SETTING, SpentIndex};
+use crate::spends::{KnownSpends, NotaryResult, ReplicaCommit, SEALED_SETTING};
 use crate::sql::{Row, Step, Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
@@ -127,7 +127,7 @@ impl NotaryReads {
             return Ok(decisions);
         };
         let mut version = 0;
-        let mut spent = SpentIndex::default();
+        let mut spent = KnownSpends::default();
         if let Some([provider, transactions, states]) = self.reads {
             version = replica_version(batch.rows(provider).await?.pop(), first)?;
             for row in batch.rows(transactions).await? {
@@ -165,7 +165,7 @@ impl NotaryReads {
 
 fn decide_entries(
     units: &[Arc<PreparedUnit>],
-    mut spent: SpentIndex,
+    mut spent: KnownSpends,
     responses: &mut [Vec<Outgoing>],
     committed: &mut [Committed],
 ) -> Result<NewSpends, BatchError> {
