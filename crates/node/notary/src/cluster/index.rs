@@ -4,12 +4,12 @@
 //! up. An [`Index`] exists only after its files have passed all checks and contain the whole history.
 //! Every later error makes the next [`Index::open`] rebuild it. `tree` has the files.
 
+mod tables;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{HistoryHead, HistoryPage, KnownSpends, SpentState, Store};
 use tokio::sync::watch;
 
-use self::tree::{REBUILD_FILE, Tree, TreeError, state_entry, transaction_entry};
+use self::tree::{Tree, TreeError, state_entry, transaction_entry};
 
 /// The name of the index in a worker's base directory.
 pub const INDEX_DIRECTORY: &str = "notary-index";
@@ -220,16 +220,21 @@ impl Index {
         work: impl FnOnce(&Tree) -> std::result::Result<T, TreeError> + Send + 'static,
     ) -> Result<T> {
         let opened = Arc::clone(&self.0);
-        let finished = blocking("using the index of spent states", move || work(&opened.tree));
+        let finished = blocking("using the index of spent states", move || {
+            let value = work(&opened.tree)?;
+            opened.tree.check_tables()?;
+            Ok(value)
+        });
         let result = finished.await.unwrap_or_else(|panic| Err(panic.into()));
         let error = match result {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
+        let opened = Arc::clone(&self.0);
+        let _ =
+            blocking("marking the index of spent states", move || opened.tree.mark_for_rebuild())
+                .await;
         let Opened { directory, failure, .. } = &*self.0;
-        // Without the file, the next start finds the same fault again, which is safe too.
-        let rebuild = directory.join(REBUILD_FILE);
-        let _ = blocking("marking the index of spent states", || File::create(rebuild)).await;
         let error = files_error(directory, error);
         failure.send_replace(Some(error_chain(&error)));
         Err(error)

@@ -1,5 +1,6 @@
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_identity::SecureHash;
@@ -9,6 +10,7 @@ use quorate_storage::{NotarisedTransaction, ReplicaCommit, ReplicaUpdate, Spends
 use quorate_testkit::{assert_contains, directory, poll};
 use tempfile::{TempDir, tempdir};
 
+use super::tree::REBUILD_FILE;
 use super::*;
 use crate::cluster::fixture::{Fixture, record};
 use crate::cluster::{LogBlock, LogPosition, NotServing, SpentReader, find_spent_state, follower};
@@ -219,16 +221,17 @@ async fn table_of_another_index_is_detected() {
     history.assert_rebuilds(files.path()).await;
 }
 
-/// Each block has a valid checksum, and the sample of entries need not touch it.
-#[tokio::test]
-async fn block_in_the_place_of_another_is_detected() {
-    let history = History::new(&["a", "b", "c", "d"]).await;
-    let files = tempdir().unwrap();
-    let tree = Tree::open(files.path()).unwrap();
-    tree.append(&history.pages).unwrap();
-    tree.flush();
-    drop(tree);
-    let path = files.path().join(FIRST_TABLE);
+/// Returns an index that has the whole history in its first table.
+async fn open_flushed(history: &History, directory: &Path) -> Index {
+    let (index, _) = history.open(directory).await.unwrap();
+    index.0.tree.flush();
+    index.0.tree.check_tables().unwrap();
+    index
+}
+
+/// Overwrites one block of the first table with another, so that each still has a valid checksum.
+fn misplace_block(directory: &Path) {
+    let path = directory.join(FIRST_TABLE);
     let mut table = fs::read(&path).unwrap();
     // Every block starts with the same magic number.
     let starts = (0..table.len()).filter(|start| table[*start..].starts_with(&table[..4]));
@@ -239,8 +242,73 @@ async fn block_in_the_place_of_another_is_detected() {
     let (source, target) =
         pairs.find(|(one, other)| one != other && one.len() == other.len()).unwrap();
     table.copy_within(source.clone(), target.start);
-    fs::write(&path, table).unwrap();
-    assert_contains(&Tree::open(files.path()).err().unwrap().to_string(), "tables is damaged");
+    rewrite(&path, &table);
+}
+
+/// Writes a file in place, and restores its modification time, as `cp -p` would.
+fn rewrite(path: &Path, content: &[u8]) {
+    let before = fs::metadata(path).unwrap();
+    let changed_at = |it: &fs::Metadata| (it.ctime(), it.ctime_nsec());
+    // The clock of a file system may advance only every few milliseconds.
+    while changed_at(&fs::metadata(path).unwrap()) == changed_at(&before) {
+        let mut file = fs::File::options().write(true).open(path).unwrap();
+        file.write_all(content).unwrap();
+        file.set_modified(before.modified().unwrap()).unwrap();
+    }
+}
+
+/// The sample of entries need not touch the block.
+#[tokio::test]
+async fn block_in_the_place_of_another_is_detected() {
+    let history = History::new(&["a", "b", "c", "d"]).await;
+    let files = tempdir().unwrap();
+    open_flushed(&history, files.path()).await.close().await;
+    misplace_block(files.path());
+    assert_contains(
+        &Tree::open(files.path()).err().unwrap().to_string(),
+        "table 0: its file is damaged",
+    );
+}
+
+#[tokio::test]
+async fn block_that_is_misplaced_in_an_open_index_is_detected() {
+    let history = History::new(&["a", "b", "c", "d"]).await;
+    let faults: [fn(&Index); 3] = [
+        |_| {},
+        |index| index.0.tree.compact(),
+        // The library's file descriptor still refers to the damaged file.
+        |index| {
+            let directory = &index.0.directory;
+            fs::rename(directory.join("intact"), directory.join(FIRST_TABLE)).unwrap();
+        },
+    ];
+    for fault in faults {
+        for is_read in [true, false] {
+            let files = tempdir().unwrap();
+            let index = open_flushed(&history, files.path()).await;
+            fs::copy(files.path().join(FIRST_TABLE), files.path().join("intact")).unwrap();
+            misplace_block(files.path());
+            fault(&index);
+            if is_read {
+                history.read_all(&index).await.unwrap_err();
+                history.read_all(&index).await.unwrap_err();
+            }
+            index.close().await;
+            assert!(files.path().join(REBUILD_FILE).exists());
+            history.assert_rebuilds(files.path()).await;
+        }
+    }
+}
+
+/// Otherwise a recursive `chown` on all workers would make them rebuild at once.
+#[tokio::test]
+async fn table_that_is_touched_but_intact_is_accepted() {
+    let history = History::new(&["a"]).await;
+    let files = tempdir().unwrap();
+    let index = open_flushed(&history, files.path()).await;
+    let path = files.path().join(FIRST_TABLE);
+    rewrite(&path, &fs::read(&path).unwrap());
+    history.read_all(&index).await.unwrap();
 }
 
 /// `fjall` accepts a changed table checksum or sequence number in the list.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, BufRead as _, BufReader, ErrorKind};
+use std::io::{self, ErrorKind};
 use std::ops::Bound;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use fjall::config::{PartitioningPolicy, PinningPolicy};
-use fjall::{AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_runtime::tasks::{TaskFailure, lock};
 use quorate_storage::{HistoryHead, HistoryPage, NotarisedTransaction, SpentState};
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::tables::Tables;
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -47,8 +49,6 @@ const MAX_LEVEL_0_TABLES: usize = 20;
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const MAX_OPEN_FILES: usize = 128;
-
-const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TreeError {
@@ -149,6 +149,9 @@ fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T> {
 
 /// An open tree. Dropping it waits for a running compaction.
 pub(super) struct Tree {
+    tables: Mutex<Tables>,
+    /// The path of [`REBUILD_FILE`].
+    rebuild: PathBuf,
     entries: Keyspace,
     database: Database,
     head: Mutex<Head>,
@@ -166,7 +169,7 @@ impl Tree {
             ErrorKind::AlreadyExists => TreeError::Invalid("it is a file or a broken link"),
             _ => error.into(),
         })?;
-        let lock = File::create(directory.join(LOCK_FILE))?;
+        let lock = touch(&directory.join(LOCK_FILE))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => TreeError::Locked,
             TryLockError::Error(error) => error.into(),
@@ -177,7 +180,7 @@ impl Tree {
             tracing::warn!("rebuilding the index of spent states from the history");
             fs::remove_dir_all(&path)?;
         }
-        File::create(&rebuild)?;
+        touch(&rebuild)?;
         check_manifests(&path)?;
         // With more threads, one of them spins for as long as another compacts.
         let database = Database::builder(path)
@@ -186,31 +189,32 @@ impl Tree {
             .max_cached_files(Some(MAX_OPEN_FILES))
             .open()?;
         let entries = database.keyspace("entries", keyspace_options)?;
-        let tree = Self { entries, database, head: Mutex::new(Head::EMPTY), _lock: lock };
+        let tree = Self {
+            tables: Mutex::default(),
+            rebuild,
+            entries,
+            database,
+            head: Mutex::new(Head::EMPTY),
+            _lock: lock,
+        };
         tree.check_tables()?;
         tree.load_head()?;
-        fs::remove_file(rebuild)?;
+        fs::remove_file(&tree.rebuild)?;
         Ok(tree)
     }
 
-    /// Verifies the checksum of each whole table, which `fjall` 3.1 writes but does not check. A block's
-    /// own checksum does not cover its position, so a misplaced block would hide keys without an error.
-    fn check_tables(&self) -> Result<()> {
-        // The version keeps a compaction from deleting its tables.
-        let version = self.entries.tree.current_version();
-        for table in version.iter_tables() {
-            let mut file = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(&*table.path)?);
-            let mut hasher = Xxh3Default::new();
-            while let chunk @ [_, ..] = file.fill_buf()? {
-                hasher.update(chunk);
-                let length = chunk.len();
-                file.consume(length);
-            }
-            if hasher.digest128() != table.checksum().into_u128() {
-                return Err(TreeError::Invalid("one of its tables is damaged"));
-            }
+    /// Fails if a table is damaged, and then marks the tree for a rebuild. Call it before you use the
+    /// result of a read.
+    pub(super) fn check_tables(&self) -> Result<()> {
+        let verified = lock(&self.tables).verify(&self.entries);
+        Ok(verified.inspect_err(|_| self.mark_for_rebuild())?)
+    }
+
+    /// Makes the next [`Self::open`] delete the tree.
+    pub(super) fn mark_for_rebuild(&self) {
+        if let Err(error) = touch(&self.rebuild) {
+            tracing::warn!(%error, "cannot mark the index of spent states for a rebuild");
         }
-        Ok(())
     }
 
     fn load_head(&self) -> Result<()> {
@@ -341,6 +345,18 @@ impl Tree {
     }
 }
 
+impl Drop for Tree {
+    /// The next start could not find damage that a compaction has copied since the last check.
+    fn drop(&mut self) {
+        let _ = self.check_tables();
+    }
+}
+
+/// Opens or creates a file. It does not truncate it, because the path may be a link to another file.
+fn touch(path: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).open(path)
+}
+
 fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNREACHED_BUFFER_BYTES)
@@ -376,6 +392,10 @@ impl Tree {
     /// Moves all entries from the journal to a table.
     pub(super) fn flush(&self) {
         self.entries.rotate_memtable_and_wait().unwrap();
+    }
+
+    pub(super) fn compact(&self) {
+        self.entries.major_compact().unwrap();
     }
 
     pub(super) fn count_entries(&self) -> usize {
