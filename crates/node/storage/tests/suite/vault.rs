@@ -466,7 +466,7 @@ impl Model {
         }
     }
 
-    fn compare(a: &VaultState, b: &VaultState, sort: &Sort) -> Ordering {
+    fn compare(&self, a: &VaultState, b: &VaultState, sort: &Sort) -> Ordering {
         let directed = |order: Ordering| match sort.descending {
             true => order.reverse(),
             false => order,
@@ -479,8 +479,12 @@ impl Model {
             }
         };
         let consumed_at = |s: &VaultState| Some(ColumnValue::BigInt(s.consumed_at?.as_micros()));
+        // Times do not give the order: on SQLite they are coarse, and advance within a commit.
+        let recording = |s: &VaultState| {
+            self.states.iter().position(|it| it.state.reference.tx == s.state.reference.tx)
+        };
         match &sort.by {
-            SortKey::Recorded => directed(a.recorded_at.cmp(&b.recorded_at)),
+            SortKey::Recorded => directed(recording(a).cmp(&recording(b))),
             SortKey::StateType => directed(a.state.state.state_type.cmp(&b.state.state.state_type)),
             SortKey::Reference => directed(a.state.reference.cmp(&b.state.reference)),
             SortKey::ConsumedAt => nulls_last(consumed_at(a), consumed_at(b)),
@@ -575,7 +579,7 @@ impl Model {
             found.reverse();
         }
         for sort in query.sort.iter().rev() {
-            found.sort_by(|a, b| Self::compare(a, b, sort));
+            found.sort_by(|a, b| self.compare(a, b, sort));
         }
         found.iter().map(|state| state.state.reference).collect()
     }
