@@ -28,8 +28,8 @@ struct Table {
     _handle: Box<dyn Send>,
 }
 
-/// Identifies the content of a file. Unlike the modification time, the change time (`ctime`) cannot
-/// be set by a program.
+/// Changes when a file is written, except through a memory map that has already written to it.
+/// Unlike the modification time, the change time (`ctime`) cannot be set by a program.
 #[derive(PartialEq, Eq)]
 struct FileVersion {
     inode: u64,

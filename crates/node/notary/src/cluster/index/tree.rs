@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use fjall::config::{PartitioningPolicy, PinningPolicy};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
 use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_runtime::tasks::{TaskFailure, lock};
 use quorate_storage::{HistoryHead, HistoryPage, NotarisedTransaction, SpentState};
@@ -70,7 +70,7 @@ impl From<fjall::Error> for TreeError {
     fn from(error: fjall::Error) -> Self {
         match error {
             fjall::Error::Poisoned => Self::Poisoned,
-            fjall::Error::Io(error) => Self::Io(error),
+            fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => Self::Io(error),
             error => Self::Library(error),
         }
     }
