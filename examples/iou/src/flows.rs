@@ -2,17 +2,8 @@
 
 use std::marker::PhantomData;
 
-use quorate_flow::standard::{
-    collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction_if,
-};
-use quorate_flow::{
-    Consent, Context, Flow, FlowError, Recovered, Responder, Session, StatesToRecord,
-};
-use quorate_identity::X500Name;
-use quorate_ledger::{
-    Command, ContractState, SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow,
-    Timestamp, TransactionBuilder, TransactionState, TxId, UniqueId,
-};
+use quorate_flow::prelude::*;
+use quorate_flow::{Consent, Recovered};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -43,14 +34,11 @@ impl Flow for Issue {
             due: self.due,
             overdue: false,
         };
-        let Some(notary) = ctx.notaries().await?.into_iter().next() else {
-            return Err(failed("this network has no notary"));
-        };
-        let code = ctx.contract(Iou::CONTRACT).await?.code;
-        let builder = TransactionBuilder::new(notary.identity.clone())
-            .add_output(TransactionState::new(&iou, code, notary.identity))
+        let notary = ctx.default_notary().await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(ctx.new_state(&iou, &notary).await?)
             .add_command(Command::new(ISSUE, iou.participants()));
-        let proposal = sign(&ctx, builder).await?;
+        let proposal = ctx.build_and_sign(builder).await?;
         let sessions = [ctx.session(&self.lender).await?];
         let signed = collect_signatures(&ctx, &proposal, &sessions).await?;
         finalise(&ctx, &signed, &sessions).await?;
@@ -144,7 +132,7 @@ impl Flow for MarkOverdue {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let input = ctx.states(vec![self.state]).await?.remove(0);
-        let mut iou: Iou = input.read().map_err(failed)?;
+        let mut iou: Iou = input.read()?;
         if iou.lender == ctx.me() {
             iou.overdue = true;
             let window = TimeWindow::from_time(iou.due);
@@ -199,14 +187,12 @@ fn consume(ctx: &Context, input: &StateAndRef, command: &str) -> TransactionBuil
 }
 
 fn replace(ctx: &Context, input: &StateAndRef, iou: &Iou, command: &str) -> TransactionBuilder {
-    // A successor keeps the contract code of its input, even if a later version is installed.
-    let output = TransactionState::new(iou, input.state.contract.code, input.state.notary.clone());
-    consume(ctx, input, command).add_output(output)
+    consume(ctx, input, command).add_output(input.successor(iou))
 }
 
 /// Signs a transaction, has it notarised, and sends it to the other parties of `iou`.
 async fn publish(ctx: &Context, builder: TransactionBuilder, iou: &Iou) -> Result<TxId, FlowError> {
-    let signed = sign(ctx, builder).await?;
+    let signed = ctx.build_and_sign(builder).await?;
     let mut sessions = Vec::new();
     if iou.lender != ctx.me() {
         sessions.push(ctx.session(&iou.lender.name).await?);
@@ -216,13 +202,6 @@ async fn publish(ctx: &Context, builder: TransactionBuilder, iou: &Iou) -> Resul
         sessions.push(ctx.session(&iou.borrower.name).await?.informed());
     }
     Ok(finalise(ctx, &signed, &sessions).await?.id())
-}
-
-async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
-    let builder = builder.submitter(ctx.me().owning_key);
-    let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
-    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
-    SignedTransaction::new(wire, signatures).map_err(failed)
 }
 
 fn failed(reason: impl ToString) -> FlowError {

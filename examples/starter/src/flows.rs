@@ -5,15 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_flow::standard::{
-    collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction_if,
-};
-use quorate_flow::{Context, Flow, FlowError, Responder, Session, StatesToRecord};
-use quorate_identity::X500Name;
-use quorate_ledger::{
-    Command, ContractState, SignedTransaction, TimeWindow, TransactionBuilder, TransactionState,
-    TxId, UniqueId,
-};
+use quorate_flow::prelude::*;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -54,15 +46,12 @@ impl Flow for Make {
             text: self.text,
             due: ctx.now().await? + WEEK,
         };
-        let Some(notary) = ctx.notaries().await?.into_iter().next() else {
-            return Err(FlowError::failed("this network has no notary"));
-        };
-        let code = ctx.contract(Promise::CONTRACT).await?.code;
-        let builder = TransactionBuilder::new(notary.identity.clone())
-            .add_output(TransactionState::new(&promise, code, notary.identity))
+        let notary = ctx.default_notary().await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(ctx.new_state(&promise, &notary).await?)
             .add_command(Command::new(MAKE, promise.participants()))
             .time_window(TimeWindow::until_time(promise.due));
-        let signed = sign(&ctx, builder).await?;
+        let signed = ctx.build_and_sign(builder).await?;
 
         let sessions = [ctx.session(&self.receiver).await?];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
@@ -114,7 +103,7 @@ impl Flow for Keep {
         let builder = TransactionBuilder::new(input.state.notary.clone())
             .add_input(&input)
             .add_command(Command::new(KEEP, [promise.receiver.owning_key]));
-        let signed = sign(&ctx, builder).await?;
+        let signed = ctx.build_and_sign(builder).await?;
         // The maker does not sign, so it must not be able to block the transaction.
         let sessions = [ctx.session(&promise.maker.name).await?.informed()];
         Ok(finalise(&ctx, &signed, &sessions).await?.id())
@@ -138,14 +127,4 @@ impl Responder for KeepResponder {
         receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
         Ok(())
     }
-}
-
-/// Builds a transaction and signs it with this party's key.
-async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
-    let wire = builder
-        .submitter(ctx.me().owning_key)
-        .build(ctx.entropy().await?)
-        .map_err(|error| FlowError::failed(error.to_string()))?;
-    let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
-    SignedTransaction::new(wire, signatures).map_err(|error| FlowError::failed(error.to_string()))
 }

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
+mod sdk;
 mod verdicts;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

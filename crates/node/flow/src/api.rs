@@ -3,6 +3,7 @@
 
 pub(crate) mod http;
 mod linear;
+mod states;
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use quorate_identity::X500Name;
 #[cfg(not(target_family = "wasm"))]
 use quorate_ledger::verifier::{InvalidTransaction, Rejection};
-use quorate_ledger::{NotaryError, TxId};
+use quorate_ledger::{BuildError, DecodeError, NotaryError, SignaturesError, StateError, TxId};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::FlowId;
@@ -191,6 +191,23 @@ impl FlowError {
         }
     }
 }
+
+/// Lets `?` convert these errors. They become [`FlowError::Internal`], because they can describe this
+/// node's states.
+macro_rules! internal_from {
+    ($($source:ty),*) => {$(
+        impl From<$source> for FlowError {
+            fn from(error: $source) -> Self {
+                Self::Internal(match std::error::Error::source(&error) {
+                    Some(cause) => format!("{error}: {cause}"),
+                    None => error.to_string(),
+                })
+            }
+        }
+    )*};
+}
+
+internal_from!(BuildError, DecodeError, SignaturesError, StateError);
 
 fn insufficient_message(requested: i64, available: i64) -> String {
     if available < requested {

@@ -5,28 +5,30 @@
 //! and takes the results of its operations from the journal until it reaches the point where it
 //! stopped. The function's memory is never serialised.
 //!
-//! This crate is pure: it uses no async runtime, I/O, clock or randomness. The [`Machine`] turns
-//! events (a message arrived, a commit completed, a timer fired) into actions (commit this step,
-//! perform this request), which the caller carries out.
-//! Other crates make a [`StepCommit`] durable (`storage`), deliver an [`Envelope`]
-//! (`messaging`) and perform a [`HostRequest`] (`node-flow-runner`).
-//!
-//! To write an application, start with [`Flow`], [`Responder`], [`Context`] and [`App`], and
-//! compose the flows in [`standard`]. To understand how flows are executed, start with [`Machine`].
-//!
-//! The API for applications also compiles to WebAssembly. There, each operation is a call to the
-//! node through the [`abi`]. See [`export_app!`].
+//! To write an application, import the [`prelude`], start with [`Flow`], [`Responder`], [`Context`]
+//! and [`App`], and compose the flows in [`standard`]. This API also compiles to WebAssembly, where
+//! each operation is a call to the node. See [`export_app!`].
+
+// The items that only the node uses are hidden from the documentation.
+//
+// This crate is pure: it uses no async runtime, I/O, clock or randomness. The `Machine` turns events
+// (a message arrived, a commit completed, a timer fired) into actions (commit this step, perform this
+// request), which the caller carries out. Other crates make a `StepCommit` durable (`storage`), deliver
+// an `Envelope` (`messaging`) and perform a `HostRequest` (`node-flow-runner`). To understand how flows
+// are executed, start with `machine`. `abi` has the calls of a package.
 
 #![warn(missing_docs)]
 // The shared modules contain helpers that only the flow machine uses.
 #![cfg_attr(target_family = "wasm", allow(dead_code))]
 
+#[doc(hidden)]
 pub mod abi;
 mod api;
 mod arguments;
 mod error;
 mod holding;
 mod ids;
+pub mod prelude;
 mod recovered;
 mod registry;
 mod values;
@@ -75,20 +77,23 @@ pub use api::{Flow, Responder};
 pub use context::{Context, Session};
 pub use error::{FlowError, HostError};
 pub use holding::Holding;
+pub use ids::FlowId;
+#[doc(hidden)]
 pub use ids::{
-    ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet,
-    ScopedClientId, SessionId, StreamId,
+    ClientId, ClientTag, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, ScopedClientId,
+    SessionId, StreamId,
 };
 pub use recovered::{Consent, Recovered};
-pub use registry::{
-    App, FlowFuture, FlowInput, FlowPackage, FlowRegistry, RegistryError, SideEffect,
-};
+pub use registry::{App, FlowRegistry, SideEffect};
+#[doc(hidden)]
+pub use registry::{FlowFuture, FlowInput, FlowPackage, RegistryError};
 pub use values::{
     Finality, LockTarget, Selected, Selection, SelectionRequest, Shortage, SignaturePolicy,
     StatesToRecord,
 };
 
 #[cfg(not(target_family = "wasm"))]
+#[doc(hidden)]
 pub use {
     commit::{
         Audience, Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart,

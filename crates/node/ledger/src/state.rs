@@ -231,4 +231,10 @@ impl StateAndRef {
     pub fn read<S: ContractState>(&self) -> Result<S, StateError> {
         self.state.read()
     }
+
+    /// Returns `state` as an output that replaces this one. It keeps the notary and the contract
+    /// code, even if a later version of the contract is installed, so `S` must have the same contract.
+    pub fn successor<S: ContractState>(&self, state: &S) -> TransactionState {
+        TransactionState::new(state, self.state.contract.code, self.state.notary.clone())
+    }
 }

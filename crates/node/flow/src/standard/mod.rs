@@ -41,26 +41,33 @@ use crate::api::Flow;
 use crate::commit::Delivery;
 use crate::registry::{App, FlowRegistry};
 
-pub use backchain::{
-    AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of,
-    is_entitled, receive_transaction, send_transaction, topological_sort,
-};
-pub use consent::Settings;
-pub use contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest};
+pub use backchain::{receive_transaction, send_transaction};
 pub use finality::{finalise, receive_finality, receive_finality_if};
-pub use identities::{
-    MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, receive_identities, send_identities,
-};
-pub use notarise::copies::{COPYING, KEEP_COPY, late_copy};
-pub use notarise::{MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE, notarise};
+pub use identities::{receive_identities, send_identities};
+pub use notarise::notarise;
 pub use notary_check::{CheckNotary, NotaryCheckResult};
 pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};
 pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
 
+// Only the node uses these.
+#[doc(hidden)]
+pub use {
+    backchain::{
+        AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of,
+        is_entitled, topological_sort,
+    },
+    consent::Settings,
+    contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest},
+    identities::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest},
+    notarise::copies::{COPYING, KEEP_COPY, late_copy},
+    notarise::{MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE},
+};
+
 /// Returns true if `flow` names one of the node's system flows (health checks and finality
 /// recovery). They have a separate limit on concurrent flows, so they run even under overload.
+#[doc(hidden)]
 pub fn is_system(flow: &str) -> bool {
     [SelfCheck::NAME, RecoverFinality::NAME, CheckNotary::NAME].contains(&flow)
 }

@@ -1,0 +1,126 @@
+//! Tests the conveniences of the SDK, with an application that imports only the prelude.
+
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_app_test::{MockNetwork, party};
+use quorate_flow::prelude::*;
+use serde::{Deserialize, Serialize};
+
+struct Notes;
+
+impl App for Notes {
+    fn name(&self) -> &str {
+        "notes"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        vec![Arc::new(Self)]
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow::<Write>().flow::<Count>();
+    }
+}
+
+impl Contract for Notes {
+    fn name(&self) -> &str {
+        Note::CONTRACT
+    }
+
+    fn verify(&self, _: &LedgerTransaction) -> Result<(), ContractViolation> {
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+struct Note {
+    owner: PublicKey,
+    text: String,
+}
+
+impl ContractState for Note {
+    const TYPE: &'static str = "notes.Note.State";
+    const CONTRACT: &'static str = "notes.Note";
+
+    fn participants(&self) -> Vec<PublicKey> {
+        vec![self.owner.clone()]
+    }
+}
+
+fn command<const N: usize>(signers: [PublicKey; N]) -> Command {
+    Command::new("notes.Write", signers)
+}
+
+/// Issues notes of `bytes` each, and then replaces the first one `moves` times.
+#[derive(Serialize, Deserialize)]
+struct Write {
+    notes: usize,
+    bytes: usize,
+    moves: usize,
+}
+
+impl Flow for Write {
+    const NAME: &'static str = "notes.Write";
+    type Output = StateRef;
+
+    async fn call(self, ctx: Context) -> Result<StateRef, FlowError> {
+        let me = ctx.me().owning_key;
+        let notary = ctx.default_notary().await?;
+        let note = Note { owner: me.clone(), text: "x".repeat(self.bytes) };
+        let output = ctx.new_state(&note, &notary).await?;
+        let new = || TransactionBuilder::new(notary.clone()).add_command(command([me.clone()]));
+        let mut builder = (0..self.notes).fold(new(), |it, _| it.add_output(output.clone()));
+        let mut first = StateRef::new(TxId::new(quorate_identity::SecureHash::ZERO), 0);
+        for _ in 0..=self.moves {
+            let signed = finalise(&ctx, &ctx.build_and_sign(builder).await?, &[]).await?;
+            let state = signed.wire().outputs_with_refs().remove(0);
+            builder = new().add_input(&state).add_output(state.successor(&note));
+            first = state.reference;
+        }
+        Ok(first)
+    }
+}
+
+/// Returns the number of notes, and their total length.
+#[derive(Serialize, Deserialize)]
+struct Count {}
+
+impl Flow for Count {
+    const NAME: &'static str = "notes.Count";
+    type Output = (usize, usize);
+
+    async fn call(self, ctx: Context) -> Result<(usize, usize), FlowError> {
+        let notes = ctx.query_of::<Note>(Criteria::unconsumed()).await?;
+        Ok((notes.len(), notes.iter().map(|(_, note)| note.text.len()).sum()))
+    }
+}
+
+fn network() -> MockNetwork {
+    MockNetwork::new(Arc::new(Notes), &["Alice", "Bob"])
+}
+
+#[test]
+fn typed_query_returns_all_states_or_fails() {
+    let mut network = network();
+    network.run("Alice", Write { notes: 1_000, bytes: 2, moves: 1 }).unwrap();
+    assert_eq!(network.run("Alice", Count {}).unwrap(), (1_000, 2_000));
+    network.run("Alice", Write { notes: 1, bytes: 2, moves: 0 }).unwrap();
+    let error = network.run("Alice", Count {}).unwrap_err().to_string();
+    assert!(error.contains("more than 1000 states"), "{error}");
+    for _ in 0..3 {
+        network.run("Bob", Write { notes: 1, bytes: 3 << 20, moves: 0 }).unwrap();
+    }
+    network.run("Bob", Count {}).unwrap_err();
+    assert_eq!(network.node("Alice").states::<Note>()[0].owner, party("Alice").owning_key);
+}
+
+#[test]
+fn converted_error_is_not_sent_to_peers() {
+    let error = TransactionBuilder::without_notary().build([1; 32]).unwrap_err();
+    assert_eq!(FlowError::from(error.clone()), FlowError::internal(error.to_string()));
+}

@@ -1,0 +1,93 @@
+//! Builds transactions and queries states, with the choices that most flows make.
+
+use quorate_identity::Party;
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::{
+    ContractState, SignedTransaction, StateAndRef, TransactionBuilder, TransactionState,
+};
+
+use super::Context;
+use crate::error::FlowError;
+
+/// Maximum number of states that [`Context::query_of`] returns, and of bytes in their data. The journal
+/// stores all of them.
+const MAX_QUERIED_STATES: usize = 1_000;
+const MAX_QUERIED_BYTES: usize = 8 * 1024 * 1024;
+
+impl Context {
+    /// Returns the notary for new states, which is the network's oldest.
+    ///
+    /// # Errors
+    /// Fails if the network has no notary.
+    pub async fn default_notary(&self) -> Result<Party, FlowError> {
+        let oldest = self.notaries().await?.into_iter().next();
+        oldest.map(|it| it.identity).ok_or_else(|| FlowError::failed("this network has no notary"))
+    }
+
+    /// Returns `state` as an output under the contract code that [`Self::contract`] names. For a
+    /// state that replaces an input, use [`StateAndRef::successor`] instead.
+    ///
+    /// # Errors
+    /// Fails if the contract is not installed.
+    pub async fn new_state<S: ContractState + Sync>(
+        &self,
+        state: &S,
+        notary: &Party,
+    ) -> Result<TransactionState, FlowError> {
+        let code = self.contract(S::CONTRACT).await?.code;
+        Ok(TransactionState::new(state, code, notary.clone()))
+    }
+
+    /// Builds a transaction with this node as its [submitter](TransactionBuilder::submitter) and with
+    /// the current network parameters, whatever `builder` names, and signs it with the identity key.
+    ///
+    /// # Errors
+    /// Fails if the transaction breaks a structural rule. Contracts run later, in
+    /// [`finalise`](crate::standard::finalise) or [`Self::verify`].
+    pub async fn build_and_sign(
+        &self,
+        mut builder: TransactionBuilder,
+    ) -> Result<SignedTransaction, FlowError> {
+        if let Some(hash) = self.network_parameters().await? {
+            builder = builder.parameters(hash);
+        }
+        let me = self.me().owning_key;
+        let wire = builder.submitter(me.clone()).build(self.entropy().await?)?;
+        let signatures = self.sign(&wire, vec![me]).await?;
+        Ok(SignedTransaction::new(wire, signatures)?)
+    }
+
+    /// Returns all vault states of type `S` that match `criteria`, each with its decoded value.
+    /// They are unconsumed unless the criteria ask for consumed states, as [`Criteria::All`] does.
+    /// Large states take several queries, between which other flows can change the vault.
+    ///
+    /// # Errors
+    /// Fails if more than 1,000 states or 8 MiB match. [`Self::query`] reads any number, in pages.
+    pub async fn query_of<S: ContractState>(
+        &self,
+        criteria: Criteria,
+    ) -> Result<Vec<(StateAndRef, S)>, FlowError> {
+        let contract = Criteria::Contracts(vec![S::CONTRACT.to_owned()]);
+        let mut query = VaultQuery::new(Criteria::of_type(S::TYPE).and(contract).and(criteria));
+        query.page = PageRequest::first(MAX_QUERIED_STATES as u32);
+        let mut states: Vec<StateAndRef> = Vec::new();
+        // Large states shorten a page.
+        loop {
+            let page = self.query(query.clone()).await?;
+            states.extend(page.states.into_iter().map(|found| found.state));
+            let bytes: usize = states.iter().map(|it| it.state.data.len()).sum();
+            if states.len() > MAX_QUERIED_STATES || bytes > MAX_QUERIED_BYTES {
+                return Err(FlowError::internal(format!(
+                    "more than {MAX_QUERIED_STATES} states or {MAX_QUERIED_BYTES} bytes of type {} \
+                     match; narrow the criteria, or read them in pages with `Context::query`",
+                    S::TYPE
+                )));
+            }
+            if page.next.is_none() {
+                break;
+            }
+            query.page.after = page.next;
+        }
+        states.into_iter().map(|state| Ok(state.read().map(|value| (state, value))?)).collect()
+    }
+}
