@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use quorate_flow::standard::{
-    collect_signatures, finalise, receive_finality, receive_finality_if, receive_transaction,
-    send_transaction, sign_transaction, sign_transaction_if,
+    ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
+    receive_transaction, send_transaction, sign_transaction, sign_transaction_if,
 };
 use quorate_flow::{
     Context, Finality, Flow, FlowError, LockTarget, Responder, Session, SignaturePolicy,
@@ -122,7 +122,7 @@ impl Responder for IssueIouResponder {
                  with cash that it creates; name the lender or a third party as the issuer",
             ));
         }
-        let check = |transaction: &SignedTransaction| {
+        let check = |transaction: &ResolvedTransaction| {
             let wire = transaction.wire();
             check_output_contracts(wire, &[Iou::CONTRACT])?;
             check_only_signed_command(wire, &me, iou::ISSUE, iou.id)?;
@@ -205,7 +205,7 @@ impl Responder for ReceiveSettlement {
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let id: UniqueId = session.receive().await?;
-        let check = |transaction: SignedTransaction| {
+        let check = |transaction: ResolvedTransaction| {
             let ctx = ctx.clone();
             async move { check_settlement(&ctx, transaction.wire(), id).await }
         };
@@ -377,7 +377,7 @@ async fn sell(
     send_transaction(ctx, session, transaction).await?;
     let input = input.reference;
     let sold = iou.with_lender(&buyer);
-    let check = |transaction: SignedTransaction| {
+    let check = |transaction: ResolvedTransaction| {
         let ctx = ctx.clone();
         async move { check_sale(&ctx, transaction.wire(), input, &sold, price).await }
     };

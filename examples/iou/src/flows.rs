@@ -61,10 +61,9 @@ impl Responder for AcceptIssue {
 }
 
 /// A valid transaction could also make this node a borrower, or settle a debt to it.
-async fn check_issue(ctx: &Context, tx: SignedTransaction) -> Result<(), FlowError> {
-    let ious = tx.wire().outputs_of::<Iou>().map_err(failed)?;
-    match (tx.wire().inputs(), &ious[..]) {
-        ([], [iou]) if iou.lender == ctx.me() => check_outputs(ctx, tx).await,
+async fn check_issue(ctx: &Context, tx: ResolvedTransaction) -> Result<(), FlowError> {
+    match (tx.inputs(), &tx.outputs_of::<Iou>()?[..]) {
+        ([], [iou]) if iou.lender == ctx.me() => check_outputs(ctx, &tx).await,
         _ => Err(failed("expected a new IOU with this node as the lender")),
     }
 }
@@ -150,14 +149,15 @@ impl<F: Flow> Responder for RecordUpdate<F> {
     const INITIATED_BY: &'static str = F::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let check = |tx| check_outputs(&ctx, tx);
-        receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
+        let ctx = &ctx;
+        let check = |tx| async move { check_outputs(ctx, &tx).await };
+        receive_finality_if(ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
         Ok(())
     }
 }
 
 /// Checks what a contract cannot, because it sees neither the network map nor the vault.
-async fn check_outputs(ctx: &Context, tx: SignedTransaction) -> Result<(), FlowError> {
+async fn check_outputs(ctx: &Context, tx: &SignedTransaction) -> Result<(), FlowError> {
     for output in tx.wire().outputs() {
         let iou: Iou = output.read().map_err(failed)?;
         for party in [iou.borrower, iou.lender] {
@@ -166,7 +166,7 @@ async fn check_outputs(ctx: &Context, tx: SignedTransaction) -> Result<(), FlowE
             }
         }
     }
-    ctx.check_linear_ids::<Iou>(&tx).await
+    ctx.check_linear_ids::<Iou>(tx).await
 }
 
 /// Repeats the key check of [`check_outputs`] in a ledger recovery, which runs no responder.

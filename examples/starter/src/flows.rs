@@ -70,8 +70,8 @@ impl Responder for MakeResponder {
         let ctx = &ctx;
         let maker = ctx.party(session.counterparty()).await?;
         // The contract has accepted the transaction. This check decides whether this party signs it.
-        let check = |tx: SignedTransaction| async move {
-            match tx.wire().outputs_of::<Promise>().as_deref() {
+        let check = |tx: ResolvedTransaction| async move {
+            match tx.outputs_of::<Promise>().as_deref() {
                 Ok([promise]) if promise.maker == maker && promise.receiver == ctx.me() => {}
                 _ => return Err(FlowError::failed("expected a promise to this party")),
             }

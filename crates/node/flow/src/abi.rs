@@ -183,7 +183,7 @@ pub enum Call {
     /// `standard::collect_signatures`. Like the next four, it returns only the signatures, because
     /// decoding a transaction again would be slow.
     CollectSignatures(SignedTransaction, Vec<SessionHandle>),
-    /// `standard::sign_transaction_if`.
+    /// `standard::sign_offer`.
     SignTransaction(SessionHandle),
     /// `standard::finalise`.
     Finalise(SignedTransaction, Vec<SessionHandle>),

@@ -43,6 +43,7 @@ mod apps;
 pub(crate) mod deposits;
 mod owners;
 mod stages;
+mod states;
 pub(crate) mod supervisor;
 mod transfers;
 
@@ -423,12 +424,6 @@ impl Context {
         states: Vec<(StateRef, TxId)>,
     ) -> Result<(), FlowError> {
         self.perform(Request::Host(HostRequest::MarkConsumed { states })).await
-    }
-
-    /// Loads output states of stored transactions. Returns an error if any reference is unknown.
-    pub async fn states(&self, refs: Vec<StateRef>) -> Result<Vec<StateAndRef>, FlowError> {
-        let reply = self.host_request(HostRequest::States { refs }).await?;
-        expect_reply!(reply, Reply::States, "states")
     }
 
     /// Queries the vault and returns one page of states. They are unconsumed unless the

@@ -36,7 +36,7 @@ pub use quorate_ledger::{
 };
 
 pub use crate::standard::{
-    collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction,
-    sign_transaction_if,
+    ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
+    sign_transaction, sign_transaction_if,
 };
 pub use crate::{App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord};

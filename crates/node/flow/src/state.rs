@@ -31,7 +31,7 @@ use crate::journal::{Entry, HostRequest, Reply, Request, encode_entry};
 use crate::message::SessionMessage;
 use crate::network::NetworkView;
 use crate::session::SessionTable;
-use crate::transfer::StagedWrites;
+use crate::transfer::{StagedWrites, UnrecordedParents};
 
 /// Maximum number of operations that a flow performs between two checkpoints. At this limit the
 /// flow yields, commits and then continues.
@@ -76,6 +76,7 @@ impl SharedState {
             restored_deadline: sessions.header().deadline,
             sessions,
             received_attachments: BTreeMap::new(),
+            unrecorded_parents: Vec::new(),
             undecided: BTreeMap::new(),
             unshared_entropy: None,
             pending: None,
@@ -210,6 +211,7 @@ pub(crate) struct FlowState {
     restored_deadline: Option<(u32, Timestamp)>,
     sessions: SessionTable,
     received_attachments: BTreeMap<AttachmentId, Attachment>,
+    unrecorded_parents: Vec<UnrecordedParents>,
     undecided: BTreeMap<TxId, (SignedTransaction, Stage)>,
     unshared_entropy: Option<SecureHash>,
     pending: Option<PendingOperation>,
@@ -248,6 +250,11 @@ impl FlowState {
     /// replay rebuilds this map.
     pub(crate) fn received_attachments(&mut self) -> &mut BTreeMap<AttachmentId, Attachment> {
         &mut self.received_attachments
+    }
+
+    /// Returns the parents of each offer that the flow is checking. A replay rebuilds this list.
+    pub(crate) fn unrecorded_parents(&mut self) -> &mut Vec<UnrecordedParents> {
+        &mut self.unrecorded_parents
     }
 
     /// Returns the flow's transactions that are neither final nor void. A replay rebuilds this map,

@@ -1,6 +1,8 @@
 //! The data that flows and their node exchange during a backchain transfer. The protocol between
 //! the peers is in [`standard`](crate::standard).
 
+use std::collections::BTreeMap;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
 use quorate_ledger::{SignedTransaction, TxId};
@@ -39,6 +41,14 @@ pub struct AncestorQuery {
     pub offered_to: Option<X500Name>,
     /// The final transactions that the flow has recorded but not committed yet.
     pub recorded: Vec<SignedTransaction>,
+}
+
+/// The verified parents of an offered transaction that are not recorded yet.
+#[derive(Clone)]
+pub(crate) enum UnrecordedParents {
+    Held(Vec<SignedTransaction>),
+    /// The staging area of a transfer may have each parent under this key.
+    Staged(TransferId, BTreeMap<TxId, Vec<u8>>),
 }
 
 /// The random ID of one side of a transfer. The flow ID does not suffice, because a peer chooses

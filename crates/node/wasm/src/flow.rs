@@ -348,7 +348,7 @@ impl GuestFlow<'_> {
             }
             Call::SignTransaction(from) => {
                 let session = self.session(from)?;
-                signatures(standard::sign_transaction_if(ctx, &session, |tx| self.check(tx)).await)
+                signatures(standard::sign_offer(ctx, &session, |tx| self.check(tx)).await)
             }
             Call::Finalise(tx, to) => {
                 signatures(standard::finalise(ctx, &tx, &self.sessions(&to)?).await)

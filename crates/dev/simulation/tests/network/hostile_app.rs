@@ -155,7 +155,7 @@ impl Responder for HostileSwap {
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         offer_coins(&ctx, &session).await?;
         let check = |transaction| respond(&ctx, &session, transaction);
-        sign_transaction_if(&ctx, &session, check).await?;
+        sign_transaction_if(&ctx, &session, |it| check(SignedTransaction::clone(&it))).await?;
         receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await.map(drop)
     }
 }

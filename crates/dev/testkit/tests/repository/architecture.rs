@@ -172,7 +172,7 @@ fn flow_context_has_the_same_methods_in_webassembly() {
             .map(|line| line.split(['(', '<']).next().unwrap().to_owned())
             .collect()
     };
-    let native = methods("src/context.rs");
+    let native = &methods("src/context.rs") | &methods("src/context/states.rs");
     assert!(!native.is_empty());
     assert_eq!(native, methods("src/guest/context.rs"));
 }

@@ -23,7 +23,7 @@ impl App for Notes {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<Write>().flow::<Count>();
+        registry.flow::<Write>().flow::<Count>().flow::<Consume>().responder::<Consume>();
     }
 }
 
@@ -100,6 +100,68 @@ impl Flow for Count {
     }
 }
 
+/// Consumes a note, with another as a reference state. Bob signs the transaction, or only accepts it.
+#[derive(Serialize, Deserialize)]
+struct Consume {
+    input: StateRef,
+    reference: StateRef,
+    is_signed_by_bob: bool,
+}
+
+impl Flow for Consume {
+    const NAME: &'static str = "notes.Consume";
+    type Output = (usize, usize);
+
+    /// Returns the lengths of the two notes, as Bob's check has read them.
+    async fn call(self, ctx: Context) -> Result<(usize, usize), FlowError> {
+        let bob = party("Bob");
+        let me = ctx.me().owning_key;
+        let signer = if self.is_signed_by_bob { bob.owning_key } else { me.clone() };
+        let builder = TransactionBuilder::new(ctx.default_notary().await?)
+            .add_input(self.input)
+            .add_reference(self.reference)
+            .add_command(command([me, signer]));
+        let mut signed = ctx.build_and_sign(builder).await?;
+        let sessions = [ctx.session(&bob.name).await?];
+        sessions[0].send(&self.is_signed_by_bob).await?;
+        if self.is_signed_by_bob {
+            signed = collect_signatures(&ctx, &signed, &sessions).await?;
+        }
+        finalise(&ctx, &signed, &sessions).await?;
+        sessions[0].receive().await
+    }
+}
+
+impl Responder for Consume {
+    const INITIATED_BY: &'static str = <Self as Flow>::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let ctx = &ctx;
+        let states = StatesToRecord::OnlyRelevant;
+        let mut notes: Vec<Note> = Vec::new();
+        let read = &mut notes;
+        if session.receive().await? {
+            let check = |tx: &ResolvedTransaction| {
+                *read = [tx.inputs_of()?, tx.references_of()?].concat();
+                Ok(())
+            };
+            let id = sign_transaction(ctx, &session, check).await?.id();
+            receive_finality(ctx, &session, Some(id), states).await?;
+        } else {
+            let check = |tx: SignedTransaction| async move {
+                for state in
+                    ctx.states([tx.wire().inputs(), tx.wire().references()].concat()).await?
+                {
+                    read.push(state.read()?);
+                }
+                Ok(())
+            };
+            receive_finality_if(ctx, &session, states, check).await?;
+        }
+        session.send(&(notes[0].text.len(), notes[1].text.len())).await
+    }
+}
+
 fn network() -> MockNetwork {
     MockNetwork::new(Arc::new(Notes), &["Alice", "Bob"])
 }
@@ -123,4 +185,31 @@ fn typed_query_returns_all_states_or_fails() {
 fn converted_error_is_not_sent_to_peers() {
     let error = TransactionBuilder::without_notary().build([1; 32]).unwrap_err();
     assert_eq!(FlowError::from(error.clone()), FlowError::internal(error.to_string()));
+}
+
+/// The input's backchain comes with the offer, in pages that stay in memory, or in staged pages. Bob
+/// first lacks the reference state too, and then has it.
+#[test]
+fn check_reads_states_that_the_node_has_not_recorded() {
+    for is_signed_by_bob in [true, false] {
+        let mut network = network();
+        let reference = network.run("Alice", Write { notes: 1, bytes: 1, moves: 0 }).unwrap();
+        let writes = [(2, 0), (3, 20), (50_000, 3)].map(|(bytes, moves)| {
+            (bytes, network.run("Alice", Write { notes: 1, bytes, moves }).unwrap())
+        });
+        network.crash_at_every_commit();
+        for (bytes, input) in writes {
+            let consume = Consume { input, reference, is_signed_by_bob };
+            assert_eq!(network.run("Alice", consume).unwrap(), (bytes, 1));
+        }
+    }
+}
+
+#[test]
+fn signer_refuses_states_that_are_too_large_together() {
+    let mut network = network();
+    let mut write = || network.run("Alice", Write { notes: 1, bytes: 4 << 20, moves: 0 }).unwrap();
+    let consume = Consume { input: write(), reference: write(), is_signed_by_bob: true };
+    let error = network.run("Alice", consume).unwrap_err().to_string();
+    assert!(error.contains("inputs and reference states exceed"), "{error}");
 }

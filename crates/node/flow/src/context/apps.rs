@@ -31,7 +31,7 @@ impl Context {
                 };
             }
             if !stored.is_empty() {
-                let loaded = self.states(Vec::from_iter(stored)).await?;
+                let loaded = self.stored_states(Vec::from_iter(stored)).await?;
                 apps.extend(loaded.iter().map(|it| app_of(&it.state.contract.name).to_owned()));
             }
             Ok::<_, FlowError>(canonical::encode(&apps))

@@ -5,6 +5,8 @@
 
 #[path = "../standard/portable.rs"]
 mod portable;
+#[path = "../standard/signer.rs"]
+mod signer;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use crate::error::FlowError;
 use crate::values::{SignaturePolicy, StatesToRecord};
 
 pub use portable::*;
+pub use signer::*;
 
 pub async fn send_transaction(
     _: &Context,
@@ -47,15 +50,7 @@ pub async fn collect_signatures(
     replace_signatures(transaction, request).await
 }
 
-pub async fn sign_transaction(
-    ctx: &Context,
-    session: &Session,
-    check: impl FnOnce(&SignedTransaction) -> Result<(), FlowError> + Send,
-) -> Result<SignedTransaction, FlowError> {
-    sign_transaction_if(ctx, session, |it| std::future::ready(check(&it))).await
-}
-
-pub async fn sign_transaction_if<C, F>(
+async fn sign_offer<C, F>(
     _: &Context,
     session: &Session,
     check: C,

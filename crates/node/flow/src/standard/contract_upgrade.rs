@@ -22,8 +22,7 @@ use crate::error::{FlowError, HostError};
 use crate::journal::{LockTarget, SignaturePolicy};
 use crate::standard::consent::signs_as_party;
 use crate::standard::{
-    UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality,
-    sign_transaction,
+    UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality, sign_offer,
 };
 
 /// The name of the node's side effect that performs an [`UpgradeRequest`].
@@ -248,7 +247,7 @@ impl Responder for UpgradeContractResponder {
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let initiator = ctx.party(session.counterparty()).await?.owning_key;
-        let transaction = sign_transaction(&ctx, &session, |transaction| {
+        let check = |transaction: SignedTransaction| {
             let wire = transaction.wire();
             if !wire.is_contract_upgrade() {
                 return Err(FlowError::failed("the transaction is not a contract upgrade"));
@@ -263,8 +262,8 @@ impl Responder for UpgradeContractResponder {
                 return Err(FlowError::failed("the upgrade does not need this node's consent"));
             }
             Ok(())
-        })
-        .await?;
+        };
+        let transaction = sign_offer(&ctx, &session, |it| std::future::ready(check(it))).await?;
         let id = Some(transaction.id());
         receive_finality(&ctx, &session, id, StatesToRecord::OnlyRelevant).await?;
         Ok(())

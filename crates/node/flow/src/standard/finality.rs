@@ -310,7 +310,8 @@ pub async fn receive_finality(
 }
 
 /// Like [`receive_finality`], but for a transaction that was not agreed in advance. `check`
-/// inspects the verified transaction and decides whether to accept it.
+/// inspects the verified transaction and decides whether to accept it. It can read the inputs and
+/// reference states with [`Context::states`].
 ///
 /// A rejection fails the initiator's flow, and the transaction is not notarised. A transaction that
 /// needs no notary remains final for the other parties.
@@ -339,7 +340,7 @@ async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
     let received =
         receive_and_verify(ctx, session, expected, |_| SignaturePolicy::AllButNotary).await?;
     let transaction = received.transaction.clone();
-    check(transaction.clone()).await?;
+    received.check(ctx, check).await?;
     super::consent::check_offer(ctx, &transaction).await?;
     let deposit = ctx.deposit_of(&transaction, states.max(StatesToRecord::OnlyRelevant));
     received.record_receipt(ctx, session, Some(deposit)).await?;

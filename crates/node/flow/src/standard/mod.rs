@@ -32,6 +32,7 @@ mod portable;
 mod recovery;
 mod self_check;
 mod signatures;
+mod signer;
 
 use std::sync::Arc;
 
@@ -49,7 +50,8 @@ pub use notary_check::{CheckNotary, NotaryCheckResult};
 pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};
 pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
-pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
+pub use signatures::collect_signatures;
+pub use signer::{ResolvedTransaction, sign_transaction, sign_transaction_if};
 
 // Only the node uses these.
 #[doc(hidden)]
@@ -63,6 +65,7 @@ pub use {
     identities::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest},
     notarise::copies::{COPYING, KEEP_COPY, late_copy},
     notarise::{MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE},
+    signatures::sign_offer,
 };
 
 /// Returns true if `flow` names one of the node's system flows (health checks and finality

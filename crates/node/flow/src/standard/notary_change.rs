@@ -16,7 +16,7 @@ use crate::standard::ChangeNotary;
 use crate::standard::contract_upgrade::SIGNER_TIMEOUT;
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::notarise::add_signatures;
-use crate::standard::signatures::{collect_signatures, sign_transaction};
+use crate::standard::signatures::{collect_signatures, sign_offer};
 
 /// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
@@ -100,7 +100,7 @@ impl Responder for ChangeNotaryResponder {
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let notaries = ctx.notaries().await?;
         let initiator = ctx.party(session.counterparty()).await?.owning_key;
-        let transaction = sign_transaction(&ctx, &session, |transaction| {
+        let check = |transaction: SignedTransaction| {
             let wire = transaction.wire();
             if !wire.is_notary_change() {
                 return Err(FlowError::failed("the transaction is not a notary change"));
@@ -127,8 +127,8 @@ impl Responder for ChangeNotaryResponder {
                 return Err(FlowError::failed(reason));
             }
             Ok(())
-        })
-        .await?;
+        };
+        let transaction = sign_offer(&ctx, &session, |it| std::future::ready(check(it))).await?;
         let id = Some(transaction.id());
         receive_finality(&ctx, &session, id, StatesToRecord::OnlyRelevant).await?;
         Ok(())

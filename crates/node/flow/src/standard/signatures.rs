@@ -19,7 +19,8 @@ const MAX_SIGNATURES: usize = 100;
 const NO_SUBMITTER: &str = "a transaction with several signers needs a notary; name its submitter \
                             with `TransactionBuilder::submitter`";
 
-/// Collects signatures from the peers of `sessions`, which must run [`sign_transaction`], and
+/// Collects signatures from the peers of `sessions`, which must run
+/// [`sign_transaction`](super::sign_transaction), and
 /// returns the transaction with those signatures added.
 ///
 /// The caller must sign the transaction first, unless it is the notary of a notary change.
@@ -79,24 +80,9 @@ async fn request_signatures(
     Ok(collected)
 }
 
-/// The counterpart of [`collect_signatures`]. Receives and verifies a transaction, and signs it
-/// with this node's identity key if `check` accepts it.
-///
-/// Returns the signed transaction, which is not yet final: pass its ID to
-/// [`receive_finality`](super::receive_finality). It is recorded as in flight, so that the node finds
-/// out if the initiator has it notarised and disappears. If this node is the notary, it adds no
-/// signature at this stage.
-pub async fn sign_transaction(
-    ctx: &Context,
-    session: &Session,
-    check: impl FnOnce(&SignedTransaction) -> Result<(), FlowError> + Send,
-) -> Result<SignedTransaction, FlowError> {
-    let check = |transaction: SignedTransaction| std::future::ready(check(&transaction));
-    sign_transaction_if(ctx, session, check).await
-}
-
-/// Like [`sign_transaction`], but with an async `check` that can perform flow operations.
-pub async fn sign_transaction_if<C, F>(
+/// Like [`sign_transaction_if`](super::sign_transaction_if), but it does not load the inputs for
+/// `check`.
+pub async fn sign_offer<C, F>(
     ctx: &Context,
     session: &Session,
     check: C,
@@ -128,7 +114,7 @@ where
     if !transaction.wire().needs_notary() {
         return Err(session.malformed("a transaction to sign", NO_SUBMITTER));
     }
-    check(transaction.clone()).await?;
+    received.check(ctx, check).await?;
     super::consent::check_offer(ctx, &transaction).await?;
     ctx.check_new_states(&transaction).await?;
     let notary = transaction.wire().notary();

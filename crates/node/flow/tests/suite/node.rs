@@ -357,6 +357,11 @@ fn default_reply(request: &HostRequest) -> Reply {
         HostRequest::MissingTransactions { .. } | HostRequest::Unshown { .. } => {
             Reply::TxIds(Vec::new())
         }
+        HostRequest::States { refs } => {
+            let state =
+                |it: &StateRef| quorate_ledger::StateAndRef::new(output("You", "Notary"), *it);
+            Reply::States(refs.iter().map(state).collect())
+        }
         HostRequest::MissingAttachments { ids } => Reply::Attachments(ids.clone()),
         HostRequest::Deposit { .. }
         | HostRequest::MarkConsumed { .. }

@@ -11,8 +11,8 @@ use quorate_flow::{
 };
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{
-    Command, Contract, ContractViolation, LedgerTransaction, SignedTransaction, StateRef,
-    TransactionBuilder, TransactionState,
+    Command, Contract, ContractViolation, LedgerTransaction, StateRef, TransactionBuilder,
+    TransactionState,
 };
 use quorate_rpc::Client;
 use serde::{Deserialize, Serialize};
@@ -189,6 +189,6 @@ impl Responder for Move {
     const INITIATED_BY: &'static str = Self::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        sign_transaction(&ctx, &session, |_: &SignedTransaction| Ok(())).await.map(drop)
+        sign_transaction(&ctx, &session, |_| Ok(())).await.map(drop)
     }
 }

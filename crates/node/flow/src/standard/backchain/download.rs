@@ -26,7 +26,7 @@ use crate::context::deposits::DepositBackoff;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::transfer::TransferStatus;
+use crate::transfer::{TransferStatus, UnrecordedParents};
 
 /// Minimum number of ancestors that a page request asks for beyond the transactions that it names.
 const MIN_READ_AHEAD: usize = 8;
@@ -513,6 +513,11 @@ impl Download {
     pub(super) async fn parents(&self) -> Result<Vec<SignedTransaction>, FlowError> {
         let staged = self.summaries(dependencies_of(&self.offered).into_iter().collect()).await?;
         self.load_parents(self.offered.id(), staged).await
+    }
+
+    /// Returns the means to read the staged parents of the offered transaction.
+    pub(super) async fn locate_parents(&self) -> Result<UnrecordedParents, FlowError> {
+        self.staging.locate(dependencies_of(&self.offered).into_iter().collect()).await
     }
 
     /// Records the verified transactions.

@@ -15,6 +15,7 @@ use crate::context::{Context, Offer, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::standard::ReceivedTransaction;
+use crate::transfer::UnrecordedParents;
 
 /// An offered transaction with the part of its backchain that was missing from the store.
 pub(in crate::standard) struct ResolvedOffer {
@@ -132,6 +133,23 @@ impl ResolvedOffer {
             }
             Backchain::Staged(download) => Box::pin(download.verify(policy)).await,
         }
+    }
+
+    /// Runs the application's `check` of the verified transaction, and lets it read the inputs.
+    pub(in crate::standard) async fn check<F: Future<Output = Result<(), FlowError>>>(
+        &self,
+        ctx: &Context,
+        check: impl FnOnce(SignedTransaction) -> F,
+    ) -> Result<(), FlowError> {
+        let parents = match &self.backchain {
+            Backchain::Held(held) => {
+                let ids = dependencies_of(&self.transaction);
+                let parents = held.iter().filter(|it| ids.contains(&it.id()));
+                UnrecordedParents::Held(parents.cloned().collect())
+            }
+            Backchain::Staged(download) => Box::pin(download.locate_parents()).await?,
+        };
+        ctx.with_parents(parents, check(self.transaction.clone())).await
     }
 
     /// Describes the offer for a session's screen.

@@ -17,7 +17,7 @@ use quorate_ledger::{AttachmentId, TxId, canonical};
 use super::MAX_PAGE_TRANSACTIONS;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
-use crate::transfer::{StagedWrites, StagingUsage, TransferId, TransferStatus};
+use crate::transfer::{StagedWrites, StagingUsage, TransferId, TransferStatus, UnrecordedParents};
 
 /// Maximum size of the writes that a transfer keeps in the journal, in bytes.
 const MAX_HELD_BYTES: usize = 128 * 1024;
@@ -94,6 +94,17 @@ impl Staging {
     /// Returns true if the map has moved to the node's staging area.
     pub(super) fn is_in_store(&self) -> bool {
         self.transfer.is_some()
+    }
+
+    /// Returns the means to read those of the transactions `ids` that are in the map, without
+    /// performing an operation.
+    pub(super) async fn locate(&self, ids: Vec<TxId>) -> Result<UnrecordedParents, FlowError> {
+        let Some(transfer) = self.transfer else {
+            let held = self.get(Key::Transaction, ids).await?;
+            return Ok(UnrecordedParents::Held(held.into_values().collect()));
+        };
+        let keys = ids.into_iter().map(|id| (id, canonical::encode(&Key::Transaction(id))));
+        Ok(UnrecordedParents::Staged(transfer, keys.collect()))
     }
 
     /// Starts a round. Returns false if it is replayed, in which case `state` has been restored.

@@ -1,0 +1,101 @@
+//! The signer's side of collecting signatures. WebAssembly applications compile it too.
+
+use std::future::ready;
+use std::ops::Deref;
+
+use quorate_ledger::{ContractState, SignedTransaction, StateAndRef, StateError};
+
+use super::sign_offer;
+use crate::context::{Context, Session};
+use crate::error::FlowError;
+
+/// A verified transaction with its input and reference states. It dereferences to the
+/// [`SignedTransaction`], which lacks this node's signature and may lack others.
+#[derive(Debug, Clone)]
+pub struct ResolvedTransaction {
+    signed: SignedTransaction,
+    /// The inputs, followed by the reference states.
+    states: Vec<StateAndRef>,
+}
+
+impl ResolvedTransaction {
+    async fn load(ctx: &Context, signed: SignedTransaction) -> Result<Self, FlowError> {
+        let refs = [signed.wire().inputs(), signed.wire().references()].concat();
+        let states = if refs.is_empty() { Vec::new() } else { ctx.states(refs).await? };
+        Ok(Self { signed, states })
+    }
+
+    /// Returns the states that the transaction consumes, in its order.
+    pub fn inputs(&self) -> &[StateAndRef] {
+        &self.states[..self.wire().inputs().len()]
+    }
+
+    /// Returns the states that the transaction reads without consuming them, in its order.
+    pub fn references(&self) -> &[StateAndRef] {
+        &self.states[self.wire().inputs().len()..]
+    }
+
+    /// Decodes the inputs of type `S`, and skips the others.
+    ///
+    /// # Errors
+    /// Returns an error if a state of that type cannot be decoded.
+    pub fn inputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
+        values_of(self.inputs())
+    }
+
+    /// Like [`Self::inputs_of`], for the reference states.
+    pub fn references_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
+        values_of(self.references())
+    }
+
+    /// Like [`Self::inputs_of`], for the outputs.
+    pub fn outputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
+        self.wire().outputs_of()
+    }
+}
+
+impl Deref for ResolvedTransaction {
+    type Target = SignedTransaction;
+
+    fn deref(&self) -> &SignedTransaction {
+        &self.signed
+    }
+}
+
+fn values_of<S: ContractState>(states: &[StateAndRef]) -> Result<Vec<S>, StateError> {
+    states.iter().filter(|it| it.state.is::<S>()).map(StateAndRef::read).collect()
+}
+
+/// The counterpart of [`collect_signatures`](super::collect_signatures). Receives and verifies a
+/// transaction, and signs it with this node's identity key if `check` accepts it.
+///
+/// Returns the signed transaction, which is not yet final: pass its ID to
+/// [`receive_finality`](super::receive_finality). It is recorded as in flight, so that the node finds
+/// out if the initiator has it notarised and disappears. If this node is the notary, it adds no
+/// signature at this stage.
+///
+/// # Errors
+/// Fails if the transaction is invalid, if `check` fails, or if the inputs and reference states
+/// together exceed about 7 MiB.
+pub async fn sign_transaction(
+    ctx: &Context,
+    session: &Session,
+    check: impl FnOnce(&ResolvedTransaction) -> Result<(), FlowError> + Send,
+) -> Result<SignedTransaction, FlowError> {
+    sign_transaction_if(ctx, session, |transaction| ready(check(&transaction))).await
+}
+
+/// Like [`sign_transaction`], but with an async `check` that can perform flow operations.
+pub async fn sign_transaction_if<C, F>(
+    ctx: &Context,
+    session: &Session,
+    check: C,
+) -> Result<SignedTransaction, FlowError>
+where
+    C: FnOnce(ResolvedTransaction) -> F + Send,
+    F: Future<Output = Result<(), FlowError>> + Send,
+{
+    let resolve =
+        |signed| async move { check(ResolvedTransaction::load(ctx, signed).await?).await };
+    sign_offer(ctx, session, resolve).await
+}
