@@ -56,6 +56,7 @@ impl Flow for Make {
         let sessions = [ctx.session(&self.receiver).await?];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let notarised = finalise(&ctx, &signed, &sessions).await?;
+        ctx.log(LogLevel::Info, format!("made the promise {}", promise.id));
         Ok(Made { id: promise.id, tx: notarised.id(), message: "Promise recorded".to_owned() })
     }
 }

@@ -160,7 +160,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             Call::States(transaction.wire().inputs().to_vec()),
         ],
     ];
-    let encode = |call| borsh::to_vec(&Step { progress: Vec::new(), call }).unwrap();
+    let encode =
+        |call| borsh::to_vec(&Step { progress: Vec::new(), logs: Vec::new(), call }).unwrap();
     let seeds = flows.map(|mut calls| {
         calls.push(Call::Finish(Ok("null".to_owned())));
         input(b'f', &Vec::from_iter(calls.into_iter().map(encode)))

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use quorate_flow::{
     Action, App, BackchainLimits, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStatus,
-    FlowTimeout, FlowView, HostError, HostRequest, InboxId, Limits, Machine, NetworkView, Origin,
-    Owner, Reply, RetryPolicy, ScheduledAttempt, Selection, Shortage, StepCommit, StreamId,
+    FlowTimeout, FlowView, HostError, HostRequest, InboxId, Limits, LogLevel, Machine, NetworkView,
+    Origin, Owner, Reply, RetryPolicy, ScheduledAttempt, Selection, Shortage, StepCommit, StreamId,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::network::NetworkParameters;
@@ -99,6 +99,7 @@ pub struct MockNode {
     process: Option<Process>,
     /// The flows whose current step an injected crash has already discarded once.
     interrupted: BTreeSet<FlowId>,
+    logs: Vec<(LogLevel, String)>,
 }
 
 /// The state that a crash loses.
@@ -127,6 +128,11 @@ impl MockNode {
         let states = self.unconsumed().into_iter().filter(|it| it.state.is::<S>());
         let values: Result<_, _> = states.map(|state| state.read()).collect();
         values.unwrap_or_else(|error| panic!("{}", error_chain(&error)))
+    }
+
+    /// Returns the messages that the node's flows have logged, oldest first.
+    pub fn logs(&self) -> &[(LogLevel, String)] {
+        &self.logs
     }
 
     /// Returns all unconsumed vault states, oldest first.
@@ -204,6 +210,7 @@ impl MockNode {
             store: Store::default(),
             process: None,
             interrupted: BTreeSet::new(),
+            logs: Vec::new(),
         }
     }
 
@@ -399,6 +406,10 @@ impl MockNode {
             Action::Execute { flow, sequence, request: body } => {
                 let deadline = env.now() + SOFT_LOCK_TIMEOUT;
                 self.execute(Request { flow, sequence, body, deadline }, env)
+            }
+            Action::Log { level, message, .. } => {
+                self.logs.push((level, message));
+                None
             }
             Action::Load { flow } => Some(self.load(flow, env)),
             Action::Fetch { flow, inbox } => {

@@ -9,6 +9,7 @@
 //!
 //! Other components reach the driver through [`DriverHandle`].
 
+mod app_log;
 mod audit;
 mod handle;
 mod releases;
@@ -38,6 +39,7 @@ use quorate_storage::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use self::app_log::AppLog;
 pub use self::handle::DriverHandle;
 pub(crate) use self::handle::OperatorAction;
 pub use self::handle::command_channel;
@@ -125,6 +127,7 @@ pub struct FlowDriver {
     /// Limits the flow driver's concurrent database reads to [`MAX_CONCURRENT_READS`].
     read_permits: Arc<Semaphore>,
     retry_log: RetryLog,
+    app_log: AppLog,
 }
 
 impl FlowDriver {
@@ -140,6 +143,7 @@ impl FlowDriver {
             request_cancellers: HashMap::new(),
             read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
             retry_log: RetryLog::default(),
+            app_log: AppLog::default(),
         }
     }
 
@@ -531,6 +535,9 @@ impl FlowDriver {
             }
             Action::Execute { flow, sequence, request } => {
                 self.spawn_request(flow, sequence, request)
+            }
+            Action::Log { flow, class, level, message } => {
+                self.app_log.write(flow, &class, level, &message);
             }
             Action::Load { flow } => {
                 self.releases.work_started(Partition::of_flow(flow));

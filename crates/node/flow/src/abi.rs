@@ -21,7 +21,9 @@ use serde::de::DeserializeOwned;
 
 use crate::error::FlowError;
 use crate::ids::FlowId;
-use crate::values::{Finality, LockTarget, SelectionRequest, SignaturePolicy, StatesToRecord};
+use crate::values::{
+    Finality, LockTarget, LogLevel, SelectionRequest, SignaturePolicy, StatesToRecord,
+};
 
 /// A request from the node to a flow module.
 #[derive(Debug, Clone, BorshSerialize, BorshDeserialize)]
@@ -102,9 +104,13 @@ pub enum Resume {
 pub struct Step {
     /// The texts passed to `Context::progress`, at most [`MAX_PROGRESS_STEPS`].
     pub progress: Vec<String>,
+    /// The arguments of `Context::log`.
+    pub logs: Vec<(LogLevel, String)>,
     /// The call that the flow awaits.
     pub call: Call,
 }
+
+pub use crate::values::MAX_LOG_MESSAGES;
 
 /// Maximum number of progress texts in a [`Step`]. A flow drops the oldest ones.
 pub const MAX_PROGRESS_STEPS: usize = 32;

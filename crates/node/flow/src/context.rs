@@ -28,6 +28,7 @@ use crate::journal::{
     SignaturePolicy,
 };
 use crate::state::SharedState;
+use crate::values::LogLevel;
 
 /// Extracts the value of a flow operation's reply, or fails naming the `expected` type.
 macro_rules! expect_reply {
@@ -164,6 +165,15 @@ impl Context {
     /// Reports the flow's current progress step to clients and operators.
     pub fn progress(&self, step: &str) {
         self.state.lock().set_progress(step);
+    }
+
+    /// Writes a message to the node's log, with the flow's ID and name. A replay does not repeat the
+    /// messages before the flow's last stored operation, but may repeat later ones.
+    ///
+    /// The node keeps 1,000 characters of a message, and 64 messages between two operations. In a
+    /// package, a panic loses the messages since the last operation.
+    pub fn log(&self, level: LogLevel, message: impl AsRef<str>) {
+        self.state.lock().log(level, message.as_ref());
     }
 
     pub(crate) async fn enter_sub_flow(&self, flow: &'static str) -> Result<(), FlowError> {

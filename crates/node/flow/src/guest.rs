@@ -11,7 +11,7 @@ use quorate_ledger::canonical::encode;
 use quorate_ledger::schema::MappedSchema;
 
 use crate::abi::{Call, Description, Input, Json, SessionHandle, Start, Step};
-use crate::context::{CALL, Context, PROGRESS, RESPONSE, Session};
+use crate::context::{CALL, Context, LOGS, PROGRESS, RESPONSE, Session};
 use crate::error::FlowError;
 use crate::recovered::Recovered;
 use crate::registry::{App, FlowFuture, FlowInput, FlowRegistry};
@@ -107,5 +107,5 @@ fn advance(mut flow: FlowFuture) -> Vec<u8> {
     };
     FLOW.set(Some(flow));
     let progress = PROGRESS.take();
-    encode(&Step { progress, call })
+    encode(&Step { progress, logs: LOGS.take(), call })
 }

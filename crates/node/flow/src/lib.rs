@@ -88,8 +88,8 @@ pub use registry::{App, FlowRegistry, SideEffect};
 #[doc(hidden)]
 pub use registry::{FlowFuture, FlowInput, FlowPackage, RegistryError};
 pub use values::{
-    Finality, LockTarget, Selected, Selection, SelectionRequest, Shortage, SignaturePolicy,
-    StatesToRecord,
+    Finality, LockTarget, LogLevel, Selected, Selection, SelectionRequest, Shortage,
+    SignaturePolicy, StatesToRecord,
 };
 
 #[cfg(not(target_family = "wasm"))]

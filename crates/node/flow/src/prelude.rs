@@ -39,4 +39,6 @@ pub use crate::standard::{
     ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
     sign_transaction, sign_transaction_if,
 };
-pub use crate::{App, Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord};
+pub use crate::{
+    App, Context, Flow, FlowError, FlowRegistry, LogLevel, Responder, Session, StatesToRecord,
+};

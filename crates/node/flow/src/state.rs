@@ -32,6 +32,7 @@ use crate::message::SessionMessage;
 use crate::network::NetworkView;
 use crate::session::SessionTable;
 use crate::transfer::{StagedWrites, UnrecordedParents};
+use crate::values::{LogLevel, MAX_LOG_MESSAGES, log_text};
 
 /// Maximum number of operations that a flow performs between two checkpoints. At this limit the
 /// flow yields, commits and then continues.
@@ -85,6 +86,8 @@ impl SharedState {
             yield_requested: false,
             in_round: false,
             guest: GuestStatus::default(),
+            logs: Vec::new(),
+            recent_logs: 0,
             output: StepOutput::default(),
         })))
     }
@@ -224,6 +227,9 @@ pub(crate) struct FlowState {
     /// See [`Context::begin_round`](crate::Context::begin_round).
     in_round: bool,
     guest: GuestStatus,
+    /// The messages of the current poll, and the number of messages since the last operation.
+    logs: Vec<(LogLevel, String)>,
+    recent_logs: usize,
     output: StepOutput,
 }
 
@@ -291,6 +297,17 @@ impl FlowState {
             self.add_event(TimelineKind::Progress, step.clone());
             self.output.progress = Some(step);
         }
+    }
+
+    pub(crate) fn log(&mut self, level: LogLevel, message: &str) {
+        if !self.is_catching_up && self.recent_logs < MAX_LOG_MESSAGES {
+            self.recent_logs += 1;
+            self.logs.push((level, log_text(message)));
+        }
+    }
+
+    pub(crate) fn take_logs(&mut self) -> Vec<(LogLevel, String)> {
+        mem::take(&mut self.logs)
     }
 
     /// Adds an event to the flow's timeline with the current step. It causes no commit of its own.
@@ -605,6 +622,7 @@ impl FlowState {
             return Poll::Ready(entry.reply);
         }
         self.is_catching_up = false;
+        self.recent_logs = 0;
         self.in_round |= begins_round;
         // The operations of a round share one sequence number, which `end_round` advances.
         if !self.in_round {

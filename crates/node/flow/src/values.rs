@@ -11,6 +11,31 @@ use serde::{Deserialize, Serialize};
 pub use quorate_ledger::SignaturePolicy;
 pub use selection::{Selected, Selection, SelectionRequest, Shortage};
 
+/// The severity of a message for [`Context::log`](crate::Context::log).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum LogLevel {
+    /// A detail that the node logs only if its operator asks for it.
+    Debug,
+    /// A normal event.
+    Info,
+    /// A problem that needs no immediate action.
+    Warn,
+    /// A problem that needs the operator's attention.
+    Error,
+}
+
+/// Maximum number of messages that a flow logs between two operations. It drops later ones.
+pub const MAX_LOG_MESSAGES: usize = 64;
+
+/// Maximum length of a logged message, in characters.
+const MAX_LOG_CHARS: usize = 1_000;
+
+/// Shortens a message, and replaces the control characters with which a peer's text could forge a line.
+pub(crate) fn log_text(message: &str) -> String {
+    let printable = message.chars().map(|it| if it.is_control() { ' ' } else { it });
+    printable.take(MAX_LOG_CHARS).collect()
+}
+
 /// Selects which output states of a recorded transaction are added to the vault.
 #[derive(
     Debug,

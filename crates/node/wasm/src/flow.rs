@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::abi::{
-    Call, Input, Json, MAX_PROGRESS_STEPS, Micros, Resume, SessionHandle, Start, Step,
+    Call, Input, Json, MAX_LOG_MESSAGES, MAX_PROGRESS_STEPS, Micros, Resume, SessionHandle, Start,
+    Step,
 };
 use quorate_flow::standard::{self, ChangeNotary, UpgradeContract};
 use quorate_flow::{
@@ -154,12 +155,15 @@ impl GuestFlow<'_> {
         Box::pin(async move {
             loop {
                 let output = self.execute(encode(&input)).await?;
-                let Step { progress, call } = decode(&output)?;
+                let Step { progress, logs, call } = decode(&output)?;
+                for (level, message) in logs.into_iter().take(MAX_LOG_MESSAGES) {
+                    self.ctx.log(level, message);
+                }
                 for text in progress.iter().take(MAX_PROGRESS_STEPS) {
                     self.ctx.progress(text);
                 }
                 if matches!(call, Call::Finish(_) | Call::Checked(_)) {
-                    check_size("result", output.len(), MAX_RESULT_BYTES)?;
+                    check_size("result", encode(&call).len(), MAX_RESULT_BYTES)?;
                     return Ok(call);
                 }
                 let result = self.perform(call).await;

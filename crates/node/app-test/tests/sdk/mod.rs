@@ -138,6 +138,7 @@ impl Responder for Consume {
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let ctx = &ctx;
         let states = StatesToRecord::OnlyRelevant;
+        ctx.log(LogLevel::Debug, "started");
         let mut notes: Vec<Note> = Vec::new();
         let read = &mut notes;
         if session.receive().await? {
@@ -158,6 +159,7 @@ impl Responder for Consume {
             };
             receive_finality_if(ctx, &session, states, check).await?;
         }
+        ctx.log(LogLevel::Info, "accepted");
         session.send(&(notes[0].text.len(), notes[1].text.len())).await
     }
 }
@@ -212,4 +214,15 @@ fn signer_refuses_states_that_are_too_large_together() {
     let consume = Consume { input: write(), reference: write(), is_signed_by_bob: true };
     let error = network.run("Alice", consume).unwrap_err().to_string();
     assert!(error.contains("inputs and reference states exceed"), "{error}");
+}
+
+#[test]
+fn replay_logs_nothing() {
+    let mut network = network();
+    let mut write = || network.run("Alice", Write { notes: 1, bytes: 1, moves: 0 }).unwrap();
+    let consume = Consume { input: write(), reference: write(), is_signed_by_bob: true };
+    network.crash_at_every_commit();
+    network.run("Alice", consume).unwrap();
+    let expected = [(LogLevel::Debug, "started".into()), (LogLevel::Info, "accepted".into())];
+    assert_eq!(network.node("Bob").logs(), expected);
 }

@@ -22,13 +22,15 @@ use crate::abi::{Call, Json, MAX_PROGRESS_STEPS, Resume, SessionHandle, Start};
 use crate::error::FlowError;
 use crate::ids::FlowId;
 use crate::values::{
-    Finality, LockTarget, Selection, SelectionRequest, SignaturePolicy, StatesToRecord,
+    Finality, LockTarget, LogLevel, MAX_LOG_MESSAGES, Selection, SelectionRequest, SignaturePolicy,
+    StatesToRecord, log_text,
 };
 
 thread_local! {
     pub(crate) static CALL: Cell<Option<Call>> = const { Cell::new(None) };
     pub(crate) static RESPONSE: Cell<Option<Resume>> = const { Cell::new(None) };
     pub(crate) static PROGRESS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    pub(crate) static LOGS: RefCell<Vec<(LogLevel, String)>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Suspends the flow until the node responds to `request`.
@@ -101,6 +103,14 @@ impl Context {
                 steps.remove(0);
             }
             steps.push(step.to_owned());
+        });
+    }
+
+    pub fn log(&self, level: LogLevel, message: impl AsRef<str>) {
+        LOGS.with_borrow_mut(|logs| {
+            if logs.len() < MAX_LOG_MESSAGES {
+                logs.push((level, log_text(message.as_ref())));
+            }
         });
     }
 

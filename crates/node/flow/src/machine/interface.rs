@@ -17,6 +17,7 @@ use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
 use crate::network::MAX_BACKOFF_STEPS;
 use crate::trace::FlowTrace;
+use crate::values::LogLevel;
 
 /// The retry policy for transient failures of work that the node does for a flow, such as a query.
 #[derive(Debug, Clone)]
@@ -327,6 +328,17 @@ pub enum Action {
         flow: FlowId,
         /// The ID of the message in the inbox.
         inbox: InboxId,
+    },
+    /// Write a message of [`Context::log`](crate::Context::log).
+    Log {
+        /// The ID of the flow.
+        flow: FlowId,
+        /// The registered name of the flow.
+        class: String,
+        /// The severity of the message.
+        level: LogLevel,
+        /// The text, which is short and has no control characters.
+        message: String,
     },
 }
 

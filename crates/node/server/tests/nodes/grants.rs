@@ -24,7 +24,8 @@ use crate::world::*;
 
 /// Returns a package with a table, whose flow makes `call` and returns the response.
 fn package(version: u32, call: Call) -> Package {
-    let mut script = Script::new(vec![encode(&Step { progress: Vec::new(), call })]);
+    let mut script =
+        Script::new(vec![encode(&Step { progress: Vec::new(), logs: Vec::new(), call })]);
     let column = json!({ "name": "amount", "kind": "bigInt", "nullable": false });
     let table = json!({ "AddTable": { "columns": [column] } });
     script.description.schemas = json!([["evil", "evil", [table], ["evil.State"]]]).to_string();

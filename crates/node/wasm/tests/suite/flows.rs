@@ -15,8 +15,8 @@ use quorate_cash::{Amount, Cash, CashApp, CashContract, Token};
 use quorate_flow::abi::{Call, Json, Micros, SessionHandle, Step};
 use quorate_flow::standard::{NODE_INFOS, NOTARISE};
 use quorate_flow::{
-    App, Finality, FlowError, FlowRegistry, HostError, Limits, Machine, Owner, RetryPolicy,
-    StatesToRecord,
+    App, Finality, FlowError, FlowRegistry, HostError, Limits, LogLevel, Machine, Owner,
+    RetryPolicy, StatesToRecord,
 };
 use quorate_ledger::canonical::encode;
 use quorate_ledger::{Contract, SignedTransaction, TransactionBuilder, TransactionState};
@@ -32,7 +32,7 @@ const QUICK_LOOP: &str =
     "(loop (memory.copy (i32.const 0) (i32.const 0) (i32.const 131072)) (br 0))";
 
 fn script(calls: impl IntoIterator<Item = Call>) -> Script {
-    let step = |call| encode(&Step { progress: Vec::new(), call });
+    let step = |call| encode(&Step { progress: Vec::new(), logs: Vec::new(), call });
     Script::new(calls.into_iter().map(step).collect())
 }
 
@@ -417,4 +417,18 @@ proptest! {
     fn arbitrary_calls_do_not_break_the_node(calls in vec(prop::sample::select(abi::calls()), 1..6)) {
         scripted::run_outputs(&script([open(FLOW)].into_iter().chain(calls)).outputs);
     }
+}
+
+#[test]
+fn guest_logs_are_limited_and_not_repeated_by_a_replay() {
+    let logs = vec![(LogLevel::Warn, format!("a\n{}", "b".repeat(2_000))); 100];
+    let steps = [(logs, SLEEP), (Vec::new(), SLEEP), (Vec::new(), finish("1"))];
+    let steps = steps.map(|(logs, call)| encode(&Step { progress: Vec::new(), logs, call }));
+    let mut network = network(&Script::new(steps.into()));
+    network.crash_at_every_commit();
+    let flow = network.start_by_name("Alice", FLOW, Value::Null);
+    network.advance(Duration::from_secs(2));
+    network.result(&flow).unwrap();
+    let expected = vec![(LogLevel::Warn, format!("a {}", "b".repeat(998))); 64];
+    assert_eq!(network.node("Alice").logs(), expected);
 }

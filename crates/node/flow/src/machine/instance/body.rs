@@ -21,6 +21,7 @@ use crate::quota::{Permit, Quota};
 use crate::registry::{BodyError, FlowFuture, FlowInput, panic_text};
 use crate::session::SessionTable;
 use crate::state::{FlowState, SharedState};
+use crate::values::LogLevel;
 
 /// The approximate bytes of memory that a loaded flow uses besides its recorded operation results.
 const BODY_OVERHEAD_BYTES: usize = 2_048;
@@ -154,6 +155,14 @@ impl FlowBody {
             Ok(Poll::Ready(result)) => Polled::Finished(result),
             Ok(Poll::Pending) => Polled::Suspended,
         })
+    }
+
+    /// Returns the messages that the last poll has logged.
+    pub(super) fn take_logs(&mut self) -> Vec<(LogLevel, String)> {
+        match &self.0 {
+            Residency::Loaded { state, .. } => state.lock().take_logs(),
+            Residency::Unloaded { .. } => Vec::new(),
+        }
     }
 
     /// Charges the flow's WebAssembly memory to its package. Returns false if the memory has grown

@@ -317,7 +317,12 @@ impl FlowInstance {
     /// Runs the flow until it suspends or finishes, and commits a checkpoint if necessary.
     fn advance(&mut self, env: &mut Environment) {
         self.timer = None;
-        match self.body.poll(env) {
+        let polled = self.body.poll(env);
+        for (level, message) in self.body.take_logs() {
+            let class = self.start.class.clone();
+            env.actions.push(Action::Log { flow: self.id, class, level, message });
+        }
+        match polled {
             None => {}
             Some(Polled::Suspended) if self.body.charge_guest_memory(env) => self.suspend(env),
             Some(Polled::Suspended) => self.wait_for_memory(env),

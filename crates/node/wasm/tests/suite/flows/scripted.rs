@@ -15,7 +15,8 @@ pub(crate) const FLOW: &str = "evil.Flow";
 #[allow(dead_code, reason = "the fuzz target ignores results")]
 pub(crate) const RETURN_RESPONSE: &str = "(i32.store (global.get $received) (i32.const 0))
     (i32.store16 offset=4 (global.get $received) (i32.const 0x0100))
-    (call $output (global.get $received) (local.get $length)) return";
+    (call $output (i32.sub (global.get $received) (i32.const 4))
+        (i32.add (local.get $length) (i32.const 4))) return";
 
 /// The flow fails with the error of its first failed call, as Rust code that uses `?` does.
 pub(crate) struct Script {
@@ -52,7 +53,8 @@ impl Script {
         let first = data.len();
         data.extend(self.outputs.iter().flat_map(|it| borsh::to_vec(it).unwrap()));
         let end = data.len();
-        let input = data.len() + 4;
+        // The zeros before the input encode the two empty lists with which a step starts.
+        let input = data.len() + 8;
         let pages = data.len() / 65_536 + 2;
         let data = String::from_iter(data.iter().map(|byte| format!("\\{byte:02x}")));
         let at_end = self.at_end;
@@ -79,7 +81,7 @@ impl Script {
               (if (i32.eq (i32.load16_u (i32.const {input})) (i32.const 0x0102))
                 (then
                   (i32.store16 (i32.const {input}) (i32.const 0))
-                  (call $output (i32.const {end}) (i32.add (local.get $length) (i32.const 4)))
+                  (call $output (i32.const {end}) (i32.add (local.get $length) (i32.const 8)))
                   return))
               {on_step}
               (if (i32.eq (global.get $next) (i32.const {end}))
