@@ -138,6 +138,13 @@ impl MockNetwork {
         self.parts(node).0.edit_view(edit);
     }
 
+    /// Restarts a node with another quota for the messages and journals of each peer's flows.
+    #[track_caller]
+    pub fn limit_peer_storage(&mut self, node: &str, bytes: usize) {
+        self.parts(node).0.peer_bytes = bytes;
+        self.restart(node);
+    }
+
     /// Stores an attachment on a node. Panics if it is too large.
     #[track_caller]
     pub fn upload_attachment(&mut self, node: &str, content: &[u8]) -> AttachmentId {

@@ -99,6 +99,7 @@ pub struct MockNode {
     process: Option<Process>,
     /// The flows whose current step an injected crash has already discarded once.
     interrupted: BTreeSet<FlowId>,
+    pub(crate) peer_bytes: usize,
     logs: Vec<(LogLevel, String)>,
 }
 
@@ -210,6 +211,7 @@ impl MockNode {
             store: Store::default(),
             process: None,
             interrupted: BTreeSet::new(),
+            peer_bytes: Limits::default().peer_bytes,
             logs: Vec::new(),
         }
     }
@@ -279,7 +281,7 @@ impl MockNode {
         let owner = Owner { instance: self.view.me.name.to_string(), generation: 1 };
         let registry = Arc::clone(&self.registry);
         let view = Arc::clone(&self.view);
-        let limits = Limits::default();
+        let limits = Limits { peer_bytes: self.peer_bytes, ..Limits::default() };
         let retries = RetryPolicy::default();
         let flows = self.store.flows.keys();
         let mut events = VecDeque::from_iter(flows.map(|flow| self.load(*flow, env)));

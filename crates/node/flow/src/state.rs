@@ -85,6 +85,7 @@ impl SharedState {
             misuse: None,
             yield_requested: false,
             in_round: false,
+            free_storage: 0,
             guest: GuestStatus::default(),
             logs: Vec::new(),
             recent_logs: 0,
@@ -172,6 +173,8 @@ pub(crate) enum Readiness {
 #[derive(Default)]
 struct StepOutput {
     entries: Vec<(u32, Vec<u8>)>,
+    /// The bytes of `entries` that count against the peer's quota before they are committed.
+    reserved_bytes: usize,
     recordings: Vec<Recording>,
     distributions: Vec<Distribution>,
     deliveries: Vec<Delivery>,
@@ -226,6 +229,8 @@ pub(crate) struct FlowState {
     /// True during a round, whose operations share one sequence number and have no journal entries.
     /// See [`Context::begin_round`](crate::Context::begin_round).
     in_round: bool,
+    /// What is left of the storage quota of the peer that started the flow, in bytes.
+    free_storage: usize,
     guest: GuestStatus,
     /// The messages of the current poll, and the number of messages since the last operation.
     logs: Vec<(LogLevel, String)>,
@@ -261,6 +266,19 @@ impl FlowState {
     /// Returns the parents of each offer that the flow is checking. A replay rebuilds this list.
     pub(crate) fn unrecorded_parents(&mut self) -> &mut Vec<UnrecordedParents> {
         &mut self.unrecorded_parents
+    }
+
+    /// Counts data that the current round will journal against the peer's storage quota, unless it
+    /// does not fit. The result differs between runs, so call it only in a round.
+    pub(crate) fn reserve_storage(&mut self, bytes: usize) -> bool {
+        let Some(free) = self.free_storage.checked_sub(bytes) else { return false };
+        self.free_storage = free;
+        self.output.reserved_bytes += bytes;
+        true
+    }
+
+    pub(crate) fn reserved_storage(&self) -> usize {
+        self.output.reserved_bytes
     }
 
     /// Returns the flow's transactions that are neither final nor void. A replay rebuilds this map,
@@ -378,7 +396,13 @@ impl FlowState {
     }
 
     /// Prepares the flow's state for polling its future at time `now`. Call it before every poll.
-    pub(crate) fn prepare_poll(&mut self, now: Timestamp, availability: &Arc<Availability>) {
+    pub(crate) fn prepare_poll(
+        &mut self,
+        now: Timestamp,
+        availability: &Arc<Availability>,
+        free_storage: usize,
+    ) {
+        self.free_storage = free_storage;
         self.availability = Arc::clone(availability);
         self.now = self.now.max(now);
         self.yield_requested = false;

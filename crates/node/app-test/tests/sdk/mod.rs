@@ -207,13 +207,23 @@ fn check_reads_states_that_the_node_has_not_recorded() {
     }
 }
 
+/// Each offer is tiny, but its reference state is not. All are admitted before any journal grows.
 #[test]
-fn signer_refuses_states_that_are_too_large_together() {
+fn references_in_small_offers_cannot_exceed_the_storage_quota() {
     let mut network = network();
-    let mut write = || network.run("Alice", Write { notes: 1, bytes: 4 << 20, moves: 0 }).unwrap();
-    let consume = Consume { input: write(), reference: write(), is_signed_by_bob: true };
-    let error = network.run("Alice", consume).unwrap_err().to_string();
-    assert!(error.contains("inputs and reference states exceed"), "{error}");
+    network.limit_peer_storage("Bob", 1_000_000);
+    let mut write = |bytes| network.run("Alice", Write { notes: 1, bytes, moves: 0 }).unwrap();
+    let reference = write(200_000);
+    let consume = |_| Consume { input: write(1), reference, is_signed_by_bob: true };
+    let mut offers = Vec::from_iter((0..12).map(consume));
+    let last = offers.pop().unwrap();
+    network.run("Alice", offers.pop().unwrap()).unwrap();
+    let flows = Vec::from_iter(offers.into_iter().map(|it| network.start("Alice", it)));
+    network.run_until_idle();
+    let errors = Vec::from_iter(flows.iter().filter_map(|it| network.result(it).err()));
+    assert!(errors.len() >= 5, "{errors:?}");
+    assert!(errors.iter().any(|it| it.to_string().contains("bytes of states")), "{errors:?}");
+    network.run("Alice", last).unwrap();
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ledger::limits::MAX_TRANSACTION_BYTES;
+use quorate_ledger::limits::MAX_LOAD_BYTES;
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId, canonical};
 
 use super::{Context, unexpected_reply};
@@ -13,23 +13,27 @@ use crate::error::FlowError;
 use crate::journal::{HostRequest, Reply};
 use crate::transfer::UnrecordedParents;
 
-/// Maximum size of the states that one call loads during a check, in bytes. The peer chooses them, and
-/// must not make the journal grow faster than it could with messages.
-const MAX_CHECKED_BYTES: usize = MAX_TRANSACTION_BYTES;
-
 impl Context {
     /// Loads output states of stored transactions. In the check of a peer's transaction, it also loads
-    /// that transaction's inputs and reference states, up to about 7 MiB in one call.
+    /// those of that transaction's parents, and so its inputs and reference states.
     ///
     /// # Errors
-    /// Returns [`FlowError::Unknown`] if any reference is unknown.
+    /// Returns [`FlowError::Unknown`] if any reference is unknown. Fails if the states exceed 64 MiB,
+    /// or in a responder's check, if they exceed what is left of the peer's storage quota.
     pub async fn states(&self, refs: Vec<StateRef>) -> Result<Vec<StateAndRef>, FlowError> {
         let unrecorded = self.state.lock().unrecorded_parents().clone();
         if unrecorded.is_empty() {
             return self.stored_states(refs).await;
         }
         let bytes = Box::pin(self.in_round(self.encoded_states(&refs, unrecorded))).await?;
-        borsh::from_slice(&bytes).map_err(corrupt)
+        let states: Vec<StateAndRef> = borsh::from_slice(&bytes).map_err(corrupt)?;
+        // The journal does not have the arguments of a round.
+        if !states.iter().map(|it| it.reference).eq(refs) {
+            let reason = "the flow is not deterministic: its journal has other states than its code \
+                          now loads; kill the flow";
+            return Err(FlowError::NeedsOperator(reason.to_owned()));
+        }
+        Ok(states)
     }
 
     /// Runs `check` while [`Self::states`] also reads from `parents`.
@@ -67,25 +71,33 @@ impl Context {
         let stored = Vec::from_iter(refs.iter().copied().filter(is_stored));
         let stored =
             if stored.is_empty() { Vec::new() } else { self.stored_states(stored).await? };
-        let mut stored = stored.into_iter();
-        // The encoding of a list, built so that it can stop at the limit.
-        let mut bytes = canonical::encode(&(refs.len() as u32));
+        // Nothing is copied before it is known to fit.
+        let mut stored = stored.iter();
+        let mut states = Vec::with_capacity(refs.len());
         for reference in refs {
             let state = match parents.get(&reference.tx) {
-                Some(parent) => parent.wire().output(reference.index),
-                None => stored.next(),
+                Some(parent) => parent.wire().outputs().get(reference.index as usize),
+                None => stored.next().map(|it| &it.state),
             };
             let state =
                 state.ok_or_else(|| FlowError::unknown(format_args!("state {reference}")))?;
-            bytes.extend(canonical::encode(&state));
-            if bytes.len() > MAX_CHECKED_BYTES {
-                return Err(FlowError::failed(format!(
-                    "cannot check a transaction whose inputs and reference states exceed \
-                     {MAX_CHECKED_BYTES} bytes; split it into smaller transactions"
-                )));
-            }
+            // This has the encoding of a `StateAndRef`.
+            states.push((state, reference));
         }
-        Ok(bytes)
+        let bytes = borsh::object_length(&states).map_err(corrupt)?;
+        if bytes as u64 > MAX_LOAD_BYTES {
+            return Err(FlowError::internal(format!(
+                "cannot load {bytes} bytes of states at once: the limit is {MAX_LOAD_BYTES} bytes"
+            )));
+        }
+        // A reference costs a peer a few bytes, but the journal stores the whole state.
+        if !self.state.lock().reserve_storage(bytes) {
+            return Err(FlowError::failed(format!(
+                "cannot load the {bytes} bytes of states that the transaction uses, because the \
+                 sender's flows have used up their storage quota on this node; try again later"
+            )));
+        }
+        Ok(canonical::encode(&states))
     }
 
     /// Returns at least those of `ids` that `source` has.

@@ -76,7 +76,7 @@ fn values_of<S: ContractState>(states: &[StateAndRef]) -> Result<Vec<S>, StateEr
 ///
 /// # Errors
 /// Fails if the transaction is invalid, if `check` fails, or if the inputs and reference states
-/// together exceed about 7 MiB.
+/// exceed a limit of [`Context::states`].
 pub async fn sign_transaction(
     ctx: &Context,
     session: &Session,

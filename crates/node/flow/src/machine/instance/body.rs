@@ -133,11 +133,11 @@ impl FlowBody {
     }
 
     /// Runs the flow until it suspends or finishes. Returns `None` if it is not in memory.
-    pub(super) fn poll(&mut self, env: &Environment) -> Option<Polled> {
+    pub(super) fn poll(&mut self, env: &Environment, free_storage: usize) -> Option<Polled> {
         let Residency::Loaded { state, future, .. } = &mut self.0 else {
             return None;
         };
-        state.lock().prepare_poll(env.now, &env.availability);
+        state.lock().prepare_poll(env.now, &env.availability, free_storage);
         let mut context = Context::from_waker(Waker::noop());
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut context)));
         let remaining = state.lock().unreplayed();

@@ -306,9 +306,15 @@ impl FlowInstance {
 
     fn charge_storage(&mut self, env: &Environment) {
         if let Some(peer) = charged_peer(&self.start.class, &self.start.origin) {
-            let size = self.commits.journal_bytes();
+            let reserved = self.body.state().map_or(0, |state| state.reserved_storage());
+            let size = self.commits.journal_bytes() + reserved;
             env.storage_usage.resize(&mut self.storage_permit, peer, size);
         }
+    }
+
+    fn free_storage(&self, env: &Environment) -> usize {
+        let free = |peer| env.limits.peer_bytes.saturating_sub(env.storage_usage.used_by(peer));
+        self.charged_peer().map_or(usize::MAX, free)
     }
 }
 
@@ -317,7 +323,9 @@ impl FlowInstance {
     /// Runs the flow until it suspends or finishes, and commits a checkpoint if necessary.
     fn advance(&mut self, env: &mut Environment) {
         self.timer = None;
-        let polled = self.body.poll(env);
+        let free_storage = self.free_storage(env);
+        let polled = self.body.poll(env, free_storage);
+        self.charge_storage(env);
         for (level, message) in self.body.take_logs() {
             let class = self.start.class.clone();
             env.actions.push(Action::Log { flow: self.id, class, level, message });

@@ -515,7 +515,7 @@ impl Download {
         self.load_parents(self.offered.id(), staged).await
     }
 
-    /// Returns the means to read the staged parents of the offered transaction.
+    /// Like [`Staging::locate`], for the parents of the offered transaction.
     pub(super) async fn locate_parents(&self) -> Result<UnrecordedParents, FlowError> {
         self.staging.locate(dependencies_of(&self.offered).into_iter().collect()).await
     }

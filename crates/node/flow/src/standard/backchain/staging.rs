@@ -96,8 +96,8 @@ impl Staging {
         self.transfer.is_some()
     }
 
-    /// Returns the means to read those of the transactions `ids` that are in the map, without
-    /// performing an operation.
+    /// Returns those of the transactions `ids` that are in memory, or else their keys in the staging
+    /// area. It therefore never waits, and needs no round.
     pub(super) async fn locate(&self, ids: Vec<TxId>) -> Result<UnrecordedParents, FlowError> {
         let Some(transfer) = self.transfer else {
             let held = self.get(Key::Transaction, ids).await?;
