@@ -4,13 +4,15 @@
 //! that process in the background, and `--stop` signals it. The nodes are ordinary base directories
 //! that keep their ledgers between runs.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -22,11 +24,13 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 
 use crate::local_network::{
-    DatabaseLocation, LocalNode, NodeSpec, Ports, REPLACE_CASH, RPC_USER, bootstrap,
+    DatabaseLocation, LocalNode, NodeSpec, Ports, REPLACE_CASH, RPC_USER, Role, bootstrap,
 };
 use crate::process::{self, Process, stop_signal};
 
-const PARTIES: [&str; 4] = ["PartyA", "PartyB", "PartyC", "PartyD"];
+/// One for each letter, as in `PartyA`.
+const MAX_PARTIES: u8 = 26;
+const MAX_NAME_BYTES: usize = 32;
 const NOTARY: &str = "Notary";
 const PORTS_PER_NODE: u16 = 4;
 /// With this base, PartyA's RPC port is the default of `quorate shell`.
@@ -41,6 +45,11 @@ const LOG_FILE: &str = "dev-network.log";
 const READY: &str = "The network is ready.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A starting node has made progress if its threads were runnable for this long since its last check.
+/// An idle node, which only responds to probes, needs much less.
+const MIN_BUSY_TIME: Duration = Duration::from_secs(3);
+/// The limit on a start, even of a node that makes progress.
+const MAX_START_TIME: Duration = Duration::from_secs(15 * 60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Run a local network with your applications and the web console
@@ -52,9 +61,13 @@ pub(crate) struct Arguments {
     /// Directory of the network. The ledger is kept between runs
     #[arg(long, default_value = "dev-network")]
     dir: PathBuf,
-    /// Number of parties in a new network, besides the notary [default: 2]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=PARTIES.len() as i64))]
-    parties: Option<u8>,
+    /// Parties of a new network, besides the notary: a number, or names such as Bank,Alice,Bob
+    /// [default: 2]
+    #[arg(long, value_name = "N|NAMES")]
+    parties: Option<Parties>,
+    /// Give a new network a validating notary
+    #[arg(long)]
+    validating: bool,
     /// First port of a new network. Each node uses four [default: 10002]
     #[arg(long, env = "QUORATE_DEV_BASE_PORT",
         value_parser = clap::value_parser!(u16).range(1024..=65_000))]
@@ -66,31 +79,99 @@ pub(crate) struct Arguments {
     #[arg(long)]
     detach: bool,
     /// Stop the running network
-    #[arg(long, conflicts_with_all = ["packages", "parties", "reset", "detach"])]
+    #[arg(long, conflicts_with_all = ["packages", "parties", "validating", "reset", "detach"])]
     stop: bool,
 }
 
+/// The organisations of a network's parties. Each also names a directory.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+struct Parties(Vec<String>);
+
+impl Parties {
+    fn lettered(count: u8) -> Self {
+        Self((0..count).map(|index| format!("Party{}", char::from(b'A' + index))).collect())
+    }
+}
+
+impl FromStr for Parties {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let check_count = |count: usize| {
+            let is_valid = (1..=MAX_PARTIES.into()).contains(&count);
+            ensure!(is_valid, "a network has 1 to {MAX_PARTIES} parties");
+            Ok(())
+        };
+        if let Ok(count) = text.parse() {
+            return check_count(count).map(|()| Self::lettered(count as u8));
+        }
+        let names = Vec::from_iter(text.split(',').map(|name| name.trim().to_owned()));
+        check_count(names.len())?;
+        // Some file systems ignore case.
+        let mut taken = BTreeSet::from([NOTARY.to_ascii_lowercase()]);
+        for name in &names {
+            ensure!(
+                (2..=MAX_NAME_BYTES).contains(&name.len())
+                    && name.starts_with(|it: char| it.is_ascii_uppercase())
+                    && name.chars().all(|it| it.is_ascii_alphanumeric()),
+                "'{name}' is not a name; use 2 to {MAX_NAME_BYTES} letters and digits, starting \
+                 with a capital letter"
+            );
+            ensure!(taken.insert(name.to_ascii_lowercase()), "another node is called {name}");
+        }
+        Ok(Self(names))
+    }
+}
+
+impl TryFrom<String> for Parties {
+    type Error = anyhow::Error;
+
+    fn try_from(text: String) -> Result<Self> {
+        text.parse()
+    }
+}
+
+impl From<Parties> for String {
+    fn from(parties: Parties) -> Self {
+        let count = parties.0.len() as u8;
+        match parties == Parties::lettered(count) {
+            true => count.to_string(),
+            false => parties.0.join(","),
+        }
+    }
+}
+
 /// The options that are fixed when a development network is created.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Layout {
-    parties: u8,
+    parties: Parties,
+    validating: bool,
     base_port: u16,
 }
 
-impl Layout {
-    const DEFAULT: Self = Self { parties: 2, base_port: DEFAULT_BASE_PORT };
+impl Default for Layout {
+    fn default() -> Self {
+        Self { parties: Parties::lettered(2), validating: false, base_port: DEFAULT_BASE_PORT }
+    }
+}
 
-    fn overridden_by(self, arguments: &Arguments) -> Self {
+impl Layout {
+    fn overridden_by(&self, arguments: &Arguments) -> Self {
         Self {
-            parties: arguments.parties.unwrap_or(self.parties),
+            parties: arguments.parties.as_ref().unwrap_or(&self.parties).clone(),
+            validating: arguments.validating || self.validating,
             base_port: arguments.base_port.unwrap_or(self.base_port),
         }
     }
 
-    fn nodes(self) -> impl Iterator<Item = (NodeSpec, Ports)> {
-        let parties = PARTIES.into_iter().take(self.parties.into());
-        parties.chain([NOTARY]).zip(0..).map(move |(name, index)| {
+    fn nodes(&self) -> impl Iterator<Item = (NodeSpec, Ports)> {
+        // A `NodeSpec` needs a static name. This runs only a few times in a process.
+        let parties = self.parties.0.iter().map(|name| NodeSpec::single(name.clone().leak()));
+        let role = if self.validating { Role::ValidatingNotary } else { Role::Notary };
+        let notary = NodeSpec { role, ..NodeSpec::single(NOTARY) };
+        parties.chain([notary]).zip(0..).map(move |(node, index)| {
             let port = |offset: u16| self.base_port.saturating_add(PORTS_PER_NODE * index + offset);
             let ports = Ports {
                 host: Ipv4Addr::LOCALHOST,
@@ -99,12 +180,12 @@ impl Layout {
                 web: port(2),
                 operations: port(3),
             };
-            (NodeSpec::single(name).with_config(REPLACE_CASH), ports)
+            (node.with_config(REPLACE_CASH), ports)
         })
     }
 
     /// Without this check, another network's nodes could answer the readiness probes.
-    fn check_ports(self) -> Result<()> {
+    fn check_ports(&self) -> Result<()> {
         for (_, ports) in self.nodes() {
             for port in ports.p2p..=ports.operations {
                 ensure!(
@@ -146,7 +227,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         drop(lock);
         detach(&arguments).await
     } else {
-        supervise(&arguments, layout).await?;
+        supervise(&arguments, &layout).await?;
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -182,9 +263,10 @@ fn open_or_create(arguments: &Arguments) -> Result<Layout> {
             .with_context(|| format!("{} is damaged; add --reset", file.display()))?;
         ensure!(
             layout.overridden_by(arguments) == layout,
-            "the network was created with --parties {} --base-port {}; add --reset to replace it",
-            layout.parties,
-            layout.base_port
+            "the network was created with --parties {} --base-port {}{}; add --reset to replace it",
+            String::from(layout.parties),
+            layout.base_port,
+            if layout.validating { " --validating" } else { "" }
         );
         layout.check_ports()?;
         return Ok(layout);
@@ -194,7 +276,7 @@ fn open_or_create(arguments: &Arguments) -> Result<Layout> {
         "the network in {} is incomplete; add --reset to replace it",
         dir.display()
     );
-    let layout = Layout::DEFAULT.overridden_by(arguments);
+    let layout = Layout::default().overridden_by(arguments);
     layout.check_ports()?;
     eprintln!("Creating a network in {}...", dir.display());
     for entry in fs::read_dir(dir)? {
@@ -217,7 +299,7 @@ fn open_or_create(arguments: &Arguments) -> Result<Layout> {
 }
 
 /// Runs the nodes until this process receives a signal.
-async fn supervise(arguments: &Arguments, layout: Layout) -> Result<()> {
+async fn supervise(arguments: &Arguments, layout: &Layout) -> Result<()> {
     let stopped = stop_signal()?;
     let mut nodes = Vec::new();
     for (node, ports) in layout.nodes() {
@@ -250,7 +332,7 @@ async fn start_and_watch(nodes: &mut [LocalNode], packages: &[PathBuf]) -> Resul
         node.spawn()?;
     }
     for node in &mut *nodes {
-        node.wait_until_active().await?;
+        wait_while_starting(node).await?;
         let accepted = node.check_packages_accepted(packages).await;
         accepted.context("cannot install a package; --reset removes all installed versions")?;
     }
@@ -277,6 +359,30 @@ async fn start_and_watch(nodes: &mut [LocalNode], packages: &[PathBuf]) -> Resul
         }
     }
     Ok(())
+}
+
+/// Waits until a node is active. On a busy machine, or with large packages, that can take much longer
+/// than the usual timeout.
+async fn wait_while_starting(node: &mut LocalNode) -> Result<()> {
+    let started_at = Instant::now();
+    loop {
+        let before = busy_time(node.pid());
+        let Err(error) = node.wait_until_active().await else { return Ok(()) };
+        if busy_time(node.pid()) < before + MIN_BUSY_TIME || started_at.elapsed() > MAX_START_TIME {
+            return Err(error);
+        }
+        eprintln!("{} is still starting...", node.label);
+    }
+}
+
+/// Returns the time for which the threads of a process have run or waited for a CPU.
+fn busy_time(pid: u32) -> Duration {
+    let mut nanos = 0;
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        let times = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
+        nanos += times.split(' ').take(2).filter_map(|it| it.parse::<u64>().ok()).sum::<u64>();
+    }
+    Duration::from_nanos(nanos)
 }
 
 /// Starts a supervisor in the background, and prints its output when it is ready or has failed.
@@ -317,8 +423,8 @@ async fn detach(arguments: &Arguments) -> Result<ExitCode> {
 /// if the developer has restarted it, or if the supervisor was killed.
 async fn running_nodes(dir: &Path) -> Vec<Pid> {
     let mut pids = Vec::new();
-    for name in PARTIES.into_iter().chain([NOTARY]) {
-        let socket = UnixStream::connect(dir.join(name).join(CONTROL_SOCKET)).await;
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let socket = UnixStream::connect(entry.path().join(CONTROL_SOCKET)).await;
         if let Ok(peer) = socket.and_then(|socket| socket.peer_cred()) {
             pids.extend(peer.pid().and_then(Pid::from_raw));
         }
@@ -366,4 +472,27 @@ async fn stop_supervisor(dir: &Path) -> Result<bool> {
     kill_process(pid, Signal::TERM).context("cannot signal the network's process")?;
     poll::within(STOP_TIMEOUT, "the network stops", async || !is_running()).await?;
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parties_are_a_number_or_distinct_names() {
+        let parse = |text: &str| text.parse::<Parties>();
+        assert_eq!(parse("26").unwrap().0[25], "PartyZ");
+        assert_eq!(String::from(parse("PartyA,PartyB").unwrap()), "2");
+        assert_eq!(String::from(parse("Bank, Alice").unwrap()), "Bank,Alice");
+        for invalid in ["0", "27", "256", "", "A", "bank", "Bank,", "Bank,BANK", "Notary", "A/../B"]
+        {
+            parse(invalid).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn only_a_running_process_is_busy() {
+        assert!(busy_time(std::process::id()) > Duration::ZERO);
+        assert_eq!(busy_time(0), Duration::ZERO);
+    }
 }

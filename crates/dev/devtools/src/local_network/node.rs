@@ -304,7 +304,7 @@ impl LocalNode {
             anyhow::Ok(())
         })
         .await;
-        waited.with_context(|| self.tail())?;
+        waited.map_err(|error| anyhow::anyhow!("{error}\n{}", self.tail()))?;
         ensure!(
             self.process.child.pid().is_some(),
             "node {} exited with {}:\n{}",

@@ -66,6 +66,8 @@ pub enum Role {
     Party,
     /// A non-validating notary.
     Notary,
+    /// A notary that verifies each transaction with its backchain.
+    ValidatingNotary,
     /// One of several workers of a notary, which share a database of spent states.
     NotaryWorker,
 }
@@ -225,6 +227,7 @@ database {{ runMigration = true }}
         }
         match (self.role, notary_database) {
             (Role::Notary, _) => text += "notary { validating = false }\n",
+            (Role::ValidatingNotary, _) => text += "notary { validating = true }\n",
             (Role::NotaryWorker, Some(shared)) => {
                 text += &format!(
                     "notary {{ validating = false, serviceLegalName = \"{NOTARY_SERVICE}\", \

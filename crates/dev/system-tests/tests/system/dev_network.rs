@@ -74,3 +74,22 @@ async fn ledger_is_kept_until_reset() {
     assert_ne!(refused.code, 0);
     refused.assert_contains(&["GBP"]);
 }
+
+#[test]
+#[ignore = "full tier: runs a network"]
+fn named_parties_pay_through_a_validating_notary() {
+    let project = Project::new();
+    let port = free_ports(12);
+    let start =
+        format!("network dev --detach --parties Bank,Alice --validating --base-port {port}");
+    project.run(&start).assert_success(&["O=Bank", "O=Alice", "is ready"]);
+    let shell = format!("shell -a 127.0.0.1:{} -u demo --password demo", port + 1);
+    let pay =
+        r#"cash.IssueAndPay amount: 7, currency: GBP, recipient: "O=Alice, L=New York, C=US""#;
+    project.run(&format!("{shell} flow start {pay}")).assert_success(&[]);
+    project.run(&format!("{shell} run networkParameters")).assert_success(&["validating: true"]);
+    project.run("network dev --stop").assert_success(&["has stopped"]);
+    project
+        .run("network dev --parties 2")
+        .assert_failure(&["--parties Bank,Alice", "--validating"]);
+}
