@@ -49,8 +49,9 @@ pub(super) fn run(arguments: Arguments, apps: &[Arc<dyn App>]) -> Result<ExitCod
             Contracts::Compiled(compiler.compile(ModuleKind::Contract)?.wasm, earlier)
         }
     };
-    let release =
-        Release { contracts, flow_module: compiler.compile(ModuleKind::Flow)?.wasm, version: None };
+    let flow_module = compiler.compile(ModuleKind::Flow)?.wasm;
+    warn_about_system_clock(&flow_module);
+    let release = Release { contracts, flow_module, version: None };
     let package = release.package(&sign::development_key(&compiler.directory)?)?;
 
     let out = arguments.out.unwrap_or(compiler.directory.join("dist"));
@@ -60,6 +61,17 @@ pub(super) fn run(arguments: Arguments, apps: &[Arc<dyn App>]) -> Result<ExitCod
     warn_about_missing_upgrade(&package, &out)?;
     show!("{}", path.strip_prefix(".").unwrap_or(&path).display());
     Ok(ExitCode::SUCCESS)
+}
+
+/// This is not an error, because a library may have such a call that never runs.
+fn warn_about_system_clock(flow_module: &[u8]) {
+    // The panic message of the standard library's clocks in WebAssembly.
+    if String::from_utf8_lossy(flow_module).contains("time not implemented on this platform") {
+        eprintln!(
+            "warning: the application calls `SystemTime::now` or `Instant::now`, which panic on a \
+             node; use `ctx.now()` in a flow"
+        );
+    }
 }
 
 /// `quorate app sign` changes a package in place, so `path` may hold the only copy of a release.

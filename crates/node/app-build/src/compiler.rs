@@ -10,6 +10,8 @@ use std::process::{Command, Stdio};
 use quorate_wasm::sandbox::ModuleKind;
 use serde::Deserialize;
 
+use crate::floats::float_functions;
+
 const TARGET: &str = "wasm32-unknown-unknown";
 
 /// The settings of the cargo profile `qapp`. They override the project's.
@@ -31,6 +33,9 @@ const PROFILE: [&str; 9] = [
 /// default of 1 MiB.
 const STACK_BYTES: usize = 128 * 1024;
 
+/// Maximum number of functions that an error lists.
+const MAX_LISTED_FUNCTIONS: usize = 10;
+
 /// The reason why a crate cannot be compiled.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -51,6 +56,13 @@ pub enum CompileError {
     /// The named program failed, and has written the reason to standard error.
     #[error("{} failed; see its messages above", .0.display())]
     Failed(OsString),
+    /// The named functions of the contract module use floating-point numbers.
+    #[error(
+        "a contract must not use floating-point numbers; compute with integers in a smaller unit, \
+         such as pence. These functions, or code that was inlined into them, use `f32` or `f64`:\n  {}",
+        .0.join("\n  ")
+    )]
+    Floats(Vec<String>),
     /// Cargo's output lacks the named information.
     #[error("cargo did not report the {0}; check that the crate is a library")]
     NotReported(&'static str),
@@ -96,7 +108,8 @@ impl Compiler {
     /// Compiles one module. Cargo writes its progress and diagnostics to standard error.
     ///
     /// # Errors
-    /// Returns an error if the toolchain is incomplete or the crate does not compile.
+    /// Returns an error if the toolchain is incomplete, the crate does not compile, or a contract uses
+    /// floating-point numbers.
     pub fn compile(&self, kind: ModuleKind) -> Result<CompiledModule, CompileError> {
         if !self.directory.join("Cargo.toml").is_file() {
             return Err(CompileError::NoManifest(self.directory.clone()));
@@ -114,6 +127,29 @@ impl Compiler {
         let _lock = lock(&target_directory)
             .map_err(|error| CompileError::File(target_directory.clone(), error))?;
 
+        let module = self.run_cargo(kind, &target_directory, &[])?;
+        // The sandbox reports a module that cannot be parsed.
+        let find_floats = |it: &CompiledModule| float_functions(&it.wasm).unwrap_or_default();
+        if kind == ModuleKind::Flow || find_floats(&module).is_empty() {
+            return Ok(module);
+        }
+        let mut names = find_floats(&self.run_cargo(kind, &target_directory, &["-Cstrip=none"])?);
+        // The standard library's functions are usually called by one of the others.
+        names.sort_by_key(|name| name.starts_with("core::"));
+        if let more @ 1.. = names.len().saturating_sub(MAX_LISTED_FUNCTIONS) {
+            names.truncate(MAX_LISTED_FUNCTIONS);
+            names.push(format!("and {more} more"));
+        }
+        Err(CompileError::Floats(names))
+    }
+
+    /// `flags` apply only to the application's own crate.
+    fn run_cargo(
+        &self,
+        kind: ModuleKind,
+        target_directory: &Path,
+        flags: &[&str],
+    ) -> Result<CompiledModule, CompileError> {
         let mut cargo = self.command("cargo", &["rustc", "--lib", "--crate-type=cdylib"]);
         cargo
             .args(["--target", TARGET, "--profile=qapp"])
@@ -125,8 +161,9 @@ impl Compiler {
                 ModuleKind::Contract => "--cfg=quorate_module=\"contract\"",
                 ModuleKind::Flow => "--cfg=quorate_module=\"flow\"",
             })
+            .args(flags)
             .env("CARGO_INCREMENTAL", "0")
-            .env("CARGO_ENCODED_RUSTFLAGS", self.remap_flags(&target_directory)?);
+            .env("CARGO_ENCODED_RUSTFLAGS", self.remap_flags(target_directory)?);
         read_module(&output(&mut cargo)?)
     }
 

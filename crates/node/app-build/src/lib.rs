@@ -7,6 +7,7 @@
 //! override cargo's profiles and resolver.
 
 mod compiler;
+mod floats;
 mod release;
 
 pub use compiler::{CompileError, CompiledModule, Compiler};

@@ -94,3 +94,28 @@ fn build_lists_the_versions_that_it_upgrades() {
     }
     assert!(first.signers().eq(second.signers()));
 }
+
+#[test]
+#[ignore = "full tier: compiles an application several times"]
+fn build_reports_floats_in_a_contract_and_the_clock_in_a_flow() {
+    let terminal = Terminal::new();
+    let (succeeded, output) = terminal.try_run(
+        r#"quorate app new rates; cd rates
+        sed -i 's/let states = .*/& ContractViolation::require(states as f64 * 1.05 < 9.5, "no")?;/' src/contract.rs
+        quorate app build"#,
+    );
+    assert!(!succeeded);
+    assert_contains(&output, "must not use floating-point numbers");
+    assert_contains(
+        &output,
+        "PromiseContract as quorate_ledger::ledger_transaction::Contract>::verify",
+    );
+
+    let output = terminal.run(
+        r#"cd rates
+        sed -i 's/states as f64 . 1.05 < 9.5/states < 9/' src/contract.rs
+        sed -i 's/text: self.text/text: format!("{:?}", std::time::SystemTime::now())/' src/flows.rs
+        quorate app build"#,
+    );
+    assert_contains(&output, "use `ctx.now()`");
+}
