@@ -147,7 +147,7 @@ impl Flow for Payment {
                     coins.set_aside(&ctx, *parent).await?;
                     None
                 }
-                FlowError::Counterparty { peer, message } if *peer == recipient.name => {
+                FlowError::Counterparty { peer, message, .. } if *peer == recipient.name => {
                     let Some((state, issuer)) = coins.suspect(amount, message) else {
                         return Err(error);
                     };

@@ -90,7 +90,8 @@ class Client(Operations):
         if status["state"] == "completed":
             return status.get("result")
         # A restore or a forced kill ends a flow whose transaction may still take effect.
-        if (status.get("error") or "").startswith("outcome unknown"):
+        failure = status.get("failure")
+        if failure and failure["kind"] == "outcomeUnknown":
             raise OutcomeUnknownError(f"flow {status['flowId']}: {status['error']}")
         raise FlowFailedError(status)
 

@@ -34,5 +34,6 @@ class FlowFailedError(QuorateError):
 
     def __init__(self, status: FlowStatus) -> None:
         self.status = status
+        self.failure = status.get("failure")
         flow = f"flow {status['flowId']} ({status['class']})"
         super().__init__(f"{flow} {status['state']}: {status.get('error')}")

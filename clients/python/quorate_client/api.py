@@ -407,6 +407,12 @@ class FailoverHistory(TypedDict):
     transfers: list[OwnershipTransfer]
     instance: NotRequired[str | None]
 
+FailureKind: TypeAlias = (
+    Literal["application", "invalidTransaction", "conflict", "notary", "insufficient", "notFound",
+    "tooLarge", "unavailable", "protocol", "internal", "killed", "outcomeUnknown"]
+)
+"""The class of a flow's error."""
+
 FinishedFlow = TypedDict("FinishedFlow", {
     "clientId": "ClientId",
     "user": "str",
@@ -423,6 +429,13 @@ FlowState: TypeAlias = (
 )
 """The lifecycle state of a flow."""
 
+class FlowFailure(TypedDict):
+    """The part of a flow's error on which a program can act."""
+    kind: FailureKind
+    retryable: bool
+    code: NotRequired[str | None]
+    reportedBy: NotRequired[Name | None]
+
 FlowStatus = TypedDict("FlowStatus", {
     "flowId": "FlowId",
     "class": "str",
@@ -430,6 +443,7 @@ FlowStatus = TypedDict("FlowStatus", {
     "startedAt": "Time",
     "clientId": NotRequired["ClientId | None"],
     "error": NotRequired["str | None"],
+    "failure": NotRequired["FlowFailure | None"],
     "finishedAt": NotRequired["Time | None"],
     "owner": NotRequired["str | None"],
     "progress": NotRequired["str | None"],

@@ -333,6 +333,21 @@ export interface FailoverHistory {
   instance?: string | null;
 }
 
+/** The class of a flow's error. */
+export type FailureKind =
+  | "application"
+  | "invalidTransaction"
+  | "conflict"
+  | "notary"
+  | "insufficient"
+  | "notFound"
+  | "tooLarge"
+  | "unavailable"
+  | "protocol"
+  | "internal"
+  | "killed"
+  | "outcomeUnknown";
+
 /** `stateType`, `notary`, `status`, `softLock`, or an application's column, such as `cash.amount`.
 */
 export type Field = string;
@@ -372,6 +387,14 @@ export interface FlowEvent {
 
 /** The kind of an event in a flow's timeline. */
 export type FlowEventKind = "progress" | "waiting" | "transaction" | "hospitalised" | "paused";
+
+/** The part of a flow's error on which a program can act. */
+export interface FlowFailure {
+  kind: FailureKind;
+  retryable: boolean;
+  code?: string | null;
+  reportedBy?: Name | null;
+}
 
 /** Identifies a flow that a request started or reattached to. */
 export interface FlowHandle {
@@ -425,6 +448,7 @@ export interface FlowStatus {
   startedAt: Time;
   clientId?: ClientId | null;
   error?: string | null;
+  failure?: FlowFailure | null;
   finishedAt?: Time | null;
   owner?: string | null;
   progress?: string | null;

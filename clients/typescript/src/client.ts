@@ -55,7 +55,7 @@ export class Client extends Operations {
     }
     if (status.state === "completed") return (status.result ?? null) as T;
     // A restore or a forced kill ends a flow whose transaction may still take effect.
-    if (status.error?.startsWith("outcome unknown")) {
+    if (status.failure?.kind === "outcomeUnknown") {
       throw new OutcomeUnknownError(`flow ${flowId}: ${status.error}`);
     }
     throw new FlowFailedError(status);

@@ -1,4 +1,4 @@
-import type { ErrorCode, FlowStatus, RpcError } from "./api.js";
+import type { ErrorCode, FlowFailure, FlowStatus, RpcError } from "./api.js";
 
 /** The base class of this package's errors. */
 export class QuorateError extends Error {
@@ -27,7 +27,10 @@ export class OutcomeUnknownError extends QuorateError {}
 
 /** The flow failed or was killed. */
 export class FlowFailedError extends QuorateError {
+  readonly failure?: FlowFailure | null;
+
   constructor(readonly status: FlowStatus) {
     super(`flow ${status.flowId} (${status.class}) ${status.state}: ${status.error}`);
+    this.failure = status.failure;
   }
 }

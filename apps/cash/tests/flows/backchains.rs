@@ -285,7 +285,7 @@ fn hostile_sender_gets_nothing_recorded() {
         store(&mut net, "Alice", std::slice::from_ref(&unrelated));
         let offer = json!({ "transaction": offered, "ancestors": ancestors, "pages": pages });
         let error = failure(net.run("Alice", parse::<RawOffer>(offer)));
-        assert_contains(&error, &format!("{} reported an error", name("Bob")));
+        assert_contains(&error, &format!("reported by {}", name("Bob")));
         assert_contains(&error, reason);
         assert!(net.node("Bob").transactions().is_empty(), "{reason}");
     }

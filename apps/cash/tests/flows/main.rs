@@ -59,7 +59,7 @@ fn in_flight(net: &MockNetwork, node: &str) -> usize {
 /// Returns the error messages that failed flows have sent to their counterparties.
 fn errors_sent(net: &mut MockNetwork) -> Vec<String> {
     let errors = net.take_messages().into_iter().filter_map(|sent| match sent.body {
-        SessionMessage::Error { message } => Some(message),
+        SessionMessage::Error { message, .. } => Some(message),
         _ => None,
     });
     errors.collect()

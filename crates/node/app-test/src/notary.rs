@@ -56,9 +56,7 @@ impl Notary {
                 let last = true;
                 SessionMessage::Data { payload, last }
             }
-            _ => SessionMessage::Error {
-                message: "a mock notary accepts only notarisation requests".to_owned(),
-            },
+            _ => SessionMessage::error("a mock notary accepts only notarisation requests"),
         };
         let from = request.recipient;
         let to = request.sender;

@@ -6,6 +6,7 @@ use quorate_ledger::verifier::{InvalidTransaction, Rejection};
 use quorate_ledger::{BuildError, DecodeError, NotaryError, SignaturesError, StateError, TxId};
 use serde::{Deserialize, Serialize};
 
+use crate::failure::{Failure, FailureKind};
 use crate::ids::FlowId;
 
 /// An error that a flow's code receives from an operation, or returns as its result.
@@ -26,13 +27,27 @@ pub enum FlowError {
     /// A failure local to this node. Its text is not sent to counterparties.
     #[error("{0}")]
     Internal(String),
+    /// An application's error with a code. See [`Self::with_code`].
+    #[error("{message}")]
+    Coded {
+        /// The code by which a program recognises the error.
+        code: String,
+        /// The text for people.
+        message: String,
+        /// See [`Self::retryable`].
+        is_retryable: bool,
+        /// Whether counterparties receive neither the text nor the code.
+        is_private: bool,
+    },
     /// The counterparty's flow failed with an error.
-    #[error("counterparty {peer} reported an error: {message}")]
+    #[error("{message}; reported by {peer}")]
     Counterparty {
         /// The legal name of the counterparty.
         peer: X500Name,
         /// The error text that the counterparty sent.
         message: String,
+        /// The typed form of the error, as the counterparty has stated it.
+        failure: Failure,
     },
     /// The counterparty declined to start a responder flow for the session.
     #[error("{peer} rejected the session: {reason}")]
@@ -81,7 +96,7 @@ pub enum FlowError {
         most: usize,
     },
     /// A transaction failed contract or signature verification.
-    #[error("transaction {tx} is not valid: {reason}")]
+    #[error("{reason} (transaction {tx} is not valid)")]
     Verification {
         /// The ID of the invalid transaction.
         tx: TxId,
@@ -101,7 +116,7 @@ pub enum FlowError {
         parent: TxId,
     },
     /// The notary rejected the transaction.
-    #[error("the notary rejected transaction {tx}: {error}")]
+    #[error("{error} (the notary rejected transaction {tx})")]
     Notary {
         /// The ID of the rejected transaction.
         tx: TxId,
@@ -162,11 +177,80 @@ impl FlowError {
         Self::Unknown { what: what.to_string() }
     }
 
-    /// Returns the text that `peer` receives when the local flow `flow` fails with this error.
-    /// Private errors are replaced by a generic message.
-    pub(crate) fn message_for_peer(&self, peer: &X500Name, flow: FlowId) -> String {
+    /// Adds a code to an error of [`Self::failed`] or [`Self::internal`], which clients receive. So
+    /// do counterparties, if they receive the text. Any other error is returned unchanged.
+    ///
+    /// A code has 1 to 64 letters, digits, dots, dashes and underscores, or else it is left out.
+    ///
+    /// ```
+    /// use quorate_flow::FlowError;
+    ///
+    /// let error = FlowError::failed("the auction has not started").with_code("auction.NotOpen");
+    /// assert!(error.retryable().failure().is_retryable);
+    /// ```
+    #[must_use]
+    pub fn with_code(self, code: impl Into<String>) -> Self {
+        let (message, is_private) = match self {
+            Self::Failed(message) => (message, false),
+            Self::Internal(message) => (message, true),
+            other => return other,
+        };
+        Self::Coded { code: code.into(), message, is_retryable: false, is_private }
+    }
+
+    /// States that a later flow with the same arguments can succeed. It affects only an error
+    /// [with a code](Self::with_code).
+    #[must_use]
+    pub fn retryable(mut self) -> Self {
+        if let Self::Coded { is_retryable, .. } = &mut self {
+            *is_retryable = true;
+        }
+        self
+    }
+
+    /// Returns the typed form of the error. For a counterparty's error, it is only that party's claim.
+    pub fn failure(&self) -> Failure {
+        use FailureKind as Kind;
+        let (kind, is_retryable) = match self {
+            Self::Coded { code, is_retryable, .. } => {
+                let code = Some(code.clone());
+                return Failure { code, ..Failure::new(Kind::Application, *is_retryable) }
+                    .sanitised();
+            }
+            Self::Counterparty { failure, .. } => return failure.sanitised(),
+            Self::Failed(_) => (Kind::Application, false),
+            Self::Verification { .. } => (Kind::InvalidTransaction, false),
+            // A new flow selects other states, and builds a transaction with another ID and time.
+            Self::Notary { error, .. } => match error {
+                NotaryError::Conflict { .. } => (Kind::Conflict, true),
+                NotaryError::TransactionInvalid(_) => (Kind::InvalidTransaction, false),
+                NotaryError::Cancelled | NotaryError::TimeWindowInvalid { .. } => {
+                    (Kind::Notary, true)
+                }
+                error => (Kind::Notary, error.is_transient()),
+            },
+            Self::Insufficient { .. } => (Kind::Insufficient, false),
+            Self::Unknown { .. } => (Kind::NotFound, false),
+            Self::TooLarge { .. } | Self::BackchainTooLarge { .. } => (Kind::TooLarge, false),
+            Self::TimedOut { .. } | Self::SessionLost { .. } | Self::Draining { .. } => {
+                (Kind::Unavailable, true)
+            }
+            Self::Rejected { .. } | Self::SessionEnded { .. } | Self::Malformed { .. } => {
+                (Kind::Protocol, false)
+            }
+            Self::Internal(_) | Self::InDoubt { .. } | Self::NeedsOperator(_) => {
+                (Kind::Internal, false)
+            }
+        };
+        Failure::new(kind, is_retryable)
+    }
+
+    /// Returns what `peer` receives when the local flow `flow` fails with this error. Private errors
+    /// are replaced by a generic one.
+    pub(crate) fn for_peer(&self, peer: &X500Name, flow: FlowId) -> (String, Failure) {
         let may_disclose = match self {
             Self::Failed(_) | Self::Verification { .. } | Self::Notary { .. } => true,
+            Self::Coded { is_private, .. } => !is_private,
             Self::BackchainTooLarge { .. } => true,
             Self::Counterparty { peer: subject, .. }
             | Self::Rejected { peer: subject, .. }
@@ -182,13 +266,13 @@ impl FlowError {
             | Self::Unknown { .. }
             | Self::NeedsOperator(_) => false,
         };
-        match may_disclose {
-            true => self.to_string(),
-            false => format!(
-                "flow {flow} failed with an internal error; ask the operator of its node for \
-                 details"
-            ),
+        if may_disclose {
+            return (self.to_string(), self.failure());
         }
+        let message = format!(
+            "flow {flow} failed with an internal error; ask the operator of its node for details"
+        );
+        (message, Failure::new(FailureKind::Internal, false))
     }
 }
 

@@ -26,6 +26,7 @@ pub mod abi;
 mod api;
 mod arguments;
 mod error;
+mod failure;
 mod holding;
 mod ids;
 pub mod prelude;
@@ -76,6 +77,7 @@ pub use api::http::{HTTP_EFFECT_SUFFIX, HttpMethod, HttpRequest, HttpResponse};
 pub use api::{Flow, Responder};
 pub use context::{Context, Session};
 pub use error::{FlowError, HostError};
+pub use failure::{Failure, FailureKind};
 pub use holding::Holding;
 pub use ids::FlowId;
 #[doc(hidden)]

@@ -197,10 +197,13 @@ impl PendingMessage {
         budget: &Quota,
     ) -> Self {
         // Truncate text from the peer before keeping it.
-        if let SessionMessage::Error { message: text } | SessionMessage::Reject { reason: text } =
-            &mut body
+        if let SessionMessage::Error { message: text, .. }
+        | SessionMessage::Reject { reason: text } = &mut body
         {
             *text = truncate_reason(text);
+        }
+        if let SessionMessage::Error { failure, .. } = &mut body {
+            *failure = failure.sanitised();
         }
         let permit = budget.try_acquire(&inbox.stream.peer, evictable_size(&body));
         Self {
@@ -214,7 +217,7 @@ impl PendingMessage {
 
     /// Replaces the message's content with a locally generated error.
     fn replace_with_error(&mut self, message: String) {
-        self.content = Content::InMemory(SessionMessage::Error { message }, None);
+        self.content = Content::InMemory(SessionMessage::error(message), None);
         self.local_error = true;
     }
 

@@ -3,6 +3,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
 
+use crate::failure::{Failure, FailureKind};
 use crate::ids::{ClientTag, Partition, PartitionSet, SessionId, StreamId};
 use crate::trace::TraceContext;
 
@@ -66,6 +67,8 @@ pub enum SessionMessage {
     Error {
         /// The part of the error that may be disclosed to the peer.
         message: String,
+        /// The typed form of that part.
+        failure: Failure,
     },
     /// Reports that the sender has no flow for this session. It ends the session.
     Lost,
@@ -74,6 +77,13 @@ pub enum SessionMessage {
     Reset,
     /// Reports that a draining notary worker starts no responder, so another worker should be asked.
     Draining,
+}
+
+impl SessionMessage {
+    /// Creates an error that the node itself reports, and that a retry does not remove.
+    pub fn error(message: impl Into<String>) -> Self {
+        Self::Error { message: message.into(), failure: Failure::new(FailureKind::Internal, false) }
+    }
 }
 
 /// A session message with the metadata needed to route and deduplicate it.
@@ -107,7 +117,7 @@ impl SessionMessage {
         match self {
             Self::Initiate { flow, first, .. } => flow.len() + first.as_ref().map_or(0, Vec::len),
             Self::Data { payload, .. } => payload.len(),
-            Self::Reject { reason: text } | Self::Error { message: text } => text.len(),
+            Self::Reject { reason: text } | Self::Error { message: text, .. } => text.len(),
             Self::Confirm | Self::End | Self::Lost | Self::Reset | Self::Draining => 0,
         }
     }
@@ -194,7 +204,7 @@ impl Envelope {
     /// The first replaces the original message to the recipient. The second goes back to the
     /// sending flow as if the recipient had sent it.
     pub fn undeliverable(self, cause: &str) -> (Self, Self) {
-        let body = SessionMessage::Error { message: truncate_reason(cause) };
+        let body = SessionMessage::error(truncate_reason(cause));
         let sender = self.recipient.clone();
         let recipient = self.sender.clone();
         let endpoint = (self.session, !self.from_initiator);

@@ -301,9 +301,11 @@ fn unknown_session(id: SessionId) -> FlowError {
 /// truncated because it is written to the local journal.
 fn peer_error(peer: &X500Name, body: &SessionMessage) -> Option<FlowError> {
     match body {
-        SessionMessage::Error { message } => {
-            Some(FlowError::Counterparty { peer: peer.clone(), message: truncate_reason(message) })
-        }
+        SessionMessage::Error { message, failure } => Some(FlowError::Counterparty {
+            peer: peer.clone(),
+            message: truncate_reason(message),
+            failure: failure.sanitised(),
+        }),
         SessionMessage::Reject { reason: text } => {
             Some(FlowError::Rejected { peer: peer.clone(), reason: truncate_reason(text) })
         }

@@ -49,10 +49,7 @@ impl ConsumingTx {
 #[non_exhaustive]
 pub enum NotaryError {
     /// Other transactions have already consumed some of the states. This error is permanent.
-    #[error(
-        "transaction {tx} uses states that are already consumed: {}",
-        ConflictSummary(consumed)
-    )]
+    #[error("some states are already consumed: {}", ConflictSummary(consumed))]
     Conflict {
         /// The ID of the rejected transaction.
         tx: TxId,

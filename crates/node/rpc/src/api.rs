@@ -7,6 +7,7 @@
 mod apps;
 mod control;
 mod failover;
+mod failure;
 mod flows;
 mod ledger;
 mod overview;
@@ -35,6 +36,7 @@ pub use self::control::{
 pub use self::failover::{
     FailoverHistory, InstanceStatus, OwnershipPeriod, OwnershipTransfer, Partitions,
 };
+pub use self::failure::{FailureKind, FlowFailure};
 pub use self::flows::{
     DEFAULT_FLOWS_PER_PAGE, FlowDetails, FlowEntry, FlowEvent, FlowEventKind, FlowOrder, FlowPage,
     FlowQuery, MAX_COUNTED_FLOWS, MAX_FLOWS_PER_PAGE,
@@ -320,6 +322,9 @@ pub struct FlowStatus {
     /// The error that made the flow fail or sent it to the flow hospital.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The typed form of the error, if the flow has failed or was killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<FlowFailure>,
     /// The node instance that is running the flow or ran it last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,

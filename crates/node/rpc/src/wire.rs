@@ -282,7 +282,22 @@ enumeration!(FlowState {
 message!(api::FlowHandle => FlowHandle { flow_id, client_id, reattached });
 message!(api::FlowStatus => FlowStatus {
     flow_id, class, client_id, state, progress, waiting_for, started_at, finished_at,
-    result as result_json, error, owner,
+    result as result_json, error, failure, owner,
+});
+message!(api::FlowFailure => FlowFailure { kind, code, retryable, reported_by });
+enumeration!(FailureKind {
+    Application,
+    InvalidTransaction,
+    Conflict,
+    Notary,
+    Insufficient,
+    NotFound,
+    TooLarge,
+    Unavailable,
+    Protocol,
+    Internal,
+    Killed,
+    OutcomeUnknown
 });
 message!(api::FlowUpdates => FlowUpdates { cursor, all, flows } without more);
 message!(api::FinishedFlow => FinishedFlow { client_id, user, flow_id, class, succeeded, finished_at });

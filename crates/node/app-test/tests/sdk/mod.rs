@@ -1,10 +1,12 @@
-//! Tests the conveniences of the SDK, with an application that imports only the prelude.
+//! Tests the conveniences of the SDK, with a small application.
 
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_app_test::{MockNetwork, party};
 use quorate_flow::prelude::*;
+use quorate_flow::{Failure, FailureKind};
+use quorate_ledger::NotaryError;
 use serde::{Deserialize, Serialize};
 
 struct Notes;
@@ -23,7 +25,13 @@ impl App for Notes {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<Write>().flow::<Count>().flow::<Consume>().responder::<Consume>();
+        registry
+            .flow::<Write>()
+            .flow::<Count>()
+            .flow::<Consume>()
+            .responder::<Consume>()
+            .flow::<Fail>()
+            .responder::<Fail>();
     }
 }
 
@@ -164,6 +172,27 @@ impl Responder for Consume {
     }
 }
 
+/// Makes Bob's responder fail with this error.
+#[derive(Serialize, Deserialize)]
+struct Fail(FlowError);
+
+impl Flow for Fail {
+    const NAME: &'static str = "notes.Fail";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        ctx.session(&party("Bob").name).await?.send_and_receive(&self.0).await
+    }
+}
+
+impl Responder for Fail {
+    const INITIATED_BY: &'static str = <Self as Flow>::NAME;
+
+    async fn call(_: Context, session: Session) -> Result<(), FlowError> {
+        Err(session.receive().await?)
+    }
+}
+
 fn network() -> MockNetwork {
     MockNetwork::new(Arc::new(Notes), &["Alice", "Bob"])
 }
@@ -235,4 +264,35 @@ fn replay_logs_nothing() {
     network.run("Alice", consume).unwrap();
     let expected = [(LogLevel::Debug, "started".into()), (LogLevel::Info, "accepted".into())];
     assert_eq!(network.node("Bob").logs(), expected);
+}
+
+#[test]
+fn counterparty_receives_the_typed_form_of_a_public_error() {
+    let tx = TxId::new(quorate_identity::SecureHash::ZERO);
+    let conflict = NotaryError::Conflict { tx, consumed: Default::default() };
+    let refusal = || FlowError::failed("not open");
+    let coded = Failure {
+        code: Some("notes.Closed".into()),
+        ..Failure::new(FailureKind::Application, true)
+    };
+    let mut network = network();
+    network.crash_at_every_commit();
+    for (error, text, failure) in [
+        (refusal().with_code("notes.Closed").retryable(), "not open", coded),
+        (refusal().with_code("a\nb"), "not open", Failure::new(FailureKind::Application, false)),
+        (
+            FlowError::Notary { tx, error: conflict },
+            "some states",
+            Failure::new(FailureKind::Conflict, true),
+        ),
+        (
+            FlowError::internal("secret").with_code("notes.Secret").retryable(),
+            "flow ",
+            Failure::new(FailureKind::Internal, false),
+        ),
+    ] {
+        let received = network.run("Alice", Fail(error)).unwrap_err();
+        assert!(received.to_string().starts_with(text), "{received}");
+        assert_eq!(received.failure(), failure);
+    }
 }

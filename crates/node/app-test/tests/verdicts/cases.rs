@@ -250,7 +250,10 @@ impl Cases {
         let rejected = signed(self.begin("token.Reject").add_output(self.state(Token::New)));
         self.add("contract rejects", Role::New, &rejected, "on request");
         let child = self.spend(output(&rejected), Token::New);
-        let expected = format!("rejected transaction {}: on request", rejected.id());
+        let expected = format!(
+            "on request, according to contract token.Token (transaction {} is",
+            rejected.id()
+        );
         self.add("contract rejects a parent", Role::New, &child, &expected).after(&[&rejected]);
         let input = self.store(self.state(Token::Old));
         let exit = signed(self.begin("token.Reject").add_input(input));

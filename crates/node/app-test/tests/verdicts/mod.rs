@@ -59,8 +59,8 @@ fn assert_dsl_agrees(case: &Case, verdict: &str) {
     for command in wire.commands() {
         transaction = transaction.raw_command(command.clone());
     }
-    match verdict.split_once(" is not valid: ") {
-        Some((_, reason)) => transaction.fails_with(reason),
+    match verdict.rsplit_once(" (transaction ") {
+        Some((reason, _)) => transaction.fails_with(reason),
         None => transaction.verifies(),
     };
 }

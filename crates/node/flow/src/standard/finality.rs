@@ -21,6 +21,7 @@ use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId,
 use crate::commit::{Delivery, Deposit, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
+use crate::failure::{Failure, FailureKind};
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept_keeping, offer, receive_and_verify};
@@ -380,7 +381,9 @@ async fn accept_and_record(
         Ok(None) => {
             let peer = session.counterparty().clone();
             let message = format!("transaction {id} was aborted");
-            match settle(ctx, id, states, FlowError::Counterparty { peer, message }).await {
+            let failure = Failure::new(FailureKind::Protocol, false);
+            match settle(ctx, id, states, FlowError::Counterparty { peer, message, failure }).await
+            {
                 // The initiator's last message is normally an error with the reason for the abort.
                 Err(aborted @ FlowError::Counterparty { .. }) => {
                     Err(session.receive_bytes().await.err().unwrap_or(aborted))

@@ -18,7 +18,7 @@ fn body() -> impl Strategy<Value = SessionMessage> {
         (bytes(), any::<bool>()).prop_map(|(payload, last)| SessionMessage::Data { payload, last }),
         Just(SessionMessage::End),
         Just(SessionMessage::Draining),
-        ".{0,20}".prop_map(|message| SessionMessage::Error { message }),
+        ".{0,20}".prop_map(SessionMessage::error),
     ]
 }
 

@@ -40,6 +40,10 @@ fn golden(file: &str, text: &str) {
     assert_eq!(text, golden, "{file}");
 }
 
+fn coded() -> FlowError {
+    FlowError::failed("no coins").with_code("coins.None").retryable()
+}
+
 fn key() -> KeyPair {
     KeyPair::ed25519_from_seed(&[9; 32])
 }
@@ -76,7 +80,11 @@ fn replies() -> Vec<Reply> {
     };
     let failures = [
         FlowError::Failed("said \"no\"".into()),
-        FlowError::Counterparty { peer: peer.clone(), message: "they fail".into() },
+        FlowError::Counterparty {
+            peer: peer.clone(),
+            message: "they fail".into(),
+            failure: coded().failure(),
+        },
         FlowError::Rejected { peer: peer.clone(), reason: "no such flow".into() },
         FlowError::SessionEnded { peer: peer.clone() },
         FlowError::TimedOut { peer: peer.clone(), milliseconds: 1_500 },
@@ -88,6 +96,7 @@ fn replies() -> Vec<Reply> {
         FlowError::NeedsOperator("look".into()),
         FlowError::TooLarge { bytes: 9, most: 8 },
         FlowError::Internal("no such key".into()),
+        coded(),
     ];
     let signatures = vec![sign_transaction(&key(), &tx)];
     let mut replies = vec![
@@ -232,7 +241,7 @@ fn envelope_encoding_is_stable() {
         SessionMessage::Reject { reason: "no".into() },
         SessionMessage::Data { payload: vec![4, 5], last: true },
         SessionMessage::End,
-        SessionMessage::Error { message: "out of coins".into() },
+        SessionMessage::Error { message: "out of coins".into(), failure: coded().failure() },
     ];
     let mut text = String::new();
     for (sequence, body) in bodies.into_iter().enumerate() {

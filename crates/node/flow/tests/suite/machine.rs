@@ -284,13 +284,13 @@ fn session_error_ignores_sequence_number() {
     for sequence in [0, 7] {
         let (mut harness, flow, id) = start_chat();
         harness.run_delivery("You", id, false, 0, text("one"));
-        let body = SessionMessage::Error { message: "an operator killed the flow".into() };
+        let body = SessionMessage::error("an operator killed the flow");
         let (_, actions) = harness.deliver("You", id, false, sequence, body);
         let step = only_commit(&actions);
         assert_eq!(step.outgoing, [], "the peer already knows of the failure");
         harness.settle(actions);
         let results = harness.result(flow);
-        assert!(results[3].ends_with("an error: an operator killed the flow"), "{results:?}");
+        assert!(results[3].starts_with("an operator killed the flow; reported by"), "{results:?}");
     }
 }
 
@@ -308,7 +308,7 @@ fn undeliverable_message_ends_session() {
     let ends = (response.session, response.from_initiator);
     harness.run_delivery("You", ends.0, ends.1, response.sequence, response.body);
     let results = harness.result(flow);
-    assert!(results[2].ends_with("an error: too large"), "{results:?}");
+    assert!(results[2].starts_with("too large; reported by"), "{results:?}");
 }
 
 #[test]
@@ -424,10 +424,9 @@ fn wrong_sender_and_duplicates_are_discarded() {
 fn error_or_rejection_fails_later_sends() {
     let message = "no".to_owned();
     let reason = "never".to_owned();
-    let error = SessionMessage::Error { message };
+    let error = SessionMessage::error(message);
     let rejection = SessionMessage::Reject { reason };
-    for (body, expected) in
-        [(error, "reported an error: no"), (rejection, "rejected the session: never")]
+    for (body, expected) in [(error, "no; reported by"), (rejection, "rejected the session: never")]
     {
         let mut harness = Harness::new();
         let ops = greet_then(&[
@@ -483,7 +482,7 @@ fn errors_sent_to_peers(response: &HostError) -> [String; 2] {
         let mut messages = step.outgoing.iter();
         let observed = messages.find(|envelope| envelope.recipient == name(organisation));
         match observed.map(|envelope| &envelope.body) {
-            Some(SessionMessage::Error { message }) => message.clone(),
+            Some(SessionMessage::Error { message, .. }) => message.clone(),
             other => panic!("{organisation} received {other:?}"),
         }
     })
@@ -502,13 +501,16 @@ fn errors_are_disclosed_selectively() {
         expected: "a number".to_owned(),
         reason: reason(),
     };
-    let from_peer = FlowError::Counterparty { peer: you, message: reason() };
+    let from_peer =
+        FlowError::Counterparty { peer: you, message: reason(), failure: invalid.failure() };
     let wanted = 5;
     let available = 3;
     let insufficient = FlowError::Insufficient { wanted, available };
     for (error, disclosed) in [
         (FlowError::failed(reason()), [true, true]),
         (invalid, [true, true]),
+        (FlowError::failed(reason()).with_code("a"), [true, true]),
+        (FlowError::internal(reason()).with_code("a"), [false, false]),
         (FlowError::Notary { tx, error }, [true, true]),
         (malformed, [true, false]),
         (from_peer, [true, false]),

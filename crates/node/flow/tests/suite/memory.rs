@@ -154,7 +154,7 @@ fn a_hostile_peer_cannot_fill_the_store() {
     let [envelope] = last.outgoing.as_slice() else {
         panic!("{:?}", last.outgoing);
     };
-    let SessionMessage::Error { message } = &envelope.body else {
+    let SessionMessage::Error { message, .. } = &envelope.body else {
         panic!("{envelope:?}");
     };
     assert!(message.contains("try again"), "{message}");

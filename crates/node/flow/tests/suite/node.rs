@@ -435,5 +435,5 @@ pub(crate) fn acceptance() -> SessionMessage {
 }
 
 pub(crate) fn rejection() -> SessionMessage {
-    SessionMessage::Error { message: "no thanks".to_owned() }
+    SessionMessage::error("no thanks")
 }

@@ -29,6 +29,15 @@ impl Rejection {
 
     /// Returns the reason with all its causes, as a flow or a peer receives it.
     pub fn reason_text(&self) -> String {
+        // The broken rule comes first, because it is what a user needs to read.
+        if let InvalidTransaction::Contract(VerificationError::ContractRejected {
+            contract,
+            source,
+            ..
+        }) = &*self.reason
+        {
+            return format!("{source}, according to contract {contract}");
+        }
         let mut text = self.reason.to_string();
         for cause in std::iter::successors(self.reason.source(), |&cause| cause.source()) {
             let cause = cause.to_string();

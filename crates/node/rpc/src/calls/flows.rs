@@ -245,6 +245,7 @@ fn into_result(status: FlowStatus) -> Result<Value, ClientError> {
         flow_id: status.flow_id,
         class: status.class,
         state: status.state,
+        failure: status.failure.map(Box::new),
         reason: status.error.unwrap_or_else(|| "no reason was given".to_owned()),
     })
 }

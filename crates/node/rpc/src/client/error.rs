@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::OptionsError;
-use crate::api::{FlowId, FlowState};
+use crate::api::{FlowFailure, FlowId, FlowState};
 use crate::error::{ErrorCode, RpcError};
 use crate::wire::WireError;
 
@@ -77,6 +77,8 @@ pub enum ClientError {
         class: String,
         /// The flow's final state, which is failed or killed.
         state: FlowState,
+        /// The typed form of the error. It is absent only if the node no longer knows the flow.
+        failure: Option<Box<FlowFailure>>,
         /// The flow's error message.
         reason: String,
     },

@@ -145,6 +145,7 @@ impl ActiveOperations {
             finished_at: None,
             result: None,
             error: view.hospital_reason,
+            failure: None,
             owner: Some(self.queries.instance_info.instance.clone()),
         }
     }

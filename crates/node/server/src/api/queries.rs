@@ -1,6 +1,7 @@
 //! The RPC queries that need only the database and the network map. They are all that a read-only
 //! node offers, and most of what an active node offers.
 
+mod failure;
 mod flows;
 mod ledger;
 mod state_reader;
@@ -550,6 +551,7 @@ impl Operations<Caller> for Queries {
 }
 
 pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
+    let failure = record.outcome.as_ref().and_then(failure::of_outcome);
     let (result, error) = match record.outcome {
         Some(FlowOutcome::Completed { result }) => (serde_json::from_str(&result).ok(), None),
         Some(FlowOutcome::Failed { error }) => (None, Some(failure_message(&error))),
@@ -568,6 +570,7 @@ pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
         finished_at: record.finished_at,
         result,
         error,
+        failure,
         owner: Some(record.owner),
     }
 }

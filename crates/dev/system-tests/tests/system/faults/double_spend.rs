@@ -22,10 +22,11 @@ async fn notary_rejects_double_spend() -> Result<()> {
 
     let arguments = json!({ "tx": paid.tx });
     let theft = payer.client.start_flow("thief.SpendAgain", arguments);
-    let reason = match theft.await?.result(TIMEOUT).await {
-        Err(ClientError::FlowFailed { reason, .. }) => reason,
+    let (reason, failure) = match theft.await?.result(TIMEOUT).await {
+        Err(ClientError::FlowFailed { reason, failure: Some(failure), .. }) => (reason, failure),
         other => bail!("the second spend did not fail: {other:?}"),
     };
+    assert_eq!(failure.kind, quorate_rpc::api::FailureKind::Conflict);
     // The notary names the transaction that consumed the cash by its hashed id.
     ensure_contains(&reason, &["notary", &HashedTxId::of(&paid.tx).to_string()])?;
 

@@ -28,6 +28,7 @@ use crate::commit::{
     TimelineKind,
 };
 use crate::error::{FlowError, HostError};
+use crate::failure::{Failure, FailureKind};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
 use crate::ids::{FlowId, SessionId, StreamId};
 use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
@@ -390,9 +391,10 @@ impl FlowInstance {
             }
             state.sessions().close_all(|peer| match &result {
                 Ok(_) => SessionMessage::End,
-                Err(error) => SessionMessage::Error {
-                    message: truncate_reason(&error.message_for_peer(peer, self.id)),
-                },
+                Err(error) => {
+                    let (message, failure) = error.for_peer(peer, self.id);
+                    SessionMessage::Error { message: truncate_reason(&message), failure }
+                }
             });
         }
         // Recorded transactions are committed even if the flow fails. The body saw the recording
@@ -815,8 +817,8 @@ impl FlowInstance {
         if let Some(header) = self.commits.header() {
             let sender = Arc::clone(&env.sender);
             let mut sessions = SessionTable::new(sender, header.clone(), Mailboxes::default());
-            sessions.close_all(|_| SessionMessage::Error {
-                message: format!("flow {} was killed by an operator", self.id),
+            sessions.close_all(|_| {
+                SessionMessage::error(format!("flow {} was killed by an operator", self.id))
             });
             step.outgoing = sessions.take_outgoing();
         }
@@ -860,7 +862,8 @@ impl FlowInstance {
                 Envelope::new(from.clone(), to.clone(), endpoint, 0, owner, body)
             };
             let message = format!("the session was ended because {peer} restored its database");
-            let error = SessionMessage::Error { message };
+            let failure = Failure::new(FailureKind::Unavailable, true);
+            let error = SessionMessage::Error { message, failure };
             messages.push(envelope(peer, me, !session.initiator, SessionMessage::Lost));
             messages.push(envelope(me, peer, session.initiator, error));
         }

@@ -329,6 +329,7 @@ impl Operations<Caller> for FakeNode {
                 finished_at: None,
                 result: None,
                 error: None,
+                failure: None,
                 owner: Some("machine-1".into()),
             };
             tables.flows.insert(id.clone(), flow.clone());

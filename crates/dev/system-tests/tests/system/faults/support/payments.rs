@@ -72,7 +72,8 @@ pub(crate) enum ClientIdStatus {
 
 /// Returns whether the node promises that a flow's payment will never be made.
 fn is_definite_failure(error: &ClientError) -> bool {
-    matches!(error, ClientError::FlowFailed { reason, .. } if !reason.starts_with("outcome unknown"))
+    matches!(error, ClientError::FlowFailed { failure: Some(failure), .. }
+        if failure.kind != quorate_rpc::api::FailureKind::OutcomeUnknown)
 }
 
 /// A paying client and its recipient.
