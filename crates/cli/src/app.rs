@@ -30,6 +30,8 @@ pub(crate) struct Arguments {
 enum Command {
     /// Create a Rust project with a contract, flows and tests
     New(project::Arguments),
+    /// Replace a project's SDK with that of this release
+    Update(project::UpdateArguments),
     /// Compile a project to a package, signed with the project's development key
     Build(build::Arguments),
     /// Verify a package, and show its hashes, signers, contracts and flows
@@ -47,6 +49,7 @@ enum Command {
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     match arguments.command {
         Command::New(arguments) => project::run(&arguments),
+        Command::Update(arguments) => project::update(&arguments),
         Command::Build(arguments) => build::run(arguments, &apps),
         Command::Inspect(arguments) => inspect::run(&arguments),
         Command::Sign(arguments) => sign::run(&arguments),

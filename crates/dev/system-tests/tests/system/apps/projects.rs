@@ -22,6 +22,22 @@ fn new_project_resolves_to_the_pinned_dependencies() {
 }
 
 #[test]
+fn update_gives_an_old_project_the_sdk_of_a_new_one() {
+    let terminal = Terminal::new();
+    terminal.run(
+        r#"quorate app new new/loans; quorate app new new/loans/vendor/bonds
+        echo 'other = "=0.0.1"' >> new/loans/Cargo.toml
+        cp -r new old; cd old/loans
+        sed -i '/^quorate-/s/"=.*"/"=0.0.1"/' Cargo.toml vendor/bonds/Cargo.toml
+        touch sdk/crates/node/flow/src/obsolete.rs; rm sdk/LICENSE
+        quorate app update
+        diff -r . ../../new/loans"#,
+    );
+    terminal.fails_with("mkdir sdk; quorate app update", "is not a project");
+    assert!(terminal.path("sdk").exists());
+}
+
+#[test]
 fn build_explains_missing_prerequisites() {
     let terminal = Terminal::new();
     terminal.fails_with("quorate app build", "has no Cargo.toml");
