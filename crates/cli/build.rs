@@ -10,10 +10,11 @@ use std::process::Command;
 use std::{env, fs, io};
 
 /// The crates that an application imports, and their dependencies in this workspace.
-const SDK_CRATES: [&str; 6] = [
+const SDK_CRATES: [&str; 7] = [
     "crates/node/app-test",
     "crates/node/flow",
     "crates/node/ledger",
+    "crates/node/wasm",
     "crates/platform/atomic-file",
     "crates/platform/guest",
     "crates/platform/identity",

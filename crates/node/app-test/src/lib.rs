@@ -59,7 +59,7 @@
 //! here too.
 //!
 //! - A native application runs without the sandbox of a package: its fuel, memory and names are not
-//!   checked.
+//!   checked. [`load_package`] runs a built package with those checks.
 //! - A node runs only its installed contracts. It fetches none from peers.
 //! - A state that a schema cannot map fails the test. A real node stores it without a row.
 //! - Notaries are non-validating.
@@ -78,6 +78,7 @@ mod ledger;
 mod network;
 mod node;
 mod notary;
+mod package;
 mod parties;
 mod staging;
 mod store;
@@ -86,5 +87,6 @@ mod vault;
 pub use ledger::{Checked, TestLedger, TestTransaction};
 pub use network::{FlowHandle, MockNetwork, VaultBackup};
 pub use node::MockNode;
+pub use package::load_package;
 pub use parties::{key, party};
 pub use store::{FinishedFlow, NodeStatistics};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_flow::standard::StandardApp;
 use quorate_flow::{
-    App, Envelope, Event, Flow, FlowError, FlowId, FlowStart, FlowView, HTTP_EFFECT_SUFFIX,
+    App, Envelope, Event, Flow, FlowError, FlowId, FlowStart, FlowView, Grants, HTTP_EFFECT_SUFFIX,
     HostError, HttpRequest, HttpResponse, NetworkView, Origin, StatesToRecord,
 };
 use quorate_ledger::network::{NetworkParameters, NotaryInfo};
@@ -136,6 +136,14 @@ impl MockNetwork {
     #[track_caller]
     pub fn edit_network_view(&mut self, node: &str, edit: impl FnOnce(&mut NetworkView)) {
         self.parts(node).0.edit_view(edit);
+    }
+
+    /// Restarts a node with these grants for a [package](crate::load_package), as `cordapps.grants`
+    /// in `node.conf` would.
+    #[track_caller]
+    pub fn grant(&mut self, node: &str, app: &str, grants: Grants) {
+        self.edit_network_view(node, |view| drop(view.grants.insert(app.to_owned(), grants)));
+        self.restart(node);
     }
 
     /// Restarts a node with another quota for the messages and journals of each peer's flows.

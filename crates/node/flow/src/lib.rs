@@ -85,6 +85,8 @@ pub use ids::{
     ClientId, ClientTag, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, ScopedClientId,
     SessionId, StreamId,
 };
+#[cfg(not(target_family = "wasm"))]
+pub use network::Grants;
 pub use recovered::{Consent, Recovered};
 pub use registry::{App, FlowRegistry, SideEffect};
 #[doc(hidden)]
@@ -111,7 +113,7 @@ pub use {
         StoredHeader, TransientFailure,
     },
     message::{Envelope, MessageError, Owner, SessionMessage},
-    network::{FlowTimeout, Grants, NetworkView},
+    network::{FlowTimeout, NetworkView},
     received_signatures::{ReceivedSignature, ReceivedSignatures},
     trace::{FlowTrace, TraceContext, TraceContextError},
     transfer::{

@@ -54,10 +54,20 @@ fn build_explains_missing_prerequisites() {
 #[test]
 #[ignore = "full tier: compiles the SDK natively"]
 fn tests_of_new_project_pass() {
-    let output = Terminal::new()
-        .run("quorate app new tested; cd tested; CARGO_PROFILE_DEV_DEBUG=false cargo test");
+    let terminal = Terminal::new();
+    let test = "CARGO_PROFILE_DEV_DEBUG=false cargo test";
+    let output = terminal.run(&format!("quorate app new tested; cd tested; {test}"));
     assert_contains(&output, "2 passed");
     assert!(!output.contains("warning"));
+
+    let packaged = terminal.run(&format!(
+        r#"cd tested; quorate app build
+        sed -i 's|Arc::new(Application)|quorate_app_test::load_package("dist/tested-1.qapp")|' src/tests.rs
+        grep load_package src/tests.rs
+        {test}"#
+    ));
+    assert_contains(&packaged, "2 passed");
+    assert!(!packaged.contains("SystemTime"), "{packaged}");
 }
 
 #[test]

@@ -105,8 +105,7 @@ pub(crate) fn all_grants() -> Grants {
 }
 
 pub(crate) fn grant(network: &mut MockNetwork, node: &str, grants: Grants) {
-    network.edit_network_view(node, |view| view.grants = [("evil".to_owned(), grants)].into());
-    network.restart(node);
+    network.grant(node, "evil", grants);
 }
 
 /// Runs a flow with arbitrary outputs, replaying it after each commit. Panics if the node's side of
