@@ -37,7 +37,7 @@ pub use quorate_ledger::{
 
 pub use crate::standard::{
     ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
-    sign_transaction, sign_transaction_if,
+    receive_states, send_states, sign_transaction, sign_transaction_if,
 };
 pub use crate::{
     App, Context, Flow, FlowError, FlowRegistry, LogLevel, Responder, Session, StatesToRecord,

@@ -26,6 +26,8 @@ impl App for Notes {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
+            .flow::<Show>()
+            .responder::<Show>()
             .flow::<Write>()
             .flow::<Count>()
             .flow::<Consume>()
@@ -193,6 +195,31 @@ impl Responder for Fail {
     }
 }
 
+/// Sends states to Bob, and returns them as he has received and stored them.
+#[derive(Serialize, Deserialize)]
+struct Show(Vec<StateRef>);
+
+impl Flow for Show {
+    const NAME: &'static str = "notes.Show";
+    type Output = Vec<StateAndRef>;
+
+    async fn call(self, ctx: Context) -> Result<Vec<StateAndRef>, FlowError> {
+        let session = ctx.session(&party("Bob").name).await?;
+        send_states(&ctx, &session, &self.0).await?;
+        session.receive().await
+    }
+}
+
+impl Responder for Show {
+    const INITIATED_BY: &'static str = <Self as Flow>::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let states = receive_states(&ctx, &session).await?;
+        assert_eq!(ctx.states(states.iter().map(StateRef::from).collect()).await?, states);
+        session.send(&states).await
+    }
+}
+
 fn network() -> MockNetwork {
     MockNetwork::new(Arc::new(Notes), &["Alice", "Bob"])
 }
@@ -294,5 +321,23 @@ fn counterparty_receives_the_typed_form_of_a_public_error() {
         let received = network.run("Alice", Fail(error)).unwrap_err();
         assert!(received.to_string().starts_with(text), "{received}");
         assert_eq!(received.failure(), failure);
+    }
+}
+
+#[test]
+fn sent_states_arrive_in_order_and_stay_out_of_the_vault() {
+    let mut network = network();
+    let moved = network.run("Alice", Write { notes: 1, bytes: 1, moves: 2 }).unwrap();
+    let first = network.run("Alice", Write { notes: 2, bytes: 1, moves: 0 }).unwrap();
+    network.crash_at_every_commit();
+    let refs = vec![StateRef::new(first.tx, 1), moved, first];
+    let received = network.run("Alice", Show(refs.clone())).unwrap();
+    assert_eq!(Vec::from_iter(received.iter().map(StateRef::from)), refs);
+    assert_eq!(network.node("Bob").unconsumed(), []);
+    for (refs, reason) in
+        [(vec![first, first], "each once"), (vec![StateRef::new(first.tx, 2)], "does not exist")]
+    {
+        let error = network.run("Alice", Show(refs)).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
     }
 }

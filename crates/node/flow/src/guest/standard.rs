@@ -7,6 +7,8 @@
 mod portable;
 #[path = "../standard/signer.rs"]
 mod signer;
+#[path = "../standard/states.rs"]
+mod states;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use crate::values::{SignaturePolicy, StatesToRecord};
 
 pub use portable::*;
 pub use signer::*;
+pub use states::*;
 
 pub async fn send_transaction(
     _: &Context,

@@ -7,6 +7,7 @@
 //! | initiator | responder |
 //! |---|---|
 //! | [`send_transaction`] | [`receive_transaction`] |
+//! | [`send_states`] | [`receive_states`] |
 //! | [`collect_signatures`] | [`sign_transaction`], [`sign_transaction_if`] |
 //! | [`finalise`] | [`receive_finality`], [`receive_finality_if`] |
 //! | [`notarise`] | the notary service |
@@ -33,6 +34,7 @@ mod recovery;
 mod self_check;
 mod signatures;
 mod signer;
+mod states;
 
 use std::sync::Arc;
 
@@ -52,6 +54,7 @@ pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::collect_signatures;
 pub use signer::{ResolvedTransaction, sign_transaction, sign_transaction_if};
+pub use states::{receive_states, send_states};
 
 // Only the node uses these.
 #[doc(hidden)]
