@@ -36,9 +36,7 @@ pub enum SnapshotCommandError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// The database has been restored, but the worker's index is not complete.
-    #[error(
-        "the snapshot is restored, but not indexed; the worker tries that again when it starts"
-    )]
+    #[error("the snapshot is restored, but the worker cannot sign until it has indexed it")]
     Index(#[source] IndexError),
     /// The node cannot be opened, its lease is held, or its database failed.
     #[error(transparent)]

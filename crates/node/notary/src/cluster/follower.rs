@@ -97,7 +97,9 @@ fn index_failure(error: IndexError) -> NotServing {
     let reason = error_chain(&error);
     match error {
         IndexError::Files { .. } => NotServing::Index(reason),
-        IndexError::DamagedHistory { .. } => NotServing::Halted(reason),
+        IndexError::DamagedHistory { .. }
+        | IndexError::DoubleSpend { .. }
+        | IndexError::RepeatedTransaction(_) => NotServing::Halted(reason),
         IndexError::Store(_) => NotServing::Database(reason),
     }
 }

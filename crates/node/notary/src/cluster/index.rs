@@ -4,6 +4,7 @@
 //! up. An [`Index`] exists only after its files have passed all checks and contain the whole history.
 //! Every later error makes the next [`Index::open`] rebuild it. `tree` has the files.
 
+mod summary;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,7 @@ use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{HistoryHead, HistoryPage, KnownSpends, SpentState, Store};
 use tokio::sync::watch;
 
-use self::tree::{Tree, TreeError, state_entry, transaction_entry};
+use self::tree::{Tree, TreeError};
 
 /// The name of the index in a worker's base directory.
 pub const INDEX_DIRECTORY: &str = "notary-index";
@@ -26,11 +27,8 @@ pub const INDEX_DIRECTORY: &str = "notary-index";
 /// The maximum number of pages in one query.
 const MAX_READ_PAGES: u64 = 1_000;
 
-/// An opened index is compared with the history at this many places, and at its end. At each, the check takes up to
-/// [`SAMPLE_ENTRIES`] states and as many transactions from up to [`SAMPLE_PAGES`] pages.
-const SAMPLES: u64 = 16;
-const SAMPLE_PAGES: u64 = 16;
-const SAMPLE_ENTRIES: usize = 64;
+const DIVERGED_REMEDY: &str = "keep the database for analysis, and give the worker an empty one, \
+     without restoring a snapshot of this history";
 
 /// Receives the name of a stage, the number of its finished items, and their total number.
 pub type OnProgress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
@@ -55,6 +53,22 @@ pub enum IndexError {
         /// The first page that could not be verified.
         page: u64,
     },
+    /// The history has a valid hash chain, but spends a state twice.
+    #[error(
+        "the history in the database spends {state} twice, in {first} and in {second}, so the \
+         notary may have signed a double spend; {DIVERGED_REMEDY}"
+    )]
+    DoubleSpend {
+        /// One of the states that are spent twice.
+        state: StateRef,
+        /// The transaction that spent it first.
+        first: TxId,
+        /// The transaction that spent it again.
+        second: TxId,
+    },
+    /// The history has a valid hash chain, but contains a transaction twice.
+    #[error("the history in the database records the transaction {0} twice; {DIVERGED_REMEDY}")]
+    RepeatedTransaction(TxId),
     /// The database cannot be read.
     #[error(transparent)]
     Store(#[from] quorate_storage::Error),
@@ -163,23 +177,7 @@ impl Index {
             let other = TreeError::Invalid("it is ahead of the database, or has another history");
             return self.run(|_| Err(other)).await;
         }
-        let mut sample = Vec::new();
-        let step = (head.pages / SAMPLES).max(SAMPLE_PAGES);
-        for after in (0..head.pages).step_by(step as usize).chain(head.pages.checked_sub(1)) {
-            let limit = SAMPLE_PAGES.min(head.pages - after);
-            let pages = read_pages(store, after, limit).await?;
-            let states = pages.iter().flat_map(|page| &page.spends.states);
-            sample.extend(states.take(SAMPLE_ENTRIES).map(state_entry));
-            let transactions = pages.iter().flat_map(|page| &page.spends.transactions);
-            sample.extend(transactions.take(SAMPLE_ENTRIES).map(transaction_entry));
-        }
-        self.run(move |tree| {
-            sample.iter().try_for_each(|entry| match tree.contains(entry)? {
-                true => Ok(()),
-                false => Err(TreeError::Invalid("it lacks an entry of the history")),
-            })
-        })
-        .await
+        Ok(())
     }
 
     async fn catch_up(
@@ -191,9 +189,32 @@ impl Index {
         let mut reader = HistoryReader { store, position: self.history(), end };
         while let Some(pages) = reader.next().await? {
             progress("Indexing the spent states (pages)", self.history().pages, end.pages);
+            self.check_no_repeat(&pages).await?;
             self.append(pages).await?;
         }
         Ok(())
+    }
+
+    /// Fails if `pages` repeat a state or a transaction. A new entry would hide the earlier one.
+    async fn check_no_repeat(&self, pages: &[HistoryPage]) -> Result<()> {
+        let mut states = BTreeMap::new();
+        for &(state, second) in pages.iter().flat_map(|page| &page.spends.states) {
+            if let Some(first) = states.insert(state, second) {
+                return Err(IndexError::DoubleSpend { state, first, second });
+            }
+        }
+        let mut spent = self.consumers(&Vec::from_iter(states.keys().copied())).await?;
+        if let Some((state, first)) = spent.pop_first() {
+            return Err(IndexError::DoubleSpend { state, first, second: states[&state] });
+        }
+        let mut transactions = BTreeSet::new();
+        for row in pages.iter().flat_map(|page| &page.spends.transactions) {
+            if !transactions.insert(row.tx) {
+                return Err(IndexError::RepeatedTransaction(row.tx));
+            }
+        }
+        let mut notarised = self.notarised(&Vec::from_iter(transactions)).await?;
+        notarised.pop_first().map_or(Ok(()), |tx| Err(IndexError::RepeatedTransaction(tx)))
     }
 
     async fn close_on_error(self, result: Result<()>) -> Result<Self> {

@@ -101,10 +101,10 @@ impl SpentReader {
 }
 
 /// Returns any notary's record of one state, or `None` if it is not spent. In a worker's database,
-/// this scans the history, which is faster than indexing it.
+/// this scans the whole history, which is faster than indexing it.
 ///
 /// # Errors
-/// Returns an error if the history is damaged, or if the database fails.
+/// Returns an error if the history is damaged or spends `state` twice, or if the database fails.
 pub async fn find_spent_state(
     store: &Store,
     state: &StateRef,
@@ -118,34 +118,40 @@ pub async fn find_spent_state(
         let row = spends.transactions.iter().find(|row| row.tx == tx)?;
         Some((row.requester.parse().ok()?, row.committed_at))
     };
-    let spend = |spends: &Spends| {
-        let (_, consumed_by) = *spends.states.iter().find(|(spent, _)| spent == state)?;
-        Some(SpentState { state: *state, consumed_by, request: request_of(spends, consumed_by) })
-    };
-    let Some(mut spent) = search(store, replica.head, progress, spend).await? else {
-        return Ok(None);
-    };
+    let mut found: Option<SpentState> = None;
+    scan(store, replica.head, progress, |spends| {
+        for &(_, second) in spends.states.iter().filter(|(spent, _)| spent == state) {
+            if let Some(SpentState { consumed_by: first, .. }) = found {
+                return Err(IndexError::DoubleSpend { state: *state, first, second });
+            }
+            let request = request_of(spends, second);
+            found = Some(SpentState { state: *state, consumed_by: second, request });
+        }
+        Ok(())
+    })
+    .await?;
     // A migration puts the transactions in other pages than their states.
-    if spent.request.is_none() {
-        let request = |spends: &Spends| request_of(spends, spent.consumed_by);
-        spent.request = search(store, replica.head, progress, request).await?;
+    if let Some(SpentState { consumed_by, request: request @ None, .. }) = &mut found {
+        scan(store, replica.head, progress, |spends| {
+            *request = request.take().or_else(|| request_of(spends, *consumed_by));
+            Ok(())
+        })
+        .await?;
     }
-    Ok(Some(spent))
+    Ok(found)
 }
 
-/// Returns the first result of `find` for the pages up to `end`.
-async fn search<T>(
+/// Calls `visit` for each page up to `end`.
+async fn scan(
     store: &Store,
     end: HistoryHead,
     progress: OnProgress<'_>,
-    find: impl Fn(&Spends) -> Option<T>,
-) -> Result<Option<T>> {
+    mut visit: impl FnMut(&Spends) -> Result<()>,
+) -> Result<()> {
     let mut reader = HistoryReader { store, position: HistoryHead::EMPTY, end };
     while let Some(pages) = reader.next().await? {
         progress("Searching the history (pages)", reader.position.pages, end.pages);
-        if let Some(found) = pages.iter().find_map(|page| find(&page.spends)) {
-            return Ok(Some(found));
-        }
+        pages.iter().try_for_each(|page| visit(&page.spends))?;
     }
-    Ok(None)
+    Ok(())
 }

@@ -15,7 +15,6 @@ use super::*;
 use crate::cluster::fixture::{Fixture, record};
 use crate::cluster::{LogBlock, LogPosition, NotServing, SpentReader, find_spent_state, follower};
 
-/// More than [`SAMPLE_ENTRIES`], so that the samples cover only the first and the last page.
 const PAGE_TRANSACTIONS: usize = 70;
 
 const QUIET: OnProgress<'static> = &|_, _, _| {};
@@ -231,6 +230,15 @@ async fn open_flushed(history: &History, directory: &Path) -> Index {
 
 /// Overwrites one block of the first table with another, so that each still has a valid checksum.
 fn misplace_block(directory: &Path) {
+    edit_blocks(directory, |source, target| target.copy_from_slice(source));
+}
+
+fn swap_blocks(directory: &Path) {
+    edit_blocks(directory, |one, other| one.swap_with_slice(other));
+}
+
+/// Changes two blocks of the first table that are equally long.
+fn edit_blocks(directory: &Path, edit: fn(&mut [u8], &mut [u8])) {
     let path = directory.join(FIRST_TABLE);
     let mut table = fs::read(&path).unwrap();
     // Every block starts with the same magic number.
@@ -239,9 +247,9 @@ fn misplace_block(directory: &Path) {
     let blocks = Vec::from_iter(starts.windows(2).map(|pair| pair[0]..pair[1]));
     let mut pairs =
         blocks.iter().flat_map(|first| blocks.iter().map(move |second| (first, second)));
-    let (source, target) =
-        pairs.find(|(one, other)| one != other && one.len() == other.len()).unwrap();
-    table.copy_within(source.clone(), target.start);
+    let (one, other) = pairs.find(|(one, other)| one != other && one.len() == other.len()).unwrap();
+    let [one, other] = table.get_disjoint_mut([one.clone(), other.clone()]).unwrap();
+    edit(one, other);
     rewrite(&path, &table);
 }
 
@@ -257,7 +265,6 @@ fn rewrite(path: &Path, content: &[u8]) {
     }
 }
 
-/// The sample of entries need not touch the block.
 #[tokio::test]
 async fn block_in_the_place_of_another_is_detected() {
     let history = History::new(&["a", "b", "c", "d"]).await;
@@ -294,10 +301,78 @@ async fn block_that_is_misplaced_in_an_open_index_is_detected() {
                 history.read_all(&index).await.unwrap_err();
             }
             index.close().await;
-            assert!(files.path().join(REBUILD_FILE).exists());
-            history.assert_rebuilds(files.path()).await;
+            assert_eq!(files.path().join(REBUILD_FILE).exists(), is_read);
+            let (index, _) = history.open(files.path()).await.unwrap();
+            history.read_all(&index).await.unwrap();
         }
     }
+}
+
+/// The compaction writes the damage to a new table, whose checksum is valid.
+#[tokio::test]
+async fn damage_that_a_compaction_has_copied_is_detected() {
+    let history = History::new(&["a", "b", "c", "d"]).await;
+    for damage in [misplace_block, swap_blocks] {
+        let files = tempdir().unwrap();
+        let index = open_flushed(&history, files.path()).await;
+        let table = files.path().join(FIRST_TABLE);
+        let intact = fs::read(&table).unwrap();
+        damage(files.path());
+        index.0.tree.compact();
+        rewrite(&table, &intact);
+        let after_crash = copy_of(&files);
+        history.assert_rebuilds(after_crash.path()).await;
+        history.read_all(&index).await.unwrap_err();
+    }
+}
+
+/// Without the saved summaries, each start would decode every entry.
+#[tokio::test]
+async fn summaries_are_saved_used_and_replaceable() {
+    let history = History::new(&["a", "b"]).await;
+    let (files, _) = history.build(2);
+    let path = files.path().join("tree/summaries");
+    let mut saved = fs::read(&path).unwrap();
+    fs::remove_file(&path).unwrap();
+    drop(Tree::open(files.path()).unwrap());
+    assert_eq!(fs::read(&path).unwrap(), saved);
+    // The first sum follows the number of tables and a table's checksum.
+    saved[4 + 16] ^= 1;
+    fs::write(&path, saved).unwrap();
+    history.assert_rebuilds(files.path()).await;
+}
+
+/// A diverged worker has such a history. Its hash chain is valid.
+#[tokio::test]
+async fn history_with_a_repeat_is_neither_indexed_nor_searched() {
+    let (state, first) = spends("a").states[5];
+    let second_spend = Spends { transactions: Vec::new(), states: vec![(state, id("thief"))] };
+    let mut same_page = spends("a");
+    same_page.states.extend(&second_spend.states);
+    for pages in [vec![spends("a"), spends("b"), second_spend], vec![same_page]] {
+        let history = History::of(pages, |_| {}).await;
+        let parent = tempdir().unwrap();
+        let mut errors = vec![
+            history.open(parent.path()).await.err(),
+            history.open(parent.path()).await.err(),
+            SpentReader::open(history.store(), parent.path(), QUIET).await.err(),
+            find_spent_state(history.store(), &state, QUIET).await.err(),
+        ];
+        if history.pages.len() > 1 {
+            let (stale, _) = History::new(&["a"]).await.build(1);
+            errors.push(history.open(stale.path()).await.err());
+        }
+        let expected = format!("spends {state} twice, in {first} and in {}", id("thief"));
+        for error in errors {
+            assert_contains(&error.expect("the repeat is hidden").to_string(), &expected);
+        }
+    }
+    let transactions = spends("a").transactions[..1].to_vec();
+    let expected = format!("records the transaction {} twice", transactions[0].tx);
+    let repeat = Spends { transactions, states: Vec::new() };
+    let history = History::of(vec![spends("a"), repeat], |_| {}).await;
+    let error = history.open(tempdir().unwrap().path()).await.err().unwrap();
+    assert_contains(&error.to_string(), &expected);
 }
 
 /// Otherwise a recursive `chown` on all workers would make them rebuild at once.

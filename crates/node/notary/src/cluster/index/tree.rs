@@ -12,22 +12,25 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use fjall::config::{PartitioningPolicy, PinningPolicy};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
+use fjall::{AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
 use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_runtime::tasks::{TaskFailure, lock};
 use quorate_storage::{HistoryHead, HistoryPage, NotarisedTransaction, SpentState};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::summary::{Entry, EntrySum, Summary};
 use super::tables::Tables;
 
 const FORMAT_VERSION: u8 = 1;
 
 const LOCK_FILE: &str = "lock";
 const TREE_DIRECTORY: &str = "tree";
+/// This file is inside the tree's directory, so that a rebuild deletes it.
+const SUMMARIES_FILE: &str = "summaries";
 /// While this file exists, the tree is deleted instead of opened.
 pub(super) const REBUILD_FILE: &str = "rebuild";
 
-/// The first byte of each kind of key.
+/// The first byte of each kind of key. The latest head has the highest key of a tree.
 const STATE: u8 = 0;
 const TRANSACTION: u8 = 1;
 const HEAD: u8 = 2;
@@ -89,7 +92,8 @@ pub(super) struct Head {
     states: u64,
     /// The number of states that are cancellation markers.
     markers: u64,
-    heads: u64,
+    /// The sum of all entries that were written before this one, including the earlier heads.
+    earlier: EntrySum,
 }
 
 impl Head {
@@ -99,7 +103,7 @@ impl Head {
         transactions: 0,
         states: 0,
         markers: 0,
-        heads: 0,
+        earlier: EntrySum::ZERO,
     };
 
     /// Returns whether there is more than cancellations, each of which spends one marker.
@@ -107,8 +111,33 @@ impl Head {
         self.transactions.max(self.states) > self.markers
     }
 
-    fn entries(&self) -> u64 {
-        self.transactions + self.states + self.heads
+    fn entry(&self) -> Entry {
+        ([&[HEAD][..], &self.history.pages.to_be_bytes()].concat(), encode(self))
+    }
+
+    /// Returns the sum of all entries up to and including this head.
+    fn sum(&self) -> EntrySum {
+        if self.history == HistoryHead::EMPTY {
+            return EntrySum::ZERO;
+        }
+        let (key, value) = self.entry();
+        self.earlier.with(&key, &value)
+    }
+
+    /// Returns the latest head among some entries. Fails unless they are exactly those that were
+    /// written up to that head.
+    fn verified(entries: &Summary) -> Result<Self> {
+        const DIFFERENT: TreeError =
+            TreeError::Invalid("its entries are not those that were written");
+        let head = match &entries.last {
+            None => Self::EMPTY,
+            Some((key, _)) if key.first() != Some(&HEAD) => return Err(DIFFERENT),
+            Some((_, value)) if value.first() != Some(&FORMAT_VERSION) => {
+                return Err(TreeError::Invalid("another release has written it"));
+            }
+            Some((_, value)) => decode(value)?,
+        };
+        if entries.sum == head.sum() { Ok(head) } else { Err(DIFFERENT) }
     }
 }
 
@@ -119,9 +148,6 @@ struct Request {
     requester: String,
 }
 
-/// A key and its value.
-pub(super) type Entry = (Vec<u8>, Vec<u8>);
-
 fn state_key(state: &StateRef) -> Vec<u8> {
     [&[STATE][..], state.tx.as_bytes(), &state.index.to_be_bytes()].concat()
 }
@@ -130,11 +156,11 @@ fn transaction_key(tx: &TxId) -> Vec<u8> {
     [&[TRANSACTION][..], tx.as_bytes()].concat()
 }
 
-pub(super) fn state_entry((state, consumer): &(StateRef, TxId)) -> Entry {
+fn state_entry((state, consumer): &(StateRef, TxId)) -> Entry {
     (state_key(state), encode(consumer))
 }
 
-pub(super) fn transaction_entry(row: &NotarisedTransaction) -> Entry {
+fn transaction_entry(row: &NotarisedTransaction) -> Entry {
     let request = Request { committed_at: row.committed_at, requester: row.requester.clone() };
     (transaction_key(&row.tx), encode(&request))
 }
@@ -183,31 +209,30 @@ impl Tree {
         touch(&rebuild)?;
         check_manifests(&path)?;
         // With more threads, one of them spins for as long as another compacts.
-        let database = Database::builder(path)
+        let database = Database::builder(&path)
             .worker_threads(1)
             .cache_size(CACHE_BYTES)
             .max_cached_files(Some(MAX_OPEN_FILES))
             .open()?;
         let entries = database.keyspace("entries", keyspace_options)?;
         let tree = Self {
-            tables: Mutex::default(),
+            tables: Mutex::new(Tables::new(path.join(SUMMARIES_FILE))),
             rebuild,
             entries,
             database,
             head: Mutex::new(Head::EMPTY),
             _lock: lock,
         };
-        tree.check_tables()?;
         tree.load_head()?;
         fs::remove_file(&tree.rebuild)?;
         Ok(tree)
     }
 
-    /// Fails if a table is damaged, and then marks the tree for a rebuild. Call it before you use the
-    /// result of a read.
+    /// Fails if a table is damaged, or if a flush or a compaction has changed the entries. Call it
+    /// before you use the result of a read.
     pub(super) fn check_tables(&self) -> Result<()> {
-        let verified = lock(&self.tables).verify(&self.entries);
-        Ok(verified.inspect_err(|_| self.mark_for_rebuild())?)
+        // A flush takes only whole batches, so the tables end with a head.
+        Head::verified(&lock(&self.tables).verify(&self.entries)?).map(drop)
     }
 
     /// Makes the next [`Self::open`] delete the tree.
@@ -218,19 +243,11 @@ impl Tree {
     }
 
     fn load_head(&self) -> Result<()> {
-        let head = match self.entries.prefix([HEAD]).next_back() {
-            Some(entry) => decode(&entry.value()?)?,
-            None => Head::EMPTY,
-        };
-        if head.version != FORMAT_VERSION {
-            return Err(TreeError::Invalid("another release has written it"));
-        }
-        // No key is overwritten or deleted, so the count is exact except during a flush.
         self.wait_while(|| self.entries.sealed_memtable_count() > 0)?;
-        if self.entries.approximate_len() as u64 != head.entries() {
-            return Err(TreeError::Invalid("it does not have as many entries as were written"));
-        }
-        *lock(&self.head) = head;
+        let mut entries = lock(&self.tables).verify(&self.entries)?;
+        let buffer = self.entries.tree.active_memtable();
+        entries.merge(&Summary::of(buffer.iter().map(|it| Ok((it.key.user_key, it.value))))?);
+        *lock(&self.head) = Head::verified(&entries)?;
         Ok(())
     }
 
@@ -250,12 +267,14 @@ impl Tree {
     /// Adds the pages that follow the head, atomically and without a sync. Calls must not overlap.
     pub(super) fn append(&self, pages: &[HistoryPage]) -> Result<()> {
         let mut head = self.head();
+        head.earlier = head.sum();
         let mut batch = self.database.batch();
         for HistoryPage { head: history, spends } in pages {
             assert_eq!(history.pages, head.history.pages + 1, "the index would miss a page");
             // Readers see a batch entry by entry, and expect to find a spent state's consumer.
             let transactions = spends.transactions.iter().map(transaction_entry);
             for (key, value) in transactions.chain(spends.states.iter().map(state_entry)) {
+                head.earlier = head.earlier.with(&key, &value);
                 batch.insert(&self.entries, key, value);
             }
             let markers = spends.states.iter().filter(|(state, _)| state.is_cancellation_marker());
@@ -264,9 +283,8 @@ impl Tree {
             head.states += spends.states.len() as u64;
             head.markers += markers.count() as u64;
         }
-        head.heads += 1;
-        let key = [&[HEAD][..], &head.history.pages.to_be_bytes()].concat();
-        batch.insert(&self.entries, key, encode(&head));
+        let (key, value) = head.entry();
+        batch.insert(&self.entries, key, value);
         batch.commit()?;
         *lock(&self.head) = head;
         self.limit_buffer()
@@ -287,10 +305,6 @@ impl Tree {
             self.entries.rotate_memtable()?;
         }
         Ok(())
-    }
-
-    pub(super) fn contains(&self, (key, value): &Entry) -> Result<bool> {
-        Ok(self.entries.get(key)?.is_some_and(|found| *found == value[..]))
     }
 
     fn get<T: BorshDeserialize>(&self, key: &[u8]) -> Result<Option<T>> {
@@ -342,13 +356,6 @@ impl Tree {
             });
         }
         Ok(states)
-    }
-}
-
-impl Drop for Tree {
-    /// The next start could not find damage that a compaction has copied since the last check.
-    fn drop(&mut self) {
-        let _ = self.check_tables();
     }
 }
 
