@@ -36,7 +36,7 @@ pub enum SnapshotCommandError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// The database has been restored, but the worker's index is not complete.
-    #[error("the snapshot is restored, but the worker cannot sign until it has indexed it")]
+    #[error("the snapshot is restored, but cannot be indexed")]
     Index(#[source] IndexError),
     /// The node cannot be opened, its lease is held, or its database failed.
     #[error(transparent)]

@@ -2,7 +2,7 @@
 //!
 //! The index is derived from the history in the worker's database, and is neither synced nor backed
 //! up. An [`Index`] exists only after its files have passed all checks and contain the whole history.
-//! Every later error makes the next [`Index::open`] rebuild it. `tree` has the files.
+//! After any later error, it must be opened again, which usually rebuilds it. `tree` has the files.
 
 mod summary;
 mod tables;
@@ -27,8 +27,8 @@ pub const INDEX_DIRECTORY: &str = "notary-index";
 /// The maximum number of pages in one query.
 const MAX_READ_PAGES: u64 = 1_000;
 
-const DIVERGED_REMEDY: &str = "keep the database for analysis, and give the worker an empty one, \
-     without restoring a snapshot of this history";
+const DIVERGED_REMEDY: &str = "there may be more repeats; keep the database for analysis, give the \
+     worker an empty one, and restore only a snapshot of a worker that is serving";
 
 /// Receives the name of a stage, the number of its finished items, and their total number.
 pub type OnProgress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
@@ -247,14 +247,15 @@ impl Index {
             Ok(value)
         });
         let result = finished.await.unwrap_or_else(|panic| Err(panic.into()));
-        let error = match result {
+        let error: TreeError = match result {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        let opened = Arc::clone(&self.0);
-        let _ =
-            blocking("marking the index of spent states", move || opened.tree.mark_for_rebuild())
-                .await;
+        if !error.may_be_intact() {
+            let opened = Arc::clone(&self.0);
+            let mark = move || opened.tree.mark_for_rebuild();
+            let _ = blocking("marking the index of spent states", mark).await;
+        }
         let Opened { directory, failure, .. } = &*self.0;
         let error = files_error(directory, error);
         failure.send_replace(Some(error_chain(&error)));
@@ -339,8 +340,8 @@ fn needs_rebuild(error: &IndexError) -> bool {
 /// Brings the index of the stopped worker in `base_directory` up to date with its database.
 ///
 /// # Errors
-/// Returns an error if the worker is running, if its history is damaged, or if the database or the
-/// file system fails.
+/// Returns an error if the worker is running, if its history is damaged or has a repeat, or if the
+/// database or the file system fails.
 pub async fn build_index(
     store: &Store,
     base_directory: &Path,

@@ -38,7 +38,8 @@ impl SpentReader {
     /// below `parent`, and later pages are not seen.
     ///
     /// # Errors
-    /// Returns an error if the history is damaged, or if the database or the file system fails.
+    /// Returns an error if the history is damaged or has a repeat, or if the database or the file
+    /// system fails.
     pub async fn open(store: &Store, parent: &Path, progress: OnProgress<'_>) -> Result<Self> {
         let replica = store.notary_replica().await?;
         if replica.version == 0 {

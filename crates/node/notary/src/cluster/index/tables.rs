@@ -19,6 +19,10 @@ use super::summary::Summary;
 
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
+/// The kind of error for a file that has changed since it was verified. It may be intact now, but the
+/// library may have cached its earlier content, so the tree must be opened again.
+pub(super) const CHANGED: io::ErrorKind = io::ErrorKind::StaleNetworkFileHandle;
+
 pub(super) struct Tables {
     /// The tables of a tree as of the last check, by their IDs.
     tables: BTreeMap<u64, Table>,
@@ -54,10 +58,10 @@ impl Tables {
         Self { tables: BTreeMap::new(), summaries: summaries.unwrap_or_default(), saved }
     }
 
-    /// Returns the summary of all current tables. Fails unless they match their checksums. It reads
-    /// only new or changed files.
+    /// Returns the summary of all current tables. Fails unless they match their checksums, and have
+    /// not [changed](CHANGED) since. It reads only new files.
     ///
-    /// A table that a compaction has replaced is verified one last time, because a lookup may have
+    /// A table that a compaction has replaced is checked one last time, because a lookup may have
     /// used it since the last call.
     pub(super) fn verify(&mut self, keyspace: &Keyspace) -> io::Result<Summary> {
         let version = keyspace.tree.current_version();
@@ -120,14 +124,11 @@ impl Table {
         };
         match &self.verified {
             Some(verified) if *verified == version => return Ok(()),
-            // The library may still read the old file, which can no longer be verified.
-            Some(verified) if verified.inode != version.inode => {
-                return Err(io::Error::other("its file was replaced"));
-            }
-            _ if self.hash()? != self.checksum => {
+            Some(_) => return Err(io::Error::new(CHANGED, "its file was changed or replaced")),
+            None if self.hash()? != self.checksum => {
                 return Err(io::Error::other("its file is damaged"));
             }
-            _ => self.verified = Some(version),
+            None => self.verified = Some(version),
         }
         Ok(())
     }

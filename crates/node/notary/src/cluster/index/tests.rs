@@ -301,7 +301,6 @@ async fn block_that_is_misplaced_in_an_open_index_is_detected() {
                 history.read_all(&index).await.unwrap_err();
             }
             index.close().await;
-            assert_eq!(files.path().join(REBUILD_FILE).exists(), is_read);
             let (index, _) = history.open(files.path()).await.unwrap();
             history.read_all(&index).await.unwrap();
         }
@@ -375,14 +374,22 @@ async fn history_with_a_repeat_is_neither_indexed_nor_searched() {
     assert_contains(&error.to_string(), &expected);
 }
 
-/// Otherwise a recursive `chown` on all workers would make them rebuild at once.
+/// A rebuild would stop all workers for long after a recursive `chown`.
 #[tokio::test]
-async fn table_that_is_touched_but_intact_is_accepted() {
-    let history = History::new(&["a"]).await;
+async fn table_that_is_touched_but_intact_is_opened_again_and_kept() {
+    let history = History::new(&["a", "b", "c", "d"]).await;
     let files = tempdir().unwrap();
     let index = open_flushed(&history, files.path()).await;
     let path = files.path().join(FIRST_TABLE);
-    rewrite(&path, &fs::read(&path).unwrap());
+    let intact = fs::read(&path).unwrap();
+    // A lookup caches the misplaced block, and the damage is undone before the check.
+    misplace_block(files.path());
+    index.0.tree.consumers(&Vec::from_iter(history.spent().into_keys())).unwrap();
+    rewrite(&path, &intact);
+    history.read_all(&index).await.unwrap_err();
+    index.close().await;
+    let (index, was_complete) = history.open(files.path()).await.unwrap();
+    assert!(was_complete);
     history.read_all(&index).await.unwrap();
 }
 

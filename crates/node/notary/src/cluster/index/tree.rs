@@ -19,9 +19,9 @@ use quorate_storage::{HistoryHead, HistoryPage, NotarisedTransaction, SpentState
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::summary::{Entry, EntrySum, Summary};
-use super::tables::Tables;
+use super::tables::{CHANGED, Tables};
 
-const FORMAT_VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 2;
 
 const LOCK_FILE: &str = "lock";
 const TREE_DIRECTORY: &str = "tree";
@@ -67,6 +67,13 @@ pub(super) enum TreeError {
     Task(#[from] TaskFailure),
     #[error("{0}")]
     Invalid(&'static str),
+}
+
+impl TreeError {
+    /// Returns whether the files may be intact, which the checks of [`Tree::open`] would show.
+    pub(super) fn may_be_intact(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == CHANGED)
+    }
 }
 
 impl From<fjall::Error> for TreeError {
