@@ -7,10 +7,12 @@ use quorate_flow::standard::{CONTRACT_UPGRADE, NODE_INFOS, NodeInfoRequest, Upgr
 use quorate_flow::{
     App, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, Reply, Selection,
 };
-use quorate_identity::KeyPair;
+use quorate_identity::{DepositKey, KeyPair, PublicKey, SigningKey};
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::verifier::{Request, Source, verify_in_memory};
-use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId, sign_transaction};
+use quorate_ledger::{
+    Account, Attachment, SignedTransaction, StateRef, Timestamp, TxId, try_sign_transaction,
+};
 use serde_json::{Value, json};
 
 use crate::contracts::Contracts;
@@ -40,12 +42,16 @@ impl Host<'_> {
         let store = &mut *self.store;
         Ok(match request {
             HostRequest::Sign { id, by } => {
-                if let Some(key) = by.iter().find(|key| *key != self.key.public()) {
-                    return Err(internal(format!(
-                        "this node does not hold the private key of {key}"
-                    )));
-                }
-                Reply::Signatures(vec![sign_transaction(self.key, &id); by.len()])
+                let sign = |key: &PublicKey| {
+                    if key.host() != self.key.public() {
+                        let reason = format!("this node does not hold the private key of {key}");
+                        return Err(internal(reason));
+                    }
+                    let host = SigningKey::from(self.key.clone());
+                    let signer = key.account().map(|id| host.for_account(id)).unwrap_or(host);
+                    try_sign_transaction(&signer, &id).map_err(internal)
+                };
+                Reply::Signatures(by.iter().map(sign).collect::<Result<_, _>>()?)
             }
             HostRequest::SignNotarisation { request } => {
                 Reply::RequestSignature(request.sign(self.key))
@@ -106,6 +112,14 @@ impl Host<'_> {
                     output.ok_or_else(|| FlowError::unknown(format_args!("state {state}")))
                 };
                 Reply::States(refs.iter().map(load).collect::<Result<_, _>>()?)
+            }
+            HostRequest::Account(lookup) => {
+                let page = store.vault.query(&lookup.query()).map_err(internal)?;
+                Reply::Account(page.states.first().and_then(|it| it.state.read().ok()))
+            }
+            HostRequest::DeriveAccount(name) => {
+                let secret = DepositKey::from_key_pair(self.key).account_id_key();
+                Reply::Account(Some(Account::derive(self.key.public(), &secret, name)))
             }
             HostRequest::Query(query) => Reply::Page(store.vault.query(&query).map_err(internal)?),
             HostRequest::Aggregate(query) => {

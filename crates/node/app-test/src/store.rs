@@ -189,7 +189,7 @@ impl Store {
         let mut outputs = wire.outputs_with_refs();
         outputs.retain(|output| match states {
             StatesToRecord::None => false,
-            StatesToRecord::OnlyRelevant => output.state.participants.contains(me),
+            StatesToRecord::OnlyRelevant => output.state.has_host(me),
             StatesToRecord::AllVisible => true,
         });
         let added = Vec::from_iter(outputs.iter().map(|output| output.reference));
@@ -222,7 +222,7 @@ impl Store {
     ) -> impl Iterator<Item = (StateRef, &Schedule, ScheduledAttempt)> {
         self.vault
             .schedules()
-            .filter(|(state, _)| state.state.participants.contains(me))
+            .filter(|(state, _)| state.state.has_host(me))
             .map(|(state, schedule)| (state.reference, schedule))
             .filter(|(state, _)| !self.triggered.contains(state))
             .map(|(state, first)| match self.retries.get(&state) {

@@ -174,6 +174,7 @@ impl Entry {
             Criteria::Apps(apps) => apps.iter().any(|it| it == app_of(&state.contract.name)),
             Criteria::ContractCodes(codes) => codes.contains(&state.contract.code),
             Criteria::Notaries(names) => names.contains(&state.notary.name),
+            Criteria::Hosts(keys) => keys.iter().any(|it| state.has_host(it)),
             Criteria::Participants(keys) => keys.iter().any(|it| state.participants.contains(it)),
             Criteria::LinearIds(ids) => ids.iter().any(|id| has(LINEAR_ID_COLUMN, id.to_string())),
             Criteria::ExternalIds(ids) => ids.iter().any(|id| has(EXTERNAL_ID_COLUMN, id.clone())),

@@ -4,6 +4,7 @@
 //! A request is repeated if a crash loses the journal entry of its result. Every request therefore
 //! either changes nothing or is deduplicated by flow id and operation number.
 
+mod accounts;
 mod ancestors;
 mod transactions;
 
@@ -16,7 +17,7 @@ use quorate_flow::{
     Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX, HostError, HostRequest, LockQuery, Recording,
     Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy, StatesToRecord,
 };
-use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
+use quorate_identity::{HmacKey, Party, PublicKey, SigningError, SigningKey, X500Name};
 use quorate_ledger::limits::MAX_LOAD_BYTES;
 use quorate_ledger::network::FormerNotary;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
@@ -36,6 +37,7 @@ use quorate_storage::{
 };
 use tokio::sync::{SemaphorePermit, watch};
 
+use self::accounts::Accounts;
 use self::transactions::FinalTransactions;
 use super::contracts::Contracts;
 use super::deposits::{Cause, DepositError, Depositor};
@@ -90,6 +92,7 @@ pub struct FlowHost {
     responder_permits: CategoryPermits,
     system_permits: CategoryPermits,
     transactions: FinalTransactions,
+    accounts: Accounts,
     pub(crate) load_budget: LoadBudget,
     selector: Selector,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
@@ -136,6 +139,7 @@ impl FlowHost {
             selector: Selector::new(store.clone(), writer.clone(), Duration::ZERO),
             forgeries: Arc::new(Forgeries::new(store.clone(), network.clone(), None)),
             transactions: FinalTransactions::new(store.clone()),
+            accounts: Accounts::new(store.clone()),
             store,
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
@@ -177,6 +181,12 @@ impl FlowHost {
     /// Sets the depositor of the flows' transactions. A notary's own nodes have none.
     pub fn with_depositor(mut self, depositor: Option<Depositor>) -> Self {
         self.depositor = depositor;
+        self
+    }
+
+    /// Sets the secret from which the IDs of the node's new accounts are derived.
+    pub fn with_account_secret(mut self, secret: HmacKey) -> Self {
+        self.accounts.secret = Some(secret);
         self
     }
 
@@ -387,6 +397,12 @@ impl FlowHost {
                 Ok(Reply::Done)
             }
             HostRequest::States { refs } => self.states(&refs).await,
+            HostRequest::Account(lookup) => {
+                Ok(Reply::Account(self.accounts.find(lookup).await.map_err(store_error)?))
+            }
+            HostRequest::DeriveAccount(name) => {
+                Ok(Reply::Account(Some(self.accounts.derive(&self.identity, name)?)))
+            }
             HostRequest::Query(query) => {
                 let page = self.store.vault_query(&query).await.map_err(query_error)?;
                 Ok(Reply::Page(page))
@@ -477,7 +493,7 @@ impl FlowHost {
         let keeps_outputs = wire.outputs().iter().any(|output| match states {
             StatesToRecord::None => false,
             StatesToRecord::OnlyRelevant => {
-                output.participants.iter().any(|key| self.keys.contains_key(key))
+                output.participants.iter().any(|key| self.keys.contains_key(key.host()))
             }
             StatesToRecord::AllVisible => true,
         });
@@ -492,24 +508,25 @@ impl FlowHost {
         Err(FlowError::failed(reason).into())
     }
 
-    fn key(&self, key: &PublicKey) -> Result<&SigningKey, FlowError> {
-        self.keys.get(key).ok_or_else(|| {
+    fn key(&self, key: &PublicKey) -> Result<SigningKey, FlowError> {
+        let host = self.keys.get(key.host()).ok_or_else(|| {
             FlowError::internal(format!("this node does not hold the private key of {key}"))
-        })
+        })?;
+        Ok(key.account().map_or_else(|| host.clone(), |id| host.for_account(id)))
     }
 
     async fn sign(&self, id: TxId, by: &[PublicKey]) -> Result<Reply, HostError> {
         let mut signatures = Vec::with_capacity(by.len());
         for key in by {
             let sign = move |key: &SigningKey| try_sign_transaction(key, &id);
-            signatures.push(sign_with(self.key(key)?, sign).await?);
+            signatures.push(sign_with(&self.key(key)?, sign).await?);
         }
         Ok(Reply::Signatures(signatures))
     }
 
     async fn sign_notarisation(&self, request: NotarisationRequest) -> Result<Reply, HostError> {
         let sign = move |key: &SigningKey| request.try_sign(key);
-        let signature = sign_with(self.key(&self.identity)?, sign).await?;
+        let signature = sign_with(&self.key(&self.identity)?, sign).await?;
         Ok(Reply::RequestSignature(signature))
     }
 

@@ -115,7 +115,7 @@ impl Scheduler {
         let states = self.store.scheduled_states(class, room as u32).await?;
         let due = states.iter().filter(|state| state.due_at <= now);
         let (own, observed): (Vec<_>, Vec<_>) =
-            due.partition(|state| self.own_keys.iter().any(|key| state.has_participant(key)));
+            due.partition(|state| self.own_keys.iter().any(|key| state.has_host(key)));
         if !observed.is_empty() {
             let states = observed.iter().map(|it| it.state).collect();
             self.writer.commit(UnitOfWork::of(Operation::Unschedule(states))).await?;

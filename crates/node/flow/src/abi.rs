@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_ledger::account::AccountLookup;
 use quorate_ledger::vault::{AggregateQuery, Criteria, VaultQuery};
 use quorate_ledger::{
     AttachmentId, FilteredTransaction, SignedTransaction, StateRef, TransactionState, TxId,
@@ -190,7 +191,7 @@ pub enum Call {
     /// decoding a transaction again would be slow.
     CollectSignatures(SignedTransaction, Vec<SessionHandle>),
     /// `standard::sign_offer`.
-    SignTransaction(SessionHandle),
+    SignTransaction(SessionHandle, Vec<PublicKey>),
     /// `standard::finalise`.
     Finalise(SignedTransaction, Vec<SessionHandle>),
     /// `standard::receive_finality_if`.
@@ -207,6 +208,8 @@ pub enum Call {
     StandardFlow(String, Json<serde_json::Value>),
     /// `Context::sign_tear_off`.
     SignTearOff(FilteredTransaction, Vec<PublicKey>),
+    /// Returns the account, if the node knows it.
+    FindAccount(AccountLookup),
 }
 
 /// Refers to one of the flow's own sessions. A module never sees a session ID.

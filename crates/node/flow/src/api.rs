@@ -1,6 +1,7 @@
 //! The part of the API for writing flows that is the same natively and in WebAssembly: the [`Flow`]
 //! and [`Responder`] traits, and the methods that are built on the basic operations.
 
+mod accounts;
 pub(crate) mod http;
 mod linear;
 mod states;

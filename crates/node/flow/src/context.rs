@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::account::{Account, AccountLookup, AccountName};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
@@ -192,6 +193,19 @@ impl Context {
         expect_reply!(reply, Reply::Party, "a party")
     }
 
+    #[doc(hidden)]
+    pub async fn find_account(&self, lookup: AccountLookup) -> Result<Option<Account>, FlowError> {
+        let reply = self.host_request(HostRequest::Account(lookup)).await?;
+        expect_reply!(reply, Reply::Account, "an account")
+    }
+
+    pub(crate) async fn derive_account(&self, name: AccountName) -> Result<Account, FlowError> {
+        match self.host_request(HostRequest::DeriveAccount(name)).await? {
+            Reply::Account(Some(account)) => Ok(account),
+            other => Err(unexpected_reply("a new account", &other)),
+        }
+    }
+
     /// Returns the parties in the network map, including this node, sorted by legal name. Notaries
     /// and their workers are left out.
     pub async fn members(&self) -> Result<Vec<Party>, FlowError> {
@@ -293,7 +307,8 @@ impl Context {
         self.state.lock().record_deliveries(deliveries);
     }
 
-    /// Signs a transaction with each key in `by`. This node must hold all of the keys.
+    /// Signs a transaction with each key in `by`. Each must be the identity key of this node, or the
+    /// key of one of its accounts.
     pub async fn sign(
         &self,
         transaction: &WireTransaction,

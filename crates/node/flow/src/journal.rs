@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::account::{Account, AccountLookup, AccountName};
 use quorate_ledger::canonical::{self, base64_bytes};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
@@ -184,6 +185,11 @@ pub enum HostRequest {
         /// The references of the states to load.
         refs: Vec<StateRef>,
     },
+    /// Looks up an account in the vault. The reply is [`Reply::Account`].
+    Account(AccountLookup),
+    /// Computes the account that this node has, or would have, under a name. The reply is
+    /// [`Reply::Account`].
+    DeriveAccount(AccountName),
     /// Queries the vault. The reply is [`Reply::Page`].
     Query(VaultQuery),
     /// Summarises vault states. The reply is [`Reply::Groups`].
@@ -244,6 +250,8 @@ impl HostRequest {
             Self::InFlight { .. } => "in-flight",
             Self::MarkConsumed { .. } => "mark-consumed",
             Self::States { .. } => "states",
+            Self::Account(_) => "account",
+            Self::DeriveAccount(_) => "derive-account",
             Self::Query(_) => "query",
             Self::Aggregate(_) => "aggregate",
             Self::Lock(_) => "lock",
@@ -265,6 +273,7 @@ impl HostRequest {
             Self::Sign { .. }
                 | Self::SignNotarisation { .. }
                 | Self::ChargeMember { .. }
+                | Self::DeriveAccount(_)
                 | Self::Ancestors(_)
                 | Self::Deposit { .. }
         )
@@ -345,6 +354,8 @@ pub enum Reply {
     Unavailable(String),
     /// The request runs in the background. The flow repeats it to get the result.
     Pending,
+    /// An account, if there is one.
+    Account(Option<Account>),
 }
 
 impl Reply {
@@ -378,6 +389,7 @@ impl Reply {
             Self::Unavailable(_) => "a temporary failure",
             Self::Pending => "a pending result",
             Self::Selection(_) => "a selection",
+            Self::Account(_) => "an account",
         }
     }
 }
@@ -557,6 +569,8 @@ impl HostRequest {
                 fingerprint.texts(states.iter().map(|(state, _)| state))
             }
             Self::States { refs } | Self::AvoidStates { refs } => fingerprint.texts(refs),
+            Self::Account(lookup) => fingerprint.json(lookup),
+            Self::DeriveAccount(name) => fingerprint.text(name),
             Self::Query(query) => fingerprint.json(query),
             Self::Aggregate(query) => fingerprint.json(query),
             Self::Lock(query) => {

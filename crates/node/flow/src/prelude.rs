@@ -30,14 +30,14 @@ pub use quorate_identity::{Party, PublicKey, X500Name};
 pub use quorate_ledger::schema::MappedSchema;
 pub use quorate_ledger::vault::{Cmp, Criteria};
 pub use quorate_ledger::{
-    Command, Contract, ContractState, ContractViolation, LedgerTransaction, LinearState,
-    SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow, Timestamp,
+    Account, AccountName, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
+    LinearState, SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow, Timestamp,
     TransactionBuilder, TransactionState, TxId, UniqueId,
 };
 
 pub use crate::standard::{
     ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
-    receive_states, send_states, sign_transaction, sign_transaction_if,
+    receive_states, send_states, sign_transaction, sign_transaction_as, sign_transaction_if,
 };
 pub use crate::{
     App, Context, Flow, FlowError, FlowRegistry, LogLevel, Responder, Session, StatesToRecord,

@@ -799,7 +799,7 @@ impl FlowState {
             // Such a signature would count as notarisation without a double-spend check.
             Request::Host(HostRequest::Sign { by, .. })
                 if self.sessions.header().package.is_some()
-                    && by.iter().any(|key| self.network.is_notary_key(key)) =>
+                    && by.iter().any(|key| self.network.is_notary_key(key.host())) =>
             {
                 let reason = "a loaded application may not sign with a notary's key";
                 Reply::Failed(FlowError::internal(reason))

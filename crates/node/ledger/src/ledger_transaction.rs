@@ -16,6 +16,7 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
     canonical::{DecodeError, message_with_cause},
+    contract_policy::ACCOUNT_CONTRACT,
     contract_upgrade::{self, UpgradeError, UpgradedState},
     limits::MAX_ATTACHMENT_BYTES,
     reference::{AttachmentId, StateRef, TxId},
@@ -508,6 +509,11 @@ impl LedgerTransaction {
         let signers = BTreeSet::from_iter(self.commands().iter().flat_map(|it| &it.signers));
         let mut unneeded = signers.clone();
         for (index, (input, output)) in self.inputs.iter().zip(self.outputs()).enumerate() {
+            // Making one account known would disclose all that were moved with it.
+            if input.state.contract.name == ACCOUNT_CONTRACT {
+                let reason = format!("input {index} is an account, which needs no notary");
+                return Err(VerificationError::NotaryChange(reason));
+            }
             let mut moved = input.state.clone();
             moved.notary = output.notary.clone();
             if moved != *output {

@@ -23,6 +23,7 @@
 // The private helpers of the signing functions are unused there.
 #![cfg_attr(target_family = "wasm", allow(dead_code))]
 
+pub mod account;
 mod builder;
 pub mod canonical;
 pub mod component;
@@ -55,6 +56,7 @@ pub mod vault;
 pub mod verifier;
 pub mod view;
 
+pub use account::{Account, AccountName};
 pub use builder::TransactionBuilder;
 pub use canonical::DecodeError;
 pub use component::{CommandData, Component, ComponentGroup};

@@ -182,6 +182,12 @@ impl SignedTransaction {
         self.signatures.binary_search_by(|signature| signature.by.cmp(key)).is_ok()
     }
 
+    /// Returns true if there is a signature of the identity key `host` or of one of its accounts. It
+    /// is not verified.
+    pub fn is_signed_by_host(&self, host: &PublicKey) -> bool {
+        self.signatures.iter().any(|signature| signature.by.host() == host)
+    }
+
     /// Verifies the signatures that are present, without checking for missing signatures.
     pub fn check_signatures_valid(&self) -> Result<(), SignaturesError> {
         let tx = self.id();

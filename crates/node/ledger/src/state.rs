@@ -144,6 +144,11 @@ impl TransactionState {
         self.state_type == S::TYPE && self.contract.name == S::CONTRACT
     }
 
+    /// Returns true if the identity key `host`, or the key of one of its accounts, is a participant.
+    pub fn has_host(&self, host: &PublicKey) -> bool {
+        self.participants.iter().any(|key| key.host() == host)
+    }
+
     /// Decodes the state into the application type `S`.
     ///
     /// # Errors

@@ -107,6 +107,9 @@ pub enum Criteria {
     SoftLocked(SoftLockFilter),
     /// Matches states that have any of these keys as a participant.
     Participants(Vec<PublicKey>),
+    /// Matches states that have any of these identity keys, or one of their accounts, as a
+    /// participant.
+    Hosts(Vec<PublicKey>),
     /// Matches states by comparing a column of an application's table with a value.
     Column {
         /// The name of the application schema whose table has the column to compare.
@@ -250,7 +253,7 @@ impl Criteria {
             Self::ContractCodes(codes) => check_count(codes.len()),
             Self::Refs(refs) => check_count(refs.len()),
             Self::Notaries(names) => check_count(names.len()),
-            Self::Participants(keys) => check_count(keys.len()),
+            Self::Participants(keys) | Self::Hosts(keys) => check_count(keys.len()),
             Self::LinearIds(ids) => check_count(ids.len()),
             Self::Column { schema, column, op, value } => {
                 check_column_name(schema, column)?;

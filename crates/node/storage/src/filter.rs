@@ -8,12 +8,14 @@
 use std::collections::BTreeSet;
 
 use quorate_flow::FlowId;
+use quorate_identity::{PublicKey, SecureHash};
 use quorate_ledger::StateRef;
 use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN, is_external_id};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
 
 use crate::options::Engine;
+use crate::participants::hashes_of_host;
 use crate::schemas::{Schemas, to_sql_value};
 use crate::sql::Value;
 
@@ -175,14 +177,10 @@ impl Filter {
                 format!("(l.flow_id IS NULL OR l.flow_id = {holder})")
             }
             Criteria::Participants(keys) => {
-                let conditions = keys.iter().map(|key| {
-                    let hash = self.bind(key.hash().as_bytes());
-                    match schemas.engine {
-                        Engine::Postgres => format!("position({hash} IN v.participants) > 0"),
-                        Engine::Sqlite => format!("instr(v.participants, {hash}) > 0"),
-                    }
-                });
-                join(conditions.collect(), " OR ", FALSE)
+                self.has_participant(schemas, keys.iter().map(PublicKey::hash))
+            }
+            Criteria::Hosts(keys) => {
+                self.has_participant(schemas, keys.iter().flat_map(hashes_of_host))
             }
             Criteria::Column { schema, column, op, value } => {
                 self.compare(schemas, (schema, column), *op, value)?
@@ -209,6 +207,22 @@ impl Filter {
             Criteria::Or(parts) => join(self.translate_all(schemas, parts)?, " OR ", FALSE),
             Criteria::Not(part) => format!("NOT ({})", self.translate(schemas, part)?),
         })
+    }
+
+    /// Builds the condition that the column `participants` has one of `hashes`.
+    fn has_participant(
+        &mut self,
+        schemas: &Schemas,
+        hashes: impl Iterator<Item = SecureHash>,
+    ) -> String {
+        let conditions = hashes.map(|hash| {
+            let hash = self.bind(hash.as_bytes());
+            match schemas.engine {
+                Engine::Postgres => format!("position({hash} IN v.participants) > 0"),
+                Engine::Sqlite => format!("instr(v.participants, {hash}) > 0"),
+            }
+        });
+        join(conditions.collect(), " OR ", FALSE)
     }
 
     /// Builds the condition that one of `ids` is in the text column `name` of any application table.

@@ -76,6 +76,7 @@ mod options;
 mod order;
 mod overload;
 mod packages;
+mod participants;
 mod pool;
 mod position;
 mod prepare;

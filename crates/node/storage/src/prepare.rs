@@ -357,8 +357,7 @@ impl PreparedRecording {
                 }
                 let mapped = schemas.rows(&state.state);
                 mapping_error = mapping_error.or(mapped.error);
-                let keys = state.state.participants.iter();
-                let participants = keys.flat_map(|key| *key.hash().as_bytes()).collect();
+                let participants = crate::participants::encode(&state.state.participants);
                 let bytes = state.state.encode();
                 outputs.push(PreparedOutput {
                     state,

@@ -22,16 +22,16 @@ pub struct ScheduledState {
     pub due_at: Timestamp,
     /// What happened to the state's earlier flows.
     pub attempt: ScheduledAttempt,
-    /// The concatenated hashes of the participants' keys.
+    /// The column of that name.
     participants: Vec<u8>,
 }
 
 impl ScheduledState {
-    /// Returns whether `key` is a participant. A backfill does not know the node's keys, so it also
+    /// Returns whether `host` or one of its accounts is a participant. A backfill does not know the node's keys, so it also
     /// schedules the states that the node only observes.
-    pub fn has_participant(&self, key: &PublicKey) -> bool {
+    pub fn has_host(&self, host: &PublicKey) -> bool {
         let (hashes, _) = self.participants.as_chunks();
-        hashes.contains(key.hash().as_bytes())
+        crate::participants::hashes_of_host(host).iter().any(|it| hashes.contains(it.as_bytes()))
     }
 }
 

@@ -23,8 +23,8 @@ use crate::spends::{NotaryResult, ReplicaCommit};
 /// within one epoch.
 pub type Epoch = [u8; 16];
 
-/// Determines which states are relevant to this node: those with one of the node's keys as a
-/// participant.
+/// Determines which states are relevant to this node: those with one of the node's keys, or one of
+/// their accounts, as a participant.
 #[derive(Debug, Clone, Default)]
 pub struct Relevance {
     keys: Arc<BTreeSet<PublicKey>>,
@@ -38,7 +38,7 @@ impl Relevance {
 
     /// Returns whether a state with these participants matches.
     pub fn is_relevant(&self, participants: &[PublicKey]) -> bool {
-        participants.iter().any(|key| self.keys.contains(key))
+        participants.iter().any(|key| self.keys.contains(key.host()))
     }
 }
 

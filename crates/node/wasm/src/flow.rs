@@ -268,6 +268,7 @@ impl GuestFlow<'_> {
             Call::Entropy => reply(ctx.entropy().await),
             Call::Party(name) => reply(ctx.party(&name).await),
             Call::PartyOfKey(key) => reply(ctx.party_of_key(&key).await),
+            Call::FindAccount(lookup) => reply(ctx.find_account(lookup).await),
             Call::Members => reply(ctx.members().await),
             Call::Notaries => reply(ctx.notaries().await),
             Call::NodesOf(party) => reply(ctx.nodes_of(&party).await),
@@ -284,7 +285,9 @@ impl GuestFlow<'_> {
                 self.check_recording(&transactions, finality).await?;
                 reply(ctx.record(transactions, states, finality).await)
             }
-            Call::Sign(_, by) | Call::SignTearOff(_, by) if by.len() > MAX_SIGNING_KEYS => {
+            Call::Sign(_, by) | Call::SignTearOff(_, by) | Call::SignTransaction(_, by)
+                if by.len() > MAX_SIGNING_KEYS =>
+            {
                 Err(self.forbid(format!("sign with more than {MAX_SIGNING_KEYS} keys")))
             }
             // The flow machine refuses a notary's key, here and in the standard flows.
@@ -350,9 +353,9 @@ impl GuestFlow<'_> {
                 ctx.verify(&tx, SignaturePolicy::AllBut(missing)).await?;
                 signatures(standard::collect_signatures(ctx, &tx, &self.sessions(&from)?).await)
             }
-            Call::SignTransaction(from) => {
+            Call::SignTransaction(from, keys) => {
                 let session = self.session(from)?;
-                signatures(standard::sign_offer(ctx, &session, |tx| self.check(tx)).await)
+                signatures(standard::sign_offer(ctx, &session, keys, |tx| self.check(tx)).await)
             }
             Call::Finalise(tx, to) => {
                 signatures(standard::finalise(ctx, &tx, &self.sessions(&to)?).await)

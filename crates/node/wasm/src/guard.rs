@@ -85,13 +85,15 @@ impl<'a> Guard<'a> {
             | Call::Contract(_)
             | Call::SendIdentities(..)
             | Call::ReceiveIdentities(_) => Ok(()),
+            // A payer needs this, and it lists nothing.
+            Call::FindAccount(_) => Ok(()),
             // An ID cannot be guessed, and the result has no content.
             Call::MissingTransactions(_) => Ok(()),
             // The `check_` methods decide on the data that these bring.
             Call::Transactions(_) | Call::States(_) => Ok(()),
             // Every session has a screen.
             Call::ReceiveTransaction(..)
-            | Call::SignTransaction(_)
+            | Call::SignTransaction(..)
             | Call::ReceiveFinality(..)
             | Call::ReceiveFinalityIf(..) => Ok(()),
 
@@ -417,10 +419,11 @@ fn output_apps(wire: &WireTransaction) -> Apps {
     wire.outputs().iter().map(|state| app_of(&state.contract.name).to_owned()).collect()
 }
 
-/// Returns the applications of the commands that need one of `keys`.
+/// Returns the applications of the commands that need one of `keys`, or one of their accounts.
 fn signed_apps(wire: &WireTransaction, keys: &[PublicKey]) -> Apps {
     let commands = wire.commands().iter();
-    let signed = commands.filter(|it| it.signers.iter().any(|key| keys.contains(key)));
+    let is_listed = |key: &PublicKey| keys.contains(key) || keys.contains(key.host());
+    let signed = commands.filter(|it| it.signers.iter().any(is_listed));
     command_apps(signed.map(|it| it.kind.as_str()))
 }
 

@@ -86,6 +86,12 @@ impl DepositKey {
         self.hmac_key(b"password tags")
     }
 
+    /// Derives the key that turns the names of the node's accounts into their IDs.
+    #[must_use]
+    pub fn account_id_key(&self) -> HmacKey {
+        self.hmac_key(b"account ids")
+    }
+
     fn hmac_key(&self, purpose: &[u8]) -> HmacKey {
         let mut secret = zeroize::Zeroizing::new([0; 32]);
         let info = [purpose];

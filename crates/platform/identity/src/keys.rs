@@ -28,6 +28,7 @@ use self::guest::Verifier;
 pub use self::native::KeyPair;
 #[cfg(not(target_family = "wasm"))]
 use self::native::Verifier;
+use crate::account::AccountId;
 use crate::hash::SecureHash;
 
 /// The length of an Ed25519 or ECDSA P-256 signature, in bytes.
@@ -35,6 +36,10 @@ pub const SIGNATURE_BYTES: usize = 64;
 
 const ED25519_KEY_BYTES: usize = 32;
 const P256_KEY_BYTES: usize = 33;
+
+/// The start of an account key in its borsh form and its text form.
+const ACCOUNT_CODE: u8 = 0x80;
+const ACCOUNT_PREFIX: &str = "account:";
 
 /// Half the order of the P-256 curve, rounded down: the largest S that an ECDSA signature may have.
 const P256_HALF_ORDER: [u8; 32] = [
@@ -101,7 +106,7 @@ pub enum KeyError {
     /// hexadecimal digits.
     #[error(
         "invalid public key: expected ed25519:<64 hexadecimal digits> or p256:<66 \
-         hexadecimal digits>"
+         hexadecimal digits>, or for an account, account:<32 hexadecimal digits>@<its host's key>"
     )]
     Malformed,
     /// The number that identifies a key's signature scheme is unknown.
@@ -152,9 +157,18 @@ pub enum SignatureError {
 /// The raw bytes are the 32 bytes of an Ed25519 key or the 33 bytes of a compressed P-256 point.
 /// The text form is `ed25519:<hex>` or `p256:<hex>`. The borsh form is the scheme's code followed
 /// by the raw bytes.
+///
+/// An [account key](Self::for_account) is written `account:<ID>@<host's key>`. Its borsh form is the
+/// byte `0x80`, the ID and the host's key.
 #[derive(Clone, JsonSchema)]
 #[schemars(with = "String", rename = "Key")]
-pub struct PublicKey(Arc<ParsedKey>);
+pub struct PublicKey(Arc<KeyKind>);
+
+enum KeyKind {
+    Plain(ParsedKey),
+    /// The host's key is plain.
+    Account(AccountId, PublicKey),
+}
 
 struct ParsedKey {
     scheme: SignatureScheme,
@@ -174,30 +188,71 @@ impl PublicKey {
         if bytes.len() != scheme.key_bytes() {
             return Err(invalid());
         }
-        Ok(Self(Arc::new(ParsedKey {
+        Ok(Self(Arc::new(KeyKind::Plain(ParsedKey {
             scheme,
             bytes: bytes.into(),
             verifier: Verifier::new(scheme, bytes).ok_or_else(invalid)?,
-        })))
+        }))))
+    }
+
+    /// Returns the key of the account `id` of this key's [host](Self::host).
+    ///
+    /// It differs from the host's key and from those of all other accounts. Only the host can sign
+    /// for it, with a signature that is valid for no other key.
+    #[must_use]
+    pub fn for_account(&self, id: AccountId) -> Self {
+        Self(Arc::new(KeyKind::Account(id, self.host().clone())))
+    }
+
+    /// Returns the ID of the account, if this is an account key.
+    #[must_use]
+    pub fn account(&self) -> Option<AccountId> {
+        match &*self.0 {
+            KeyKind::Plain(_) => None,
+            KeyKind::Account(id, _) => Some(*id),
+        }
+    }
+
+    /// Returns the identity key of the node that holds this account key. Any other key is its own
+    /// host.
+    ///
+    /// Use it to find a node. To decide who owns a state or has signed, compare whole keys.
+    #[must_use]
+    pub fn host(&self) -> &Self {
+        match &*self.0 {
+            KeyKind::Plain(_) => self,
+            KeyKind::Account(_, host) => host,
+        }
+    }
+
+    fn parsed(&self) -> &ParsedKey {
+        match &*self.0 {
+            KeyKind::Plain(parsed) => parsed,
+            KeyKind::Account(_, host) => host.parsed(),
+        }
     }
 
     /// Returns the key's signature scheme.
     #[must_use]
     pub fn scheme(&self) -> SignatureScheme {
-        self.0.scheme
+        self.parsed().scheme
     }
 
     /// Returns the raw bytes of the [`PublicKey`]: 32 for Ed25519, or 33 for a compressed P-256
-    /// point.
+    /// point. Those of an account key are its host's.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
-        &self.0.bytes
+        &self.parsed().bytes
     }
 
     /// Returns the SHA-256 hash of the key's borsh encoding.
     #[must_use]
     pub fn hash(&self) -> SecureHash {
-        SecureHash::sha256_parts(&[&[self.scheme().code()], self.bytes()])
+        let code = [self.scheme().code()];
+        match self.account() {
+            None => SecureHash::sha256_parts(&[&code, self.bytes()]),
+            Some(id) => SecureHash::sha256_parts(&[&[ACCOUNT_CODE], &id.0, &code, self.bytes()]),
+        }
     }
 
     /// Returns the key's fingerprint (short form) for logs and listings: `DL` followed by
@@ -216,14 +271,21 @@ impl PublicKey {
         if self.scheme() == SignatureScheme::EcdsaP256 && signature.0[32..] > P256_HALF_ORDER[..] {
             return Err(SignatureError::HighS { key: self.to_string_short() });
         }
-        if !self.0.verify(message, signature) {
+        let for_account = self.account().map(|id| id.signed_bytes(message));
+        if !self.parsed().verify(for_account.as_deref().unwrap_or(message), signature) {
             return Err(SignatureError::Mismatch { key: self.to_string_short() });
         }
         Ok(())
     }
 
-    fn comparison_key(&self) -> (SignatureScheme, &[u8]) {
-        (self.0.scheme, &self.0.bytes)
+    fn comparison_key(&self) -> (SignatureScheme, &[u8], Option<AccountId>) {
+        (self.scheme(), self.bytes(), self.account())
+    }
+}
+
+impl AsRef<PublicKey> for PublicKey {
+    fn as_ref(&self) -> &PublicKey {
+        self
     }
 }
 
@@ -255,6 +317,9 @@ impl Hash for PublicKey {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(id) = self.account() {
+            write!(f, "{ACCOUNT_PREFIX}{id}@")?;
+        }
         let prefix = self.scheme().prefix();
         write!(f, "{prefix}:{}", hex::encode(self.bytes()))
     }
@@ -270,6 +335,18 @@ impl FromStr for PublicKey {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let Some(account) = text.strip_prefix(ACCOUNT_PREFIX) else {
+            return Self::parse_plain(text);
+        };
+        let (digits, host) = account.split_once('@').ok_or(KeyError::Malformed)?;
+        let mut id = AccountId([0; 16]);
+        hex::decode_to_slice(digits, &mut id.0).map_err(|_| KeyError::Malformed)?;
+        Ok(Self::parse_plain(host)?.for_account(id))
+    }
+}
+
+impl PublicKey {
+    fn parse_plain(text: &str) -> Result<Self, KeyError> {
         let (prefix, digits) = text.split_once(':').ok_or(KeyError::Malformed)?;
         let scheme = [SignatureScheme::EcdsaP256, SignatureScheme::Ed25519]
             .into_iter()
@@ -297,6 +374,10 @@ impl<'de> Deserialize<'de> for PublicKey {
 
 impl BorshSerialize for PublicKey {
     fn serialize<W: std::io::Write>(&self, writer: &mut W) -> std::io::Result<()> {
+        if let Some(id) = self.account() {
+            writer.write_all(&[ACCOUNT_CODE])?;
+            writer.write_all(&id.0)?;
+        }
         writer.write_all(&[self.scheme().code()])?;
         writer.write_all(self.bytes())
     }
@@ -305,13 +386,22 @@ impl BorshSerialize for PublicKey {
 impl BorshDeserialize for PublicKey {
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
         let invalid = |error: KeyError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
-        let code = u8::deserialize_reader(reader)?;
+        let mut code = u8::deserialize_reader(reader)?;
+        let mut account = None;
+        if code == ACCOUNT_CODE {
+            account = Some(AccountId::deserialize_reader(reader)?);
+            code = u8::deserialize_reader(reader)?;
+        }
         let scheme = SignatureScheme::from_code(code)
             .ok_or_else(|| invalid(KeyError::UnknownScheme(code)))?;
         let mut bytes = [0; P256_KEY_BYTES];
         let bytes = &mut bytes[..scheme.key_bytes()];
         reader.read_exact(bytes)?;
-        Self::from_bytes(scheme, bytes).map_err(invalid)
+        let plain = Self::from_bytes(scheme, bytes).map_err(invalid)?;
+        Ok(match account {
+            Some(id) => plain.for_account(id),
+            None => plain,
+        })
     }
 }
 

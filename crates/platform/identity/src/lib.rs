@@ -16,6 +16,7 @@
 
 #![warn(missing_docs)]
 
+mod account;
 pub mod ca;
 pub mod certificate;
 pub mod crl;
@@ -46,6 +47,7 @@ pub mod trust;
 mod validity;
 pub mod x509;
 
+pub use account::AccountId;
 pub use hash::SecureHash;
 pub use keys::{PublicKey, Signature, SignatureError, SignatureScheme};
 pub use name::{NameError, X500Name};

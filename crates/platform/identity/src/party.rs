@@ -43,6 +43,12 @@ impl Party {
     }
 }
 
+impl AsRef<PublicKey> for Party {
+    fn as_ref(&self) -> &PublicKey {
+        &self.owning_key
+    }
+}
+
 impl fmt::Display for Party {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.name, f)

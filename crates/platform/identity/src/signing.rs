@@ -18,6 +18,7 @@ use rustls::sign::{Signer as TlsSigner, SigningKey as TlsSigningKey};
 use rustls::{SignatureAlgorithm as TlsSignatureAlgorithm, SignatureScheme as TlsSignatureScheme};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
+use crate::account::AccountId;
 use crate::keys::{KeyPair, PublicKey, Signature, SignatureScheme};
 
 /// The maximum number of TLS handshakes in this process that may wait for a remote signature at
@@ -101,6 +102,7 @@ pub struct SigningKey(KeyLocation);
 enum KeyLocation {
     Local(KeyPair),
     Remote { public: PublicKey, signer: Arc<dyn RemoteSigner> },
+    Account { id: AccountId, public: PublicKey, host: Arc<SigningKey> },
 }
 
 impl From<KeyPair> for SigningKey {
@@ -116,29 +118,44 @@ impl SigningKey {
         Self(KeyLocation::Remote { public, signer })
     }
 
+    /// Returns the means of signing for the [account key](PublicKey::for_account) with this `id`.
+    #[must_use]
+    pub fn for_account(&self, id: AccountId) -> Self {
+        let host = match &self.0 {
+            KeyLocation::Account { host, .. } => Arc::clone(host),
+            KeyLocation::Local(_) | KeyLocation::Remote { .. } => Arc::new(self.clone()),
+        };
+        Self(KeyLocation::Account { id, public: self.public().for_account(id), host })
+    }
+
     /// Returns the public key that verifies the signatures of this signing key.
     #[must_use]
     pub fn public(&self) -> &PublicKey {
         match &self.0 {
             KeyLocation::Local(pair) => pair.public(),
-            KeyLocation::Remote { public, .. } => public,
+            KeyLocation::Remote { public, .. } | KeyLocation::Account { public, .. } => public,
         }
     }
 
-    /// Returns the key pair, or `None` if the private key is held outside this process.
+    /// Returns the key pair, or `None` if the private key is held outside this process, or is the
+    /// host's of an account.
     #[must_use]
     pub fn pair(&self) -> Option<&KeyPair> {
         match &self.0 {
             KeyLocation::Local(pair) => Some(pair),
-            KeyLocation::Remote { .. } => None,
+            KeyLocation::Remote { .. } | KeyLocation::Account { .. } => None,
         }
     }
 
     /// Returns whether the private key is held outside this process, in which case signing may
     /// block or fail.
     #[must_use]
-    pub const fn is_remote(&self) -> bool {
-        matches!(self.0, KeyLocation::Remote { .. })
+    pub fn is_remote(&self) -> bool {
+        match &self.0 {
+            KeyLocation::Local(_) => false,
+            KeyLocation::Remote { .. } => true,
+            KeyLocation::Account { host, .. } => host.is_remote(),
+        }
     }
 
     /// Signs a message. With a remote key, blocks until the HSM responds.
@@ -150,6 +167,7 @@ impl SigningKey {
         let (public, signer) = match &self.0 {
             KeyLocation::Local(pair) => return Ok(pair.sign(message)),
             KeyLocation::Remote { public, signer } => (public, signer),
+            KeyLocation::Account { id, host, .. } => return host.sign(&id.signed_bytes(message)),
         };
         let key = || public.to_string_short();
         let bytes = signer.sign(message).map_err(|error| {
@@ -186,7 +204,9 @@ impl SigningKey {
                 rustls::crypto::aws_lc_rs::sign::any_supported_type(&der)
                     .expect("the crypto provider supports Ed25519 and P-256")
             }
-            KeyLocation::Remote { .. } => Arc::new(RemoteTlsKey(self.clone())),
+            KeyLocation::Remote { .. } | KeyLocation::Account { .. } => {
+                Arc::new(RemoteTlsKey(self.clone()))
+            }
         }
     }
 }

@@ -17,13 +17,13 @@ use quorate_storage::UnitOfWork;
 use super::ledger::Ledger;
 use super::totals::{describe_refusal, own_outputs};
 
-/// Returns whether a command requires this node's signature, and the transaction has it. A recovery
+/// Returns whether a command requires the signature of this node or an account, and the transaction has it. A recovery
 /// verifies only required signatures, so any other may be forged. A signature is not consent,
 /// because the node may have signed only a tear-off.
 pub(super) fn has_signed(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
     let key = node.prepared.keys.legal_identity().key().public();
-    let mut commands = transaction.wire().commands().iter();
-    transaction.is_signed_by(key) && commands.any(|command| command.signers.contains(key))
+    let mut signers = transaction.wire().commands().iter().flat_map(|command| &command.signers);
+    signers.any(|signer| signer.host() == key && transaction.is_signed_by(signer))
 }
 
 /// Returns whether this node has had a verified transaction notarised. The notary accepts only the

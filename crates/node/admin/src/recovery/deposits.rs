@@ -261,7 +261,11 @@ impl<'a> DepositRecovery<'a> {
         let wire = transaction.wire();
         let mut participants = wire.outputs().iter().flat_map(|output| &output.participants);
         let is_merge = wire.inputs().len() > 1 && wire.outputs().len() == 1;
-        (participants.any(|key| key != me), transaction.missing_signers().is_empty(), !is_merge)
+        (
+            participants.any(|key| key.host() != me),
+            transaction.missing_signers().is_empty(),
+            !is_merge,
+        )
     }
 
     /// A transaction of a `silent` notary is recorded as in flight, and `notaries` reports that.
@@ -383,7 +387,8 @@ impl<'a> DepositRecovery<'a> {
             None => (Direction::Sent, BTreeSet::new()),
             Some(submitter) if submitter != me => (Direction::Received, [submitter].into()),
             Some(_) => {
-                (Direction::Sent, wire.outputs().iter().flat_map(|it| &it.participants).collect())
+                let participants = wire.outputs().iter().flat_map(|it| &it.participants);
+                (Direction::Sent, participants.map(|key| key.host()).collect())
             }
         };
         let network = prepared.network.borrow();

@@ -118,10 +118,10 @@ impl FlowHost {
     }
 }
 
-/// Returns true if `key` has signed the transaction or is a participant of one of its outputs.
+/// Returns true if `key` or one of its accounts has signed the transaction, or is a participant of one of its outputs.
 fn is_party(transaction: &SignedTransaction, key: Option<&PublicKey>) -> bool {
     let mut outputs = transaction.wire().outputs().iter();
     key.is_some_and(|key| {
-        transaction.is_signed_by(key) || outputs.any(|output| output.participants.contains(key))
+        transaction.is_signed_by_host(key) || outputs.any(|output| output.has_host(key))
     })
 }

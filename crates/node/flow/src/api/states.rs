@@ -1,6 +1,6 @@
 //! Builds transactions and queries states, with the choices that most flows make.
 
-use quorate_identity::Party;
+use quorate_identity::{Party, PublicKey};
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{
     ContractState, SignedTransaction, StateAndRef, TransactionBuilder, TransactionState,
@@ -46,14 +46,25 @@ impl Context {
     /// [`finalise`](crate::standard::finalise) or [`Self::verify`].
     pub async fn build_and_sign(
         &self,
+        builder: TransactionBuilder,
+    ) -> Result<SignedTransaction, FlowError> {
+        self.build_and_sign_as(builder, vec![self.me().owning_key]).await
+    }
+
+    /// Like [`Self::build_and_sign`], but signs with exactly these keys of this node or its accounts.
+    ///
+    /// Take the keys from [`Self::own_key`], and never from a state that a peer has supplied. The peer
+    /// could otherwise make the flow spend the states of another customer.
+    pub async fn build_and_sign_as(
+        &self,
         mut builder: TransactionBuilder,
+        keys: Vec<PublicKey>,
     ) -> Result<SignedTransaction, FlowError> {
         if let Some(hash) = self.network_parameters().await? {
             builder = builder.parameters(hash);
         }
-        let me = self.me().owning_key;
-        let wire = builder.submitter(me.clone()).build(self.entropy().await?)?;
-        let signatures = self.sign(&wire, vec![me]).await?;
+        let wire = builder.submitter(self.me().owning_key).build(self.entropy().await?)?;
+        let signatures = self.sign(&wire, keys).await?;
         Ok(SignedTransaction::new(wire, signatures)?)
     }
 

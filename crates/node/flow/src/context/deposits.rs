@@ -151,7 +151,7 @@ impl Context {
         let is_own_issuance = |it: &Deposit| {
             it.states != StatesToRecord::None
                 && !it.transaction.wire().needs_notary()
-                && it.transaction.is_signed_by(&me)
+                && it.transaction.is_signed_by_host(&me)
         };
         let wire = tip.wire();
         let notary = wire.notary().or(wire.outputs().first().map(|output| &output.notary));

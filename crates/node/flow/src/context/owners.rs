@@ -9,14 +9,14 @@ use super::Context;
 use crate::commit::{Audience, Direction, Distribution, StatesToRecord};
 
 impl Context {
-    /// Writes a distribution record for each key that owns an output, except `submitter`.
+    /// Writes a distribution record for the host of each key that owns an output, except `submitter`.
     pub(crate) fn record_owners(
         &self,
         transaction: &WireTransaction,
         submitter: Option<&PublicKey>,
     ) {
-        let keys: BTreeSet<_> =
-            transaction.outputs().iter().flat_map(|output| &output.participants).collect();
+        let participants = transaction.outputs().iter().flat_map(|output| &output.participants);
+        let keys = BTreeSet::from_iter(participants.map(PublicKey::host));
         let mut state = self.state.lock();
         for key in keys.into_iter().filter(|key| Some(*key) != submitter) {
             state.record_distribution(Distribution {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use borsh::BorshDeserialize;
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::account::{Account, AccountLookup};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
@@ -141,6 +142,13 @@ impl Context {
 
     pub async fn party_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
         call(Call::PartyOfKey(key.clone())).await
+    }
+
+    pub(crate) async fn find_account(
+        &self,
+        lookup: AccountLookup,
+    ) -> Result<Option<Account>, FlowError> {
+        call(Call::FindAccount(lookup)).await
     }
 
     pub async fn members(&self) -> Result<Vec<Party>, FlowError> {

@@ -56,13 +56,14 @@ pub async fn collect_signatures(
 async fn sign_offer<C, F>(
     _: &Context,
     session: &Session,
+    keys: Vec<PublicKey>,
     check: C,
 ) -> Result<SignedTransaction, FlowError>
 where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
-    call_with_check(Call::SignTransaction(session.handle), check).await
+    call_with_check(Call::SignTransaction(session.handle, keys), check).await
 }
 
 pub async fn finalise(

@@ -32,6 +32,10 @@ pub(super) async fn check_offer(
 ) -> Result<(), FlowError> {
     let wire = transaction.wire();
     let me = ctx.me();
+    // Refusing a final transaction would only hide its states from their host.
+    if !transaction.missing_signers().is_empty() {
+        check_accounts_exist(ctx, wire).await?;
+    }
     let accepted = ctx.settings::<Settings>(PLATFORM_APP).await?.accepted_notaries;
     let is_replacement = wire.is_notary_change() || wire.is_contract_upgrade();
     if accepted.is_none() && !is_replacement {
@@ -43,7 +47,7 @@ pub(super) async fn check_offer(
         return Ok(());
     }
     let keys = own_keys(ctx).await?;
-    let is_own = |state: &TransactionState| state.participants.iter().any(|it| keys.contains(it));
+    let is_own = |state: &TransactionState| keys.iter().any(|it| state.has_host(it));
     let own_outputs = wire.outputs().iter().filter(|state| is_own(state));
     for notary in BTreeSet::from_iter(own_outputs.map(|state| &state.notary)) {
         let is_accepted = match &accepted {
@@ -88,11 +92,11 @@ async fn continues_own_states(
     }
     let mut by_contract: BTreeMap<String, Vec<StateRef>> = BTreeMap::new();
     for output in wire.outputs_with_refs() {
-        if output.state.participants.iter().any(|it| keys.contains(it)) {
+        if keys.iter().any(|it| output.state.has_host(it)) {
             by_contract.entry(output.state.contract.name).or_default().push(output.reference);
         }
     }
-    let own = Criteria::Participants(keys.iter().cloned().collect());
+    let own = Criteria::Hosts(keys.iter().cloned().collect());
     for (contract, outputs) in by_contract {
         let similar = Criteria::And(vec![own.clone(), Criteria::Contracts(vec![contract])]);
         if count_in_vault(ctx, wire.inputs(), similar).await? < outputs.len() {
@@ -104,9 +108,31 @@ async fn continues_own_states(
     Ok(true)
 }
 
-/// Returns whether a command needs `key`. The required signers also include the notary.
-pub(super) fn signs_as_party(wire: &WireTransaction, key: &PublicKey) -> bool {
-    wire.commands().iter().any(|command| command.signers.contains(key))
+/// Returns whether a command needs `host` or one of its accounts. The required signers also include
+/// the notary.
+pub(super) fn signs_as_party(wire: &WireTransaction, host: &PublicKey) -> bool {
+    wire.commands().iter().flat_map(|command| &command.signers).any(|key| key.host() == host)
+}
+
+/// Fails if an output belongs to an account that this node has not created, because no flow could
+/// name it. A key that signs is exempt, so that it can always keep its change.
+pub(super) async fn check_accounts_exist(
+    ctx: &Context,
+    wire: &WireTransaction,
+) -> Result<(), FlowError> {
+    let participants = wire.outputs().iter().flat_map(|output| &output.participants);
+    let own = participants.filter(|key| key.account().is_some() && ctx.is_host_of(key));
+    let mut keys = BTreeSet::from_iter(own);
+    for signer in wire.commands().iter().flat_map(|command| &command.signers) {
+        keys.remove(signer);
+    }
+    for key in keys {
+        if ctx.account_of_key(key).await?.is_none() {
+            let me = ctx.me();
+            return Err(FlowError::failed(format!("'{me}' has no account with the key {key}")));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the keys whose states enter this node's vault. The peer chooses whether the flow runs as

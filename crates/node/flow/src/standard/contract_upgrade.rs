@@ -21,8 +21,9 @@ use crate::context::{Context, Session};
 use crate::error::{FlowError, HostError};
 use crate::journal::{LockTarget, SignaturePolicy};
 use crate::standard::consent::signs_as_party;
+use crate::standard::signatures::{sign_replacement, split_signers};
 use crate::standard::{
-    UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality, sign_offer,
+    UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality,
 };
 
 /// The name of the node's side effect that performs an [`UpgradeRequest`].
@@ -94,7 +95,7 @@ impl Flow for UpgradeContract {
         let mut criteria = vec![
             Criteria::Contracts(vec![self.contract]),
             Criteria::Not(Box::new(Criteria::ContractCodes(vec![to.code]))),
-            Criteria::Participants(vec![ctx.me().owning_key]),
+            Criteria::Hosts(vec![ctx.me().owning_key]),
         ];
         criteria.extend(self.states.map(Criteria::Refs));
         let mut query = VaultQuery::new(Criteria::And(criteria));
@@ -207,10 +208,9 @@ impl Upgrader {
     ) -> Result<Vec<StateRef>, FlowError> {
         let me = ctx.me().owning_key;
         let now = ctx.now().await?;
-        let wire = contract_upgrade::build(batch, code, now, me.clone(), ctx.entropy().await?)
+        let wire = contract_upgrade::build(batch, code, now, me, ctx.entropy().await?)
             .map_err(|error| FlowError::internal(error.to_string()))?;
-        let mut others = wire.commands()[0].signers.clone();
-        others.retain(|key| *key != me);
+        let (own, others) = split_signers(ctx, &wire);
         let mut peers = Vec::new();
         for key in &others {
             let peer = ctx.party_of_key(key).await?.name;
@@ -222,12 +222,13 @@ impl Upgrader {
         let inputs = wire.inputs().to_vec();
         let count = batch.len() as u32;
         ctx.lock_states(Criteria::All, LockTarget::References(inputs), count).await?;
-        let signatures = ctx.sign(&wire, vec![me]).await?;
+        let signatures = ctx.sign(&wire, own).await?;
         let mut transaction = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::internal(error.to_string()))?;
         if !peers.is_empty() {
             // The signature must not leave this node if its own policy forbids the upgrade.
-            ctx.verify(&transaction, SignaturePolicy::AllBut(others)).await?;
+            let missing = transaction.missing_signers().into_iter().collect();
+            ctx.verify(&transaction, SignaturePolicy::AllBut(missing)).await?;
             for peer in &peers {
                 sessions.push(ctx.session(peer).await?.with_timeout(SIGNER_TIMEOUT));
             }
@@ -253,7 +254,7 @@ impl Responder for UpgradeContractResponder {
                 return Err(FlowError::failed("the transaction is not a contract upgrade"));
             }
             let mut states = wire.outputs().iter();
-            if !states.all(|state| state.participants.contains(&initiator)) {
+            if !states.all(|state| state.has_host(&initiator)) {
                 let reason = "only a participant of a state can request its upgrade";
                 return Err(FlowError::failed(reason));
             }
@@ -263,7 +264,7 @@ impl Responder for UpgradeContractResponder {
             }
             Ok(())
         };
-        let transaction = sign_offer(&ctx, &session, |it| std::future::ready(check(it))).await?;
+        let transaction = sign_replacement(&ctx, &session, check).await?;
         let id = Some(transaction.id());
         receive_finality(&ctx, &session, id, StatesToRecord::OnlyRelevant).await?;
         Ok(())

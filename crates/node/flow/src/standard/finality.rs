@@ -26,6 +26,7 @@ use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept_keeping, offer, receive_and_verify};
 use crate::standard::cancellation::settle;
+use crate::standard::consent::check_accounts_exist;
 use crate::standard::notarise::{add_signatures, notarise_deposited};
 
 /// The empty payload that is sent instead of the notary's signatures when finalisation is aborted.
@@ -44,7 +45,7 @@ pub(super) const PARTY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// notarised, unless its session is marked as [informed](Session::informed).
 ///
 /// The transaction must carry all required signatures except the notary's. Every output participant
-/// known to this node must be either this node or a peer in `sessions`. Otherwise that participant
+/// known to this node must be this node, a peer in `sessions`, or an account of either. Otherwise that participant
 /// would own a state that it has never received.
 ///
 /// # Errors
@@ -117,6 +118,7 @@ async fn check_finalisable(
         )));
     }
     check_participants_have_sessions(ctx, transaction, sessions).await?;
+    check_accounts_exist(ctx, transaction.wire()).await?;
     ctx.verify(transaction, SignaturePolicy::AllButNotary).await?;
     let mut deliveries = Vec::new();
     for session in sessions {
@@ -125,7 +127,7 @@ async fn check_finalisable(
         }
     }
     let signers = transaction.wire().commands().iter().flat_map(|command| &command.signers);
-    let signers: BTreeSet<&PublicKey> = signers.collect();
+    let signers: BTreeSet<&PublicKey> = signers.map(PublicKey::host).collect();
     if deliveries.iter().any(|delivery| signers.contains(&delivery.recipient)) {
         // Its responder waits for the outcome in the session in which it signed.
         return Err(FlowError::internal(
@@ -164,6 +166,7 @@ async fn check_participants_have_sessions(
     let outputs = transaction.wire().outputs().iter();
     let participants: BTreeSet<&PublicKey> = outputs
         .flat_map(|output| &output.participants)
+        .map(PublicKey::host)
         .filter(|key| **key != me.owning_key)
         .collect();
     for key in participants {
@@ -203,7 +206,7 @@ fn final_stage(ctx: &Context, transaction: &SignedTransaction, sessions: &[Sessi
     let wire = transaction.wire();
     let participants = wire.outputs().iter().flat_map(|output| &output.participants);
     let signers = wire.commands().iter().flat_map(|command| &command.signers);
-    match sessions.is_empty() && participants.chain(signers).all(|key| *key == me) {
+    match sessions.is_empty() && participants.chain(signers).all(|key| *key.host() == me) {
         true if wire.inputs().is_empty() => Stage::IssuedAlone,
         true => Stage::FinalAlone,
         false => Stage::Final,

@@ -8,17 +8,18 @@
 //! |---|---|
 //! | [`send_transaction`] | [`receive_transaction`] |
 //! | [`send_states`] | [`receive_states`] |
-//! | [`collect_signatures`] | [`sign_transaction`], [`sign_transaction_if`] |
+//! | [`collect_signatures`] | [`sign_transaction`], [`sign_transaction_if`], [`sign_transaction_as`] |
 //! | [`finalise`] | [`receive_finality`], [`receive_finality_if`] |
 //! | [`notarise`] | the notary service |
 //! | [`send_identities`] | [`receive_identities`] |
 //!
-//! [`StandardApp`] is installed on every node. It provides notary changes, contract upgrades, the
+//! [`StandardApp`] is installed on every node. It provides accounts, notary changes, contract upgrades, the
 //! system flows and the responder of a validating notary.
 //!
 //! A package can use the functions in the table, [`parties_of`], and the flows [`ChangeNotary`] and
 //! [`UpgradeContract`]. The other functions and flows exist only in a native build.
 
+mod accounts;
 mod backchain;
 mod cancellation;
 mod consent;
@@ -38,12 +39,17 @@ mod states;
 
 use std::sync::Arc;
 
-use quorate_ledger::Contract;
+use quorate_ledger::account::{Account, AccountContract};
+use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::{Contract, TransactionState};
 
 use crate::api::Flow;
 use crate::commit::Delivery;
+use crate::error::FlowError;
+use crate::recovered::{Consent, Recovered};
 use crate::registry::{App, FlowRegistry};
 
+pub use accounts::{CreateAccount, ListAccounts, ShareAccount};
 pub use backchain::{receive_transaction, send_transaction};
 pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{receive_identities, send_identities};
@@ -53,7 +59,7 @@ pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeRe
 pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::collect_signatures;
-pub use signer::{ResolvedTransaction, sign_transaction, sign_transaction_if};
+pub use signer::{ResolvedTransaction, sign_transaction, sign_transaction_as, sign_transaction_if};
 pub use states::{receive_states, send_states};
 
 // Only the node uses these.
@@ -91,7 +97,23 @@ impl App for StandardApp {
     }
 
     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
-        vec![Arc::new(notary_check::ProbeContract)]
+        vec![Arc::new(notary_check::ProbeContract), Arc::new(AccountContract)]
+    }
+
+    fn schemas(&self) -> Vec<MappedSchema> {
+        vec![Account::schema()]
+    }
+
+    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
+        serde_json::to_value(state.read::<Account>().ok()?).ok()
+    }
+
+    /// Only its host can have signed the creation of an account.
+    fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+        match recovered.transaction.outputs() {
+            [output] if output.is::<Account>() => Ok(Consent::default()),
+            _ => Err(FlowError::failed("the transaction does not create an account")),
+        }
     }
 
     fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
@@ -105,7 +127,11 @@ impl App for StandardApp {
             .flow_with_schema::<SelfCheck>()
             .flow_with_schema::<RecoverFinality>()
             .flow_with_schema::<CheckNotary>()
+            .flow_with_schema::<CreateAccount>()
+            .flow_with_schema::<ShareAccount>()
+            .flow_with_schema::<ListAccounts>()
             .flow::<Delivery>()
+            .responder::<accounts::ReceiveAccount>()
             .responder::<self_check::Echo>()
             .responder::<notary_change::ChangeNotaryResponder>()
             .responder::<contract_upgrade::UpgradeContractResponder>()

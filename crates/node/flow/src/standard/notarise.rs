@@ -506,7 +506,7 @@ async fn shown_references(
 fn has_other_parties(transaction: &WireTransaction, requester: &Party) -> bool {
     let participants = transaction.outputs().iter().flat_map(|output| &output.participants);
     let signers = transaction.commands().iter().flat_map(|command| &command.signers);
-    participants.chain(signers).any(|key| *key != requester.owning_key)
+    participants.chain(signers).any(|key| *key.host() != requester.owning_key)
 }
 
 /// Repeats a request while the notary is overloaded. This attempt or one before a crash may be

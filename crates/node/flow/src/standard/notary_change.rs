@@ -1,8 +1,5 @@
 //! The flow that moves states to another notary with the consent of all their participants.
 
-use std::collections::BTreeSet;
-
-use quorate_identity::PublicKey;
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
 use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, notary_change};
@@ -16,7 +13,7 @@ use crate::standard::ChangeNotary;
 use crate::standard::contract_upgrade::SIGNER_TIMEOUT;
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::notarise::add_signatures;
-use crate::standard::signatures::{collect_signatures, sign_offer};
+use crate::standard::signatures::{collect_signatures, sign_replacement, split_signers};
 
 /// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
@@ -50,13 +47,13 @@ impl Flow for ChangeNotary {
             notary_change::build(&states, to, submitter, ctx.entropy().await?)
         };
         let wire = wire.map_err(|error| FlowError::failed(error.to_string()))?;
-        let me = ctx.me();
-        let is_notary = wire.notary().is_some_and(|old| old.owning_key == me.owning_key);
+        let (mut own, others) = split_signers(&ctx, &wire);
         let mut transaction = SignedTransaction::unsigned(wire);
         // The notary's signature would make the change final without spending its inputs. Another
         // participant could refuse the change, sign it in secret, and have each state twice.
-        if !is_notary {
-            let signatures = ctx.sign(transaction.wire(), vec![me.owning_key.clone()]).await?;
+        own.retain(|key| transaction.wire().notary().is_none_or(|old| old.owning_key != *key));
+        if !own.is_empty() {
+            let signatures = ctx.sign(transaction.wire(), own).await?;
             transaction = add_signatures(&transaction, signatures)?;
         }
         if transaction.wire().succession_source().is_some() {
@@ -64,11 +61,6 @@ impl Flow for ChangeNotary {
             let missing = transaction.missing_signers().into_iter().collect();
             ctx.verify(&transaction, SignaturePolicy::AllBut(missing)).await?;
         }
-        let commands = transaction.wire().commands().iter();
-        let others: BTreeSet<PublicKey> = commands
-            .flat_map(|command| command.signers.iter().cloned())
-            .filter(|key| *key != me.owning_key)
-            .collect();
         let mut sessions = Vec::new();
         for key in others {
             let party = ctx.party_of_key(&key).await?;
@@ -108,12 +100,12 @@ impl Responder for ChangeNotaryResponder {
             // A former owner still knows the state's reference, but must not be able to move the
             // state.
             let mut states = wire.outputs().iter();
-            if !states.all(|state| state.participants.contains(&initiator)) {
+            if !states.all(|state| state.has_host(&initiator)) {
                 let reason = "only a participant of a state can request a notary change";
                 return Err(FlowError::failed(reason));
             }
             let me = ctx.me().owning_key;
-            if !wire.outputs().iter().all(|state| state.participants.contains(&me)) {
+            if !wire.outputs().iter().all(|state| state.has_host(&me)) {
                 return Err(FlowError::failed(
                     "this node is not a participant of every state; move states with different \
                      participants separately",
@@ -128,7 +120,7 @@ impl Responder for ChangeNotaryResponder {
             }
             Ok(())
         };
-        let transaction = sign_offer(&ctx, &session, |it| std::future::ready(check(it))).await?;
+        let transaction = sign_replacement(&ctx, &session, check).await?;
         let id = Some(transaction.id());
         receive_finality(&ctx, &session, id, StatesToRecord::OnlyRelevant).await?;
         Ok(())

@@ -28,7 +28,7 @@ pub struct UpgradeContract {
     /// The name of the contract, such as `cash.Cash`.
     pub contract: String,
     /// Restricts the upgrade to these states. By default, it covers all unconsumed states of which
-    /// this node is a participant and that have another code.
+    /// this node or one of its accounts is a participant, and that have another code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub states: Option<Vec<StateRef>>,
     /// The maximum number of states in one transaction, from 1 (the default) to 100. States that
@@ -66,13 +66,12 @@ pub struct ReceivedTransaction {
     pub transaction: SignedTransaction,
 }
 
-/// Returns the keys of all parties to a transaction: its output participants, its signers and its
-/// notary.
+/// Returns the identity keys of all parties to a transaction: its notary, and the hosts of its output
+/// participants and signers.
 pub fn parties_of(transaction: &SignedTransaction) -> BTreeSet<PublicKey> {
     let wire = transaction.wire();
     let participants = wire.outputs().iter().flat_map(|state| &state.participants);
     let notary = wire.notary().map(|notary| &notary.owning_key);
-    let mut keys: BTreeSet<PublicKey> = participants.chain(notary).cloned().collect();
-    keys.extend(transaction.required_signers());
-    keys
+    let signers = transaction.required_signers();
+    participants.chain(notary).chain(&signers).map(|key| key.host().clone()).collect()
 }

@@ -1,6 +1,9 @@
 //! Collects the signatures of several parties on one transaction.
 
-use quorate_ledger::{SignedTransaction, TransactionSignature, canonical};
+use std::collections::BTreeSet;
+
+use quorate_identity::PublicKey;
+use quorate_ledger::{SignedTransaction, TransactionSignature, WireTransaction, canonical};
 
 use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
@@ -80,11 +83,50 @@ async fn request_signatures(
     Ok(collected)
 }
 
-/// Like [`sign_transaction_if`](super::sign_transaction_if), but it does not load the inputs for
+/// Returns the signers of a notary change or a contract upgrade that this node hosts, and the
+/// identity keys of the other signers' hosts. Such a transaction keeps all participants, so only it
+/// may be signed with whichever keys it requires.
+pub(super) fn split_signers(
+    ctx: &Context,
+    wire: &WireTransaction,
+) -> (Vec<PublicKey>, BTreeSet<PublicKey>) {
+    let signers = BTreeSet::from_iter(wire.commands().iter().flat_map(|it| &it.signers));
+    let (own, others): (Vec<_>, Vec<_>) = signers.into_iter().partition(|it| ctx.is_host_of(it));
+    (own.into_iter().cloned().collect(), others.into_iter().map(|it| it.host().clone()).collect())
+}
+
+/// Like [`sign_transaction_as`](super::sign_transaction_as), but it does not load the inputs for
 /// `check`.
 pub async fn sign_offer<C, F>(
     ctx: &Context,
     session: &Session,
+    keys: Vec<PublicKey>,
+    check: C,
+) -> Result<SignedTransaction, FlowError>
+where
+    C: FnOnce(SignedTransaction) -> F + Send,
+    F: Future<Output = Result<(), FlowError>> + Send,
+{
+    sign_offer_with(ctx, session, |_| keys, check).await
+}
+
+/// Like [`sign_offer`], for a notary change or a contract upgrade. `check` must refuse all others.
+pub(super) async fn sign_replacement(
+    ctx: &Context,
+    session: &Session,
+    check: impl FnOnce(SignedTransaction) -> Result<(), FlowError> + Send,
+) -> Result<SignedTransaction, FlowError> {
+    let keys = |wire: &WireTransaction| match split_signers(ctx, wire).0 {
+        own if own.is_empty() => vec![ctx.me().owning_key],
+        own => own,
+    };
+    sign_offer_with(ctx, session, keys, |it| std::future::ready(check(it))).await
+}
+
+async fn sign_offer_with<C, F>(
+    ctx: &Context,
+    session: &Session,
+    keys: impl FnOnce(&WireTransaction) -> Vec<PublicKey> + Send,
     check: C,
 ) -> Result<SignedTransaction, FlowError>
 where
@@ -97,7 +139,7 @@ where
     })
     .await?;
     let transaction = received.transaction.clone();
-    let me = ctx.me();
+    let mut keys = keys(transaction.wire());
     let initiator = ctx.party(session.counterparty()).await?;
     let missing = transaction.missing_signers();
     // A notary that moves its own states signs only during notarisation.
@@ -107,7 +149,8 @@ where
         let reason = "the sender has not signed the transaction";
         return Err(session.malformed("a transaction to sign", reason));
     }
-    if !transaction.required_signers().contains(&me.owning_key) {
+    let required = transaction.required_signers();
+    if keys.is_empty() || !keys.iter().all(|key| required.contains(key)) {
         let reason = "the transaction does not require this node's signature";
         return Err(session.malformed("a transaction to sign", reason));
     }
@@ -117,12 +160,11 @@ where
     received.check(ctx, check).await?;
     super::consent::check_offer(ctx, &transaction).await?;
     ctx.check_new_states(&transaction).await?;
-    let notary = transaction.wire().notary();
-    let signatures = if notary.is_some_and(|notary| notary.owning_key == me.owning_key) {
-        // A signature by the notary's key would count as notarisation without a double-spend check.
-        Vec::new()
-    } else {
-        ctx.sign(transaction.wire(), vec![me.owning_key]).await?
+    // A signature by the notary's key would count as notarisation without a double-spend check.
+    keys.retain(|key| transaction.wire().notary().is_none_or(|notary| notary.owning_key != *key));
+    let signatures = match keys.is_empty() {
+        true => Vec::new(),
+        false => ctx.sign(transaction.wire(), keys).await?,
     };
     let encoded = canonical::encode(&signatures);
     let signed = add_signatures(&transaction, signatures)?;

@@ -3,6 +3,7 @@
 use std::future::ready;
 use std::ops::Deref;
 
+use quorate_identity::PublicKey;
 use quorate_ledger::{ContractState, SignedTransaction, StateAndRef, StateError};
 
 use super::sign_offer;
@@ -95,7 +96,24 @@ where
     C: FnOnce(ResolvedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
+    sign_transaction_as(ctx, session, vec![ctx.me().owning_key], check).await
+}
+
+/// Like [`sign_transaction_if`], but signs with exactly these keys of this node or its accounts. The
+/// transaction must require all of them. A signature covers every command that lists its key.
+///
+/// The session identifies only the peer's node, and not the customer for whom that acts.
+pub async fn sign_transaction_as<C, F>(
+    ctx: &Context,
+    session: &Session,
+    keys: Vec<PublicKey>,
+    check: C,
+) -> Result<SignedTransaction, FlowError>
+where
+    C: FnOnce(ResolvedTransaction) -> F + Send,
+    F: Future<Output = Result<(), FlowError>> + Send,
+{
     let resolve =
         |signed| async move { check(ResolvedTransaction::load(ctx, signed).await?).await };
-    sign_offer(ctx, session, resolve).await
+    sign_offer(ctx, session, keys, resolve).await
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use quorate_identity::PublicKey;
 use quorate_ledger::vault::Criteria;
-use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
+use quorate_ledger::{Account, SignedTransaction, StateAndRef, StateRef, TransactionState, TxId};
 
 use super::StepOutput;
 use crate::commit::{Finality, Recording, StatesToRecord};
@@ -80,6 +80,10 @@ impl StepOutput {
             HostRequest::MissingTransactions { ids }
             | HostRequest::Unshown { ids, .. }
             | HostRequest::Transactions { ids, .. } => ids.iter().copied().any(is_recorded),
+            HostRequest::Account(_) => {
+                let mut outputs = self.finals().flat_map(|it| it.transaction.wire().outputs());
+                outputs.any(TransactionState::is::<Account>)
+            }
             HostRequest::States { refs } => refs.iter().any(|state| is_recorded(state.tx)),
             _ => true,
         }
@@ -150,7 +154,7 @@ impl StepOutput {
             for output in wire.outputs_with_refs() {
                 let is_in_vault = match recording.states {
                     StatesToRecord::None => false,
-                    StatesToRecord::OnlyRelevant => output.state.participants.contains(me),
+                    StatesToRecord::OnlyRelevant => output.state.has_host(me),
                     StatesToRecord::AllVisible => true,
                 };
                 if is_in_vault && wanted.remove(&output.reference) {

@@ -327,7 +327,7 @@ fn check_policy(
         let mut signers = tx.commands().iter().flat_map(|command| &command.signers);
         let mut targets = tx.outputs().iter().map(|state| &state.contract);
         if let Some(target) = targets.find(|it| !rules.contracts.contains(it))
-            && signers.any(|key| host.is_own_key(key))
+            && signers.any(|key| host.is_own_key(key.host()))
         {
             let reason = InvalidTransaction::UpgradeNotInstalled(target.clone());
             return Err(Rejection::new(tx.id(), reason));

@@ -54,7 +54,7 @@ async fn unconsumed_state_starts_one_flow(#[values(Sqlite, Postgres)] engine: En
 
     let node = install(&db, node, "coin_due", FLOW).await;
     let backfilled = node.store.scheduled_states(FLOW, 10).await.unwrap();
-    let is_own = backfilled.iter().map(|it| it.has_participant(&us().owning_key));
+    let is_own = backfilled.iter().map(|it| it.has_host(&us().owning_key));
     assert_eq!(Vec::from_iter(is_own), [false, true]);
     node.commit(UnitOfWork::of(Operation::Unschedule(vec![output(&old, 0)]))).await;
 

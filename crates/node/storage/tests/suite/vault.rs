@@ -436,6 +436,7 @@ impl Model {
                 SoftLockFilter::LockedBy(flow) => state.locked_by == Some(*flow),
                 SoftLockFilter::UnlockedOr(flow) => state.locked_by.is_none_or(|by| by == *flow),
             },
+            Criteria::Hosts(keys) => keys.iter().any(|key| content.has_host(key)),
             Criteria::Participants(keys) => content.participants.iter().any(|k| keys.contains(k)),
             Criteria::Column { column, op, value, .. } => {
                 let Some(found) = Self::value(state, column) else {

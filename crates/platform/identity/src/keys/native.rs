@@ -87,7 +87,7 @@ impl PublicKey {
     #[must_use]
     pub fn to_spki_der(&self) -> Vec<u8> {
         let der: PublicKeyX509Der<'static> =
-            self.0.verifier.0.as_der().expect("a parsed key can be encoded");
+            self.parsed().verifier.0.as_der().expect("a parsed key can be encoded");
         der.as_ref().to_vec()
     }
 

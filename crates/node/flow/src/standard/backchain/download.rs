@@ -83,9 +83,9 @@ impl Page {
         self.named.len() == 1
             && parent.wire().outputs().len() == 1
             && !offered.wire().inputs().is_empty()
-            && parent.wire().outputs()[0].participants.iter().all(|key| *key != me.owning_key)
-            && !parent.is_signed_by(&me.owning_key)
-            && !offered.is_signed_by(&me.owning_key)
+            && !parent.wire().outputs()[0].has_host(&me.owning_key)
+            && !parent.is_signed_by_host(&me.owning_key)
+            && !offered.is_signed_by_host(&me.owning_key)
     }
 
     /// Keeps the transactions that can be reached from the requested ones through `missing` ones.

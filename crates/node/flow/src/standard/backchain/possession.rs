@@ -24,11 +24,11 @@ pub(in crate::standard) enum Sender {
     Worker,
 }
 
-/// Returns true if `key` owns an output of the transaction or is its submitter, which entitles it to
+/// Returns true if `key` or one of its accounts owns an output of the transaction or is its submitter, which entitles it to
 /// the transaction. A signature would not do, because notaries and oracles sign tear-offs.
 pub fn is_entitled(transaction: &SignedTransaction, key: &PublicKey) -> bool {
     let wire = transaction.wire();
-    wire.submitter() == Some(key) || wire.outputs().iter().any(|it| it.participants.contains(key))
+    wire.submitter() == Some(key) || wire.outputs().iter().any(|it| it.has_host(key))
 }
 
 /// Tracks what the sender of one transfer has shown: by sending it, or by a proof.

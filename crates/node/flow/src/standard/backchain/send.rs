@@ -27,7 +27,9 @@ pub async fn send_transaction(
     session: &Session,
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
-    if transaction.is_signed_by(&ctx.me().owning_key) && !transaction.missing_signers().is_empty() {
+    if transaction.is_signed_by_host(&ctx.me().owning_key)
+        && !transaction.missing_signers().is_empty()
+    {
         ctx.deposit_and_keep(transaction).await?;
     }
     let backchain = offer(ctx, session, transaction).await?;

@@ -263,6 +263,7 @@ impl<'a> Startup<'a> {
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
         let host = host.refusing_states(!vault_role::takes_states(&prepared.configuration));
         let host = host.with_depositor(depositor);
+        let host = host.with_account_secret(prepared.deposit_key.account_id_key());
         let host = host.refusing_closed_notaries(self.peers.clone());
         let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);

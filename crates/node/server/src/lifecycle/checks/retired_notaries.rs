@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_identity::Party;
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::{Account, ContractState as _};
 use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
@@ -86,7 +87,9 @@ struct RemainingStates {
 impl RemainingStates {
     fn new(prepared: &PreparedNode) -> Self {
         let key = prepared.network.borrow().own().identities[0].party().owning_key;
-        let own = Criteria::Participants(vec![key]);
+        // An account is never spent, so it needs no notary.
+        let accounts = Criteria::Contracts(vec![Account::CONTRACT.to_owned()]);
+        let own = Criteria::Hosts(vec![key]).and(Criteria::Not(Box::new(accounts)));
         Self {
             store: prepared.store.clone(),
             forgeries: prepared.forgeries(),

@@ -9,7 +9,9 @@ use quorate_flow::{
     App, Finality, FlowError, FlowId, LockTarget, Selected, Selection, SelectionRequest, Shortage,
     SignaturePolicy, StatesToRecord,
 };
+use quorate_identity::AccountId;
 use quorate_identity::SecureHash;
+use quorate_ledger::account::AccountLookup;
 use quorate_ledger::canonical::encode;
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{Criteria, VaultQuery};
@@ -72,7 +74,7 @@ pub(super) fn calls() -> Vec<Call> {
         Call::SendTransaction(FIRST, tx()),
         Call::ReceiveTransaction(FIRST, SignaturePolicy::All),
         Call::CollectSignatures(tx(), vec![FIRST]),
-        Call::SignTransaction(FIRST),
+        Call::SignTransaction(FIRST, keys()),
         Call::Finalise(tx(), vec![FIRST]),
         Call::ReceiveFinalityIf(FIRST, states),
         Call::Notarise(tx()),
@@ -84,6 +86,9 @@ pub(super) fn calls() -> Vec<Call> {
             FilteredTransaction::build(transaction.wire(), |_| true).unwrap(),
             keys(),
         ),
+        Call::FindAccount(AccountLookup::Key(
+            party("Bob").owning_key.for_account(AccountId([7; 16])),
+        )),
     ]
 }
 

@@ -263,7 +263,7 @@ fn respond(
     let open = Call::OpenSession(party("Alice").name, FLOW.to_owned());
     let initiator = script([&[open], calls, &[finish("1")]].concat());
     let mut calls = vec![response.clone()];
-    if matches!(response, Call::SignTransaction(_) | Call::ReceiveFinalityIf(..)) {
+    if matches!(response, Call::SignTransaction(..) | Call::ReceiveFinalityIf(..)) {
         calls.push(Call::Checked(Ok(())));
     }
     calls.push(finish("null"));
@@ -278,6 +278,10 @@ fn respond(
     finished.result.clone().map(drop)
 }
 
+fn sign_as_alice() -> Call {
+    Call::SignTransaction(FIRST, vec![party("Alice").owning_key])
+}
+
 #[test]
 fn responder_needs_a_grant_to_sign_or_accept() {
     let states = StatesToRecord::AllVisible;
@@ -285,7 +289,7 @@ fn responder_needs_a_grant_to_sign_or_accept() {
     let delivery = || Call::Finalise(issue("Alice"), vec![FIRST]);
     let id = Some(issue("Alice").id());
     for (call, response, remedy) in [
-        (Call::CollectSignatures(proposal, vec![FIRST]), Call::SignTransaction(FIRST), SIGN),
+        (Call::CollectSignatures(proposal, vec![FIRST]), sign_as_alice(), SIGN),
         (delivery(), Call::ReceiveFinality(FIRST, None, states), SIGN),
         (delivery(), Call::ReceiveFinality(FIRST, id, states), SIGN),
         (delivery(), Call::ReceiveFinalityIf(FIRST, states), SIGN),
@@ -324,7 +328,7 @@ fn responder_finds_the_inputs_in_a_backchain_that_is_not_stored_yet() {
                 .add_command(exit_command(&token, 1_000, [party("Bob").owning_key]))
                 .add_command(command("evil.Do", "Alice"));
             let call = Call::CollectSignatures(signed(exit, "Bob"), vec![FIRST]);
-            let result = respond(network, &[call], &Call::SignTransaction(FIRST), grants);
+            let result = respond(network, &[call], &sign_as_alice(), grants);
             match is_allowed {
                 true => result.unwrap(),
                 false => assert_error(result, SIGN),

@@ -1,0 +1,62 @@
+//! Looks up accounts, and the keys that own states.
+
+use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_ledger::account::{Account, AccountLookup, AccountName};
+
+use super::Context;
+use crate::error::FlowError;
+
+impl Context {
+    /// Returns the key that owns states for `account` on the node `host`, or for that node itself
+    /// if there is no account.
+    ///
+    /// # Errors
+    /// Returns [`FlowError::Unknown`] if the host is not in the network map, or if it has neither
+    /// created the account here nor made it known to this node.
+    pub async fn owner_key(
+        &self,
+        host: &X500Name,
+        account: Option<&AccountName>,
+    ) -> Result<PublicKey, FlowError> {
+        let me = self.me();
+        let is_own = *host == me.name;
+        let host_key = if is_own { me.owning_key } else { self.party(host).await?.owning_key };
+        let Some(name) = account else {
+            return Ok(host_key);
+        };
+        let found = self.find_account(AccountLookup::Named(host_key, name.clone())).await?;
+        found.map(|account| account.key).ok_or_else(|| {
+            let remedy = match is_own {
+                true => "create it with the flow quorate.CreateAccount",
+                false => "its host must make it known with the flow quorate.ShareAccount",
+            };
+            FlowError::unknown(format_args!("account '{name}' of '{host}' ({remedy})"))
+        })
+    }
+
+    /// Like [`Self::owner_key`], for this node or one of its accounts.
+    pub async fn own_key(&self, account: Option<&AccountName>) -> Result<PublicKey, FlowError> {
+        self.owner_key(&self.me().name, account).await
+    }
+
+    /// Returns the account that has this key, if it is this node's or has been made known to it.
+    pub async fn account_of_key(&self, key: &PublicKey) -> Result<Option<Account>, FlowError> {
+        match key.account() {
+            Some(_) => self.find_account(AccountLookup::Key(key.clone())).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the party that signs for `key`, which is its identity key or one of its account keys.
+    ///
+    /// # Errors
+    /// Returns [`FlowError::Unknown`] if that party is not in the network map.
+    pub async fn host_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
+        self.party_of_key(key.host()).await
+    }
+
+    /// Returns whether `key` is the identity key of this node or the key of one of its accounts.
+    pub fn is_host_of(&self, key: &PublicKey) -> bool {
+        *key.host() == self.me().owning_key
+    }
+}
