@@ -10,10 +10,12 @@ use std::process::Command;
 use std::{env, fs, io};
 
 /// The crates that an application imports, and their dependencies in this workspace.
-const SDK_CRATES: [&str; 7] = [
+const SDK_CRATES: [&str; 9] = [
+    "apps/cash",
     "crates/node/app-test",
     "crates/node/flow",
     "crates/node/ledger",
+    "crates/node/tokens",
     "crates/node/wasm",
     "crates/platform/atomic-file",
     "crates/platform/guest",

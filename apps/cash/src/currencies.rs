@@ -9,10 +9,12 @@ use std::collections::BTreeSet;
 
 use quorate_flow::{Context, FlowError};
 use quorate_ledger::vault::{Cmp, Criteria, PageRequest, VaultQuery};
+use quorate_tokens::FungibleKind as _;
 use serde::Deserialize;
 
-use crate::amount::Currency;
-use crate::{APP_NAME, cash};
+use crate::APP_NAME;
+use crate::cash::Money;
+use crate::currency::Currency;
 
 /// The codes of ISO 4217, list one, and those withdrawn from it since 2023. Never remove a code:
 /// flows perform different operations for other codes, so suspended flows would fail to replay.
@@ -49,7 +51,8 @@ pub(crate) async fn check_spendable(ctx: &Context, currency: Currency) -> Result
         return Ok(());
     }
     let code = currency.to_string();
-    let in_currency = Criteria::column(cash::SCHEMA, cash::CURRENCY, Cmp::Equal, code);
+    let in_currency =
+        Criteria::column(Money::NAMES.schema, Money::NAMES.unit_column, Cmp::Equal, code);
     let mut query = VaultQuery::new(Criteria::unconsumed().and(in_currency));
     query.page = PageRequest::first(1);
     match ctx.query(query).await?.states.is_empty() {

@@ -21,10 +21,14 @@ use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, TransactionState,
     UniqueId,
 };
+use quorate_tokens::{AmountError, fungible};
 use serde::{Deserialize, Serialize};
 
-use crate::amount::{Amount, AmountError, Currency};
-use crate::cash::{Cash, IOU_COMMAND_PREFIX, check_state_types};
+use crate::cash::Money;
+use crate::currency::{Amount, Currency};
+
+/// The prefix of this contract's command kinds.
+const IOU_COMMAND_PREFIX: &str = "cash.IOU.";
 
 /// The kind of command that creates an IOU. Like all IOU commands, its data is an [`IouData`].
 pub const ISSUE: &str = "cash.IOU.Issue";
@@ -112,11 +116,10 @@ impl Iou {
     }
 
     fn verify(&self) -> Result<(), ContractViolation> {
-        let currency = self.amount.currency;
+        let currency = self.amount.unit;
         ContractViolation::require(self.amount.quantity > 0, "an IOU must have a positive amount")?;
         ContractViolation::require(
-            self.paid.currency == currency
-                && (0..self.amount.quantity).contains(&self.paid.quantity),
+            self.paid.unit == currency && (0..self.amount.quantity).contains(&self.paid.quantity),
             "the paid amount of an IOU must be in its currency, non-negative and less than \
              its total",
         )?;
@@ -183,7 +186,7 @@ impl Contract for IouContract {
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        check_state_types::<Iou>(tx)?;
+        tx.check_state_types::<Iou>()?;
         let mut before = by_id(tx.inputs_of()?)?;
         let mut after = by_id(tx.outputs_of()?)?;
         let mut settled = SettlementTotals::default();
@@ -285,13 +288,13 @@ struct SettlementTotals(BTreeMap<(PublicKey, Currency, PublicKey), i64>);
 
 impl SettlementTotals {
     fn add(&mut self, iou: &Iou, paid: i64) -> Result<(), ContractViolation> {
-        let currency = iou.amount.currency;
+        let currency = iou.amount.unit;
         let issuer = iou.issuer.owning_key.clone();
         let key = (iou.lender.owning_key.clone(), currency, issuer);
         let due = self.0.entry(key).or_default();
-        *due = due
-            .checked_add(paid)
-            .ok_or_else(|| ContractViolation::new(AmountError::Overflow(currency).to_string()))?;
+        *due = due.checked_add(paid).ok_or_else(|| {
+            ContractViolation::new(AmountError::Overflow(currency.to_string()).to_string())
+        })?;
         Ok(())
     }
 
@@ -299,22 +302,8 @@ impl SettlementTotals {
     /// prevents the same cash from settling two IOUs, and subtracting the lender's inputs prevents
     /// settlement with the lender's own cash.
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        if self.0.is_empty() {
-            return Ok(());
-        }
-        let inputs = tx.inputs_of::<Cash>()?;
-        let outputs = tx.outputs_of::<Cash>()?;
         for ((lender, currency, issuer), due) in &self.0 {
-            // At most 4,096 values of 63 bits each cannot overflow an i128.
-            let sum = |states: &[Cash]| -> i128 {
-                let lender_cash = states.iter().filter(|cash| {
-                    cash.owner.owning_key == *lender
-                        && cash.amount.currency == *currency
-                        && cash.issuer.owning_key == *issuer
-                });
-                lender_cash.map(|cash| i128::from(cash.amount.quantity)).sum()
-            };
-            let gained = sum(&outputs) - sum(&inputs);
+            let gained = fungible::net_received::<Money>(tx, lender, *currency, &[issuer])?;
             if gained < i128::from(*due) {
                 return Err(ContractViolation::new(format!(
                     "{due} minor units of {currency} are settled, but the lender gains \
@@ -361,7 +350,7 @@ fn to_row(state: &TransactionState) -> Option<Vec<ColumnValue>> {
         iou.lender.owning_key.to_string().into(),
         iou.borrower.name.to_string().into(),
         iou.borrower.owning_key.to_string().into(),
-        iou.amount.currency.to_string().into(),
+        iou.amount.unit.to_string().into(),
         iou.amount.quantity.into(),
         iou.paid.quantity.into(),
     ])

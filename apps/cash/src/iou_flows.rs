@@ -17,17 +17,18 @@ use quorate_flow::{
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
-    ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState,
-    TxId, UniqueId, WireTransaction,
+    ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TxId, UniqueId,
+    WireTransaction,
 };
+use quorate_tokens::fungible::check_issuers;
+use quorate_tokens::{Decimal, Payment};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::amount::{Amount, Currency, Decimal};
-use crate::cash::Cash;
-use crate::coins::{self, CoinFilter, Coins, failed};
+use crate::APP_NAME;
+use crate::cash::{Cash, Money};
 use crate::currencies;
-use crate::flows::{check_identity, check_output_contracts, check_received_cash};
+use crate::currency::{Amount, Currency};
 use crate::iou::{self, Iou, IouData};
 
 /// Creates an IOU with this node as the borrower. The lender also signs.
@@ -68,29 +69,26 @@ impl Flow for IssueIou {
 
     async fn call(self, ctx: Context) -> Result<IssueIouResult, FlowError> {
         currencies::check_new(&ctx, self.currency).await?;
-        let amount = self.amount.to_amount(self.currency).map_err(failed)?;
+        let amount = self.amount.to_amount(self.currency)?;
         let me = ctx.me();
         let lender = resolve_counterparty(&ctx, &self.lender).await?;
         let issuer = match &self.issuer {
             Some(name) => ctx.party(name).await?,
             None => lender.clone(),
         };
-        let notary = coins::notary(&ctx, self.notary.as_ref()).await?;
-        let code = coins::contract_code::<Iou>(&ctx).await?;
-        let mut id = [0; 16];
-        id.copy_from_slice(&ctx.entropy().await?[..16]);
+        let notary = ctx.notary(self.notary.as_ref()).await?;
         let iou = Iou {
-            id: UniqueId::from_bytes(id),
+            id: ctx.unique_id().await?,
             lender: lender.clone(),
             borrower: me,
             amount,
-            paid: Amount::new(0, amount.currency),
+            paid: Amount::new(0, amount.unit),
             issuer,
         };
         let builder = TransactionBuilder::new(notary.clone())
-            .add_output(TransactionState::new(&iou, code, notary))
+            .add_output(ctx.new_state(&iou, &notary).await?)
             .add_command(iou::issue_command(&iou));
-        let signed = coins::build_and_sign(&ctx, builder).await?;
+        let signed = ctx.build_and_sign(builder).await?;
         let sessions = [ctx.session(&lender.name).await?];
         sessions[0].send(&iou).await?;
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
@@ -110,14 +108,14 @@ impl Responder for IssueIouResponder {
         let me = ctx.me();
         let iou: Iou = session.receive().await?;
         if iou.lender != me || iou.borrower != ctx.party(session.counterparty()).await? {
-            return Err(failed(
+            return Err(FlowError::failed(
                 "the proposed IOU must have the initiator as borrower and this node as lender",
             ));
         }
-        currencies::check_new(&ctx, iou.amount.currency).await?;
-        check_identity(&ctx, &iou.issuer).await?;
+        currencies::check_new(&ctx, iou.amount.unit).await?;
+        ctx.check_issuer(APP_NAME, &iou.issuer).await?;
         if iou.issuer.owning_key == iou.borrower.owning_key {
-            return Err(failed(
+            return Err(FlowError::failed(
                 "the borrower cannot be the issuer of an IOU, because it could settle the debt \
                  with cash that it creates; name the lender or a third party as the issuer",
             ));
@@ -126,7 +124,7 @@ impl Responder for IssueIouResponder {
             let wire = transaction.wire();
             check_output_contracts(wire, &[Iou::CONTRACT])?;
             check_only_signed_command(wire, &me, iou::ISSUE, iou.id)?;
-            check_only_output(&wire.outputs_of::<Iou>().map_err(failed)?, &iou)
+            check_only_output(&wire.outputs_of::<Iou>()?, &iou)
         };
         let signed = sign_transaction(&ctx, &session, check).await?;
         let id = Some(signed.id());
@@ -167,14 +165,14 @@ impl Flow for SettleIou {
 
     async fn call(self, ctx: Context) -> Result<SettleIouResult, FlowError> {
         let (input, iou) = lock_iou(&ctx, self.iou, iou::BORROWER_KEY).await?;
-        let before = iou.outstanding().map_err(failed)?;
+        let before = iou.outstanding()?;
         let amount = match &self.amount {
-            Some(decimal) => decimal.to_amount(before.currency).map_err(failed)?,
+            Some(decimal) => decimal.to_amount(before.unit)?,
             None => before,
         };
-        let outstanding = before.checked_sub(amount).map_err(failed)?;
+        let outstanding = before.checked_sub(amount)?;
         if outstanding.quantity < 0 {
-            return Err(failed(format!(
+            return Err(FlowError::failed(format!(
                 "{amount} is more than the {before} outstanding on IOU {}",
                 iou.id
             )));
@@ -184,11 +182,11 @@ impl Flow for SettleIou {
             .add_input(&input)
             .add_command(iou::settle_command(&iou));
         if outstanding.quantity > 0 {
-            let paid = iou.paid.checked_add(amount).map_err(failed)?;
+            let paid = iou.paid.checked_add(amount)?;
             let rest = Iou { paid, ..iou.clone() };
-            builder = builder.add_output(successor(&input, &rest));
+            builder = builder.add_output(input.successor(&rest));
         }
-        let signed = sign_with_payment(&ctx, builder, &iou, amount, &lender, &input).await?;
+        let signed = sign_with_payment(&ctx, builder, &iou, amount, &lender).await?;
         let sessions = [ctx.session(&lender.name).await?];
         sessions[0].send(&self.iou).await?;
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
@@ -226,11 +224,11 @@ async fn check_settlement(
 ) -> Result<(), FlowError> {
     check_output_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
     check_only_signed_command(wire, &ctx.me(), iou::SETTLE, id)?;
-    let ious = wire.outputs_of::<Iou>().map_err(failed)?;
+    let ious = wire.outputs_of::<Iou>()?;
     if ious.iter().any(|iou| iou.id != id) {
-        return Err(failed(format!("the transaction produces an IOU other than {id}")));
+        return Err(FlowError::failed(format!("the transaction produces an IOU other than {id}")));
     }
-    check_received_cash(ctx, wire).await?;
+    check_issuers::<Money>(ctx, wire).await?;
     Ok(())
 }
 
@@ -279,7 +277,7 @@ impl Flow for Swap {
 
     async fn call(self, ctx: Context) -> Result<SwapResult, FlowError> {
         currencies::check_spendable(&ctx, self.currency).await?;
-        let price = self.amount.to_amount(self.currency).map_err(failed)?;
+        let price = self.amount.to_amount(self.currency)?;
         let me = ctx.me();
         let seller = resolve_counterparty(&ctx, &self.seller).await?;
         let to_seller = ctx.session(&seller.name).await?;
@@ -287,21 +285,23 @@ impl Flow for Swap {
         let iou = self.iou;
         to_seller.send(&SwapMessage::Buy { iou, price }).await?;
         let (input, iou) = receive_iou(&ctx, &to_seller, &seller, iou).await?;
-        if iou.amount.currency != price.currency {
-            return Err(failed(format!("IOU {} is not denominated in {}", iou.id, price.currency)));
+        if iou.amount.unit != price.unit {
+            return Err(FlowError::failed(format!(
+                "IOU {} is not denominated in {}",
+                iou.id, price.unit
+            )));
         }
         // Check these parties first, because only this check reports an unknown party to the
         // seller.
-        for party in [&iou.borrower, &iou.issuer] {
-            check_identity(&ctx, party).await?;
-        }
+        check_identity(&ctx, &iou.borrower).await?;
+        ctx.check_issuer(APP_NAME, &iou.issuer).await?;
         let borrower = resolve_counterparty(&ctx, &iou.borrower.name).await?;
         let bought = iou.with_lender(&me);
         let builder = TransactionBuilder::new(input.state.notary.clone())
             .add_input(&input)
-            .add_output(successor(&input, &bought))
+            .add_output(input.successor(&bought))
             .add_command(iou::transfer_command(&iou));
-        let signed = sign_with_payment(&ctx, builder, &iou, price, &seller, &input).await?;
+        let signed = sign_with_payment(&ctx, builder, &iou, price, &seller).await?;
         let mut sessions = vec![to_seller];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         sessions
@@ -360,9 +360,9 @@ async fn sell(
     let session = &session.with_timeout(BUYER_TIMEOUT);
     let buyer = ctx.party(session.counterparty()).await?;
     let (input, iou) = lock_iou(ctx, id, iou::LENDER_KEY).await?;
-    let min_price = iou.outstanding().map_err(failed)?;
-    if price.currency != min_price.currency || price.quantity < min_price.quantity {
-        return Err(failed(format!(
+    let min_price = iou.outstanding()?;
+    if price.unit != min_price.unit || price.quantity < min_price.quantity {
+        return Err(FlowError::failed(format!(
             "the price of IOU {id} must be at least {min_price} in cash issued by {}, but \
              the offer is {price}",
             iou.issuer
@@ -400,19 +400,21 @@ async fn check_sale(
     // The seller signs no cash.Move, so the transaction cannot spend the seller's cash.
     check_only_signed_command(wire, &ctx.me(), iou::TRANSFER, sold.id)?;
     if !wire.inputs().contains(&input) {
-        return Err(failed("the transaction does not consume the IOU that is being sold"));
+        return Err(FlowError::failed(
+            "the transaction does not consume the IOU that is being sold",
+        ));
     }
-    check_only_output(&wire.outputs_of::<Iou>().map_err(failed)?, sold)?;
-    let mut paid = Amount::new(0, price.currency);
-    for cash in check_received_cash(ctx, wire).await? {
-        if cash.issuer == sold.issuer {
-            paid = paid.checked_add(cash.amount).map_err(failed)?;
+    check_only_output(&wire.outputs_of::<Iou>()?, sold)?;
+    let mut paid = Amount::new(0, price.unit);
+    for cash in check_issuers::<Money>(ctx, wire).await? {
+        if cash.issuer == sold.issuer && cash.owner == ctx.me().owning_key {
+            paid = paid.checked_add(cash.amount)?;
         }
     }
     if paid == price {
         return Ok(());
     }
-    Err(failed(format!(
+    Err(FlowError::failed(format!(
         "the transaction pays {paid} in cash issued by {}, but the price is {price}",
         sold.issuer
     )))
@@ -438,12 +440,14 @@ impl Responder for ReceiveTransfer {
 /// Checks that a transaction produces one IOU, which has this node as borrower.
 async fn check_transfer(ctx: &Context, wire: &WireTransaction) -> Result<(), FlowError> {
     check_output_contracts(wire, &[Iou::CONTRACT, Cash::CONTRACT])?;
-    check_received_cash(ctx, wire).await?;
+    check_issuers::<Money>(ctx, wire).await?;
     let me = ctx.me();
-    let ious = wire.outputs_of::<Iou>().map_err(failed)?;
+    let ious = wire.outputs_of::<Iou>()?;
     match ious.as_slice() {
         [iou] if iou.borrower == me => Ok(()),
-        _ => Err(failed("the transaction must produce only one IOU, with this node as borrower")),
+        _ => Err(FlowError::failed(
+            "the transaction must produce only one IOU, with this node as borrower",
+        )),
     }
 }
 
@@ -463,20 +467,13 @@ async fn lock_iou(
         other => other?,
     };
     let state = states.into_iter().next().ok_or_else(|| {
-        failed(format!(
+        FlowError::failed(format!(
             "IOU {id} is not available: it is not in this node's vault with the required \
              role, is already settled, or is being used by another flow"
         ))
     })?;
-    let iou = state.read().map_err(failed)?;
+    let iou = state.read()?;
     Ok((state, iou))
-}
-
-/// Creates the output state for `iou`, with the notary and the code of the `input` that it replaces.
-fn successor(input: &StateAndRef, iou: &Iou) -> TransactionState {
-    let code = input.state.contract.code;
-    let notary = input.state.notary.clone();
-    TransactionState::new(iou, code, notary)
 }
 
 /// Adds a payment of `amount` to `lender` in cash from the IOU's issuer, and builds and signs
@@ -487,24 +484,18 @@ async fn sign_with_payment(
     iou: &Iou,
     amount: Amount,
     lender: &Party,
-    input: &StateAndRef,
 ) -> Result<SignedTransaction, FlowError> {
-    let filter = CoinFilter {
-        issuers: std::slice::from_ref(&iou.issuer),
-        notary: Some(&input.state.notary.name),
-        may_change_notary: true,
-        ..CoinFilter::default()
-    };
-    let coins = Coins::select(ctx, amount, filter).await?;
-    let (builder, _) = coins.add_payment(ctx, builder, amount, lender).await?;
-    coins::build_and_sign(ctx, builder).await
+    let payment = Payment::<Money>::new(amount, &ctx.me().owning_key, &lender.owning_key);
+    ctx.build_and_sign(payment.issued_by(&iou.issuer).add_to(ctx, builder).await?).await
 }
 
 /// Looks up a party by legal name. Returns an error if the party is this node.
 async fn resolve_counterparty(ctx: &Context, name: &X500Name) -> Result<Party, FlowError> {
     let party = ctx.party(name).await?;
     if party == ctx.me() {
-        return Err(failed(format!("{name} is this node; the counterparty must be another party")));
+        return Err(FlowError::failed(format!(
+            "{name} is this node; the counterparty must be another party"
+        )));
     }
     Ok(party)
 }
@@ -521,15 +512,13 @@ fn check_only_signed_command(
     let to_sign: Vec<_> =
         to_sign.filter(|command| command.signers.contains(&me.owning_key)).collect();
     let is_expected = match to_sign.as_slice() {
-        [command] if command.kind == kind => {
-            command.read::<IouData>().map_err(failed)? == IouData::V1 { id }
-        }
+        [command] if command.kind == kind => command.read::<IouData>()? == IouData::V1 { id },
         _ => false,
     };
     if is_expected {
         return Ok(());
     }
-    Err(failed(format!(
+    Err(FlowError::failed(format!(
         "the only command that this node is asked to sign must be the {kind} of IOU {id}"
     )))
 }
@@ -538,6 +527,38 @@ fn check_only_signed_command(
 fn check_only_output(produced: &[Iou], expected: &Iou) -> Result<(), FlowError> {
     match produced {
         [iou] if iou == expected => Ok(()),
-        _ => Err(failed(format!("the transaction does not produce IOU {} as agreed", expected.id))),
+        _ => Err(FlowError::failed(format!(
+            "the transaction does not produce IOU {} as agreed",
+            expected.id
+        ))),
+    }
+}
+
+/// Checks that a party's key is the one that the network map lists for its name. Contracts check
+/// only keys, so an attacker could otherwise pair a bank's name with the attacker's own key.
+async fn check_identity(ctx: &Context, party: &Party) -> Result<(), FlowError> {
+    match ctx.party(&party.name).await {
+        Ok(known) if known == *party => Ok(()),
+        Ok(_) => Err(FlowError::failed(format!(
+            "the key given for {party} does not match the key of {party} in the network map"
+        ))),
+        // Disclose that the party is unknown, so that the counterparty can send its node info.
+        Err(unknown @ FlowError::Unknown { .. }) => Err(FlowError::failed(unknown.to_string())),
+        Err(other) => Err(other),
+    }
+}
+
+/// Rejects a transaction that has an output whose contract is not in `contracts`.
+pub(crate) fn check_output_contracts(
+    wire: &WireTransaction,
+    contracts: &[&str],
+) -> Result<(), FlowError> {
+    let mut outputs = wire.outputs().iter();
+    match outputs.find(|output| !contracts.contains(&output.contract.name.as_str())) {
+        None => Ok(()),
+        Some(output) => Err(FlowError::failed(format!(
+            "the transaction also produces a state of contract {}",
+            output.contract.name
+        ))),
     }
 }

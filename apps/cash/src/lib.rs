@@ -1,21 +1,20 @@
 //! The example application: cash and IOUs on the ledger.
 //!
-//! It demonstrates every part of an application: states with versioned canonical encodings
-//! ([`Cash`], [`Iou`]), contracts that verify transactions ([`CashContract`], [`IouContract`]),
+//! It demonstrates every part of an application: a token ([`Cash`]), a state with a versioned
+//! canonical encoding ([`Iou`]), contracts that verify transactions ([`CashContract`], [`IouContract`]),
 //! flows that build, sign and finalise transactions with other parties ([`Payment`], [`Swap`], …),
 //! tables for vault queries, and [`CashApp`], which a node installs. The user guide walks through
 //! this application and explains how to write another.
 //!
-//! The crate contains only business rules. The node provides keys, the vault, networking and
-//! notarisation. Start reading at the command table in [`cash`], and continue with [`flows`].
+//! The crate contains only business rules. `quorate-tokens` provides the rules and the coin selection
+//! of cash, and the node provides keys, the vault, networking and notarisation. Start reading at [`cash`], and continue with [`flows`].
 
 #![warn(missing_docs)]
 
-mod amount;
 mod balance;
 pub mod cash;
-mod coins;
 mod currencies;
+mod currency;
 pub mod flows;
 pub mod iou;
 pub mod iou_flows;
@@ -23,20 +22,21 @@ mod recovery;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, Consent, FlowError, FlowRegistry, Holding, Recovered};
-use quorate_ledger::schema::MappedSchema;
-use quorate_ledger::{Contract, TransactionState};
+use quorate_flow::{App, Consent, FlowError, FlowRegistry, Recovered, StateType};
+use quorate_ledger::Contract;
+use quorate_tokens::fungible;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub use amount::{Amount, AmountError, Currency, Decimal};
 pub use balance::{Balance, CurrencyBalance};
-pub use cash::{Cash, CashContract, IssuanceReference, Token};
+pub use cash::{Cash, CashContract, Money, Token};
+pub use currency::{Amount, Currency, CurrencyError};
 pub use flows::{
     Exit, ExitResult, Issue, IssueAndPay, IssueAndPayResult, IssueResult, Payment, PaymentResult,
 };
 pub use iou::{Iou, IouContract};
 pub use iou_flows::{IssueIou, IssueIouResult, SettleIou, SettleIouResult, Swap, SwapResult};
+pub use quorate_tokens::{AmountError, Decimal, IssuanceReference};
 
 /// The name of the application, which is also its key in the `apps` section of `node.conf`.
 const APP_NAME: &str = "cash";
@@ -60,8 +60,8 @@ impl App for CashApp {
         vec![Arc::new(CashContract), Arc::new(IouContract)]
     }
 
-    fn schemas(&self) -> Vec<MappedSchema> {
-        vec![cash::schema(), iou::schema()]
+    fn states(&self) -> Vec<StateType> {
+        vec![fungible::state_type::<Money>(), StateType::of::<Iou>().with_table(iou::schema())]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
@@ -74,7 +74,7 @@ impl App for CashApp {
             .flow_with_schema::<IssueIou>()
             .flow_with_schema::<SettleIou>()
             .flow_with_schema::<Swap>()
-            .responder::<flows::ReceivePayment>()
+            .responder::<fungible::ReceiveMove<Money>>()
             .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()
             .responder::<iou_flows::ReceiveTransfer>()
@@ -87,24 +87,5 @@ impl App for CashApp {
 
     fn check_settings(&self, settings: &Value) -> Result<(), serde_json::Error> {
         currencies::Settings::deserialize(settings).map(drop)
-    }
-
-    fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
-        let cash: Cash = state.read().ok()?;
-        Some(Holding {
-            quantity: cash.amount.quantity,
-            decimals: cash.amount.currency.digits().try_into().ok()?,
-            unit: cash.amount.currency.to_string(),
-            owner: cash.owner.owning_key,
-            issuer: Some(cash.issuer.owning_key),
-        })
-    }
-
-    fn read_state(&self, state: &TransactionState) -> Option<Value> {
-        if state.is::<Cash>() {
-            serde_json::to_value(state.read::<Cash>().ok()?).ok()
-        } else {
-            serde_json::to_value(state.read::<Iou>().ok()?).ok()
-        }
     }
 }

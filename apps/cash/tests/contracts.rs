@@ -29,7 +29,7 @@ fn key(name: &str) -> PublicKey {
 
 fn token(issuer: &str, reference: u8, currency: &str) -> Token {
     Token {
-        currency: currency.parse().unwrap(),
+        unit: currency.parse().unwrap(),
         issuer: party(issuer),
         reference: IssuanceReference::new([reference]).unwrap(),
     }
@@ -119,11 +119,11 @@ impl Tx {
 }
 
 fn alice(quantity: i64) -> Cash {
-    gbp().held_by(&party("Alice"), quantity)
+    gbp().held_by(party("Alice"), quantity)
 }
 
 fn bob(quantity: i64) -> Cash {
-    gbp().held_by(&party("Bob"), quantity)
+    gbp().held_by(party("Bob"), quantity)
 }
 
 fn move_by(names: &[&str]) -> Command {
@@ -132,7 +132,7 @@ fn move_by(names: &[&str]) -> Command {
 
 /// Returns a transaction with the command that issues the bank's pounds.
 fn gbp_issue() -> Tx {
-    Tx::default().command(cash::issue_command(&gbp()))
+    Tx::default().command(gbp().issue_command())
 }
 
 /// Returns a transaction in which Alice signs a move of her ten pence.
@@ -145,7 +145,7 @@ fn cash_issue_rules() {
     let tx = Tx::default;
     let other_reference = token("Bank", 2, "GBP");
     let mallory_as_bank = Token { issuer: Party::new(party("Bank").name, key("Mallory")), ..gbp() };
-    let signed_by_alice = signed_only_by("Alice", cash::issue_command(&gbp()));
+    let signed_by_alice = signed_only_by("Alice", gbp().issue_command());
 
     let to_self = gbp_issue().output(&alice(5));
     to_self.assert_accepted();
@@ -153,8 +153,8 @@ fn cash_issue_rules() {
     several_states.assert_accepted();
     let two_tokens = gbp_issue()
         .output(&alice(5))
-        .output(&other_reference.held_by(&party("Bob"), 1))
-        .command(cash::issue_command(&other_reference));
+        .output(&other_reference.held_by(party("Bob"), 1))
+        .command(other_reference.issue_command());
     two_tokens.assert_accepted();
     let not_signed_by_issuer = tx().output(&alice(5)).command(signed_by_alice);
     not_signed_by_issuer.assert_rejected("the issuer must sign");
@@ -171,16 +171,16 @@ fn cash_issue_rules() {
     let no_cash_command =
         tx().output(&alice(5)).command(Command::new("other.Issue", [key("Bank")]));
     no_cash_command.assert_rejected("no command covers");
-    let wrong_reference = tx().output(&alice(5)).command(cash::issue_command(&other_reference));
+    let wrong_reference = tx().output(&alice(5)).command(other_reference.issue_command());
     wrong_reference.assert_rejected("no command covers");
-    let absent_token = gbp_issue().output(&alice(5)).command(cash::issue_command(&other_reference));
+    let absent_token = gbp_issue().output(&alice(5)).command(other_reference.issue_command());
     absent_token.assert_rejected("has no such cash");
-    let duplicate_command = gbp_issue().output(&alice(5)).command(cash::issue_command(&gbp()));
+    let duplicate_command = gbp_issue().output(&alice(5)).command(gbp().issue_command());
     duplicate_command.assert_rejected("a second cash.Issue");
     // The bank's name with another key is a different token, which that key must sign for.
-    let signed_by_bank = signed_only_by("Bank", cash::issue_command(&mallory_as_bank));
+    let signed_by_bank = signed_only_by("Bank", mallory_as_bank.issue_command());
     let not_signed_by_token_key =
-        tx().output(&mallory_as_bank.held_by(&party("Alice"), 5)).command(signed_by_bank);
+        tx().output(&mallory_as_bank.held_by(party("Alice"), 5)).command(signed_by_bank);
     not_signed_by_token_key.assert_rejected("the issuer must sign");
 }
 
@@ -194,15 +194,15 @@ fn cash_move_rules() {
     with_change.assert_accepted();
     let several_owners_and_issuers = tx()
         .input(&alice(10))
-        .input(&other_bank.held_by(&party("Bob"), 4))
+        .input(&other_bank.held_by(party("Bob"), 4))
         .output(&bob(10))
-        .output(&other_bank.held_by(&party("Alice"), 4))
+        .output(&other_bank.held_by(party("Alice"), 4))
         .command(move_by(&["Alice", "Bob"]));
     several_owners_and_issuers.assert_accepted();
     let next_to_issue = alice_moves_ten()
         .output(&bob(10))
-        .output(&usd.held_by(&party("Bob"), 1))
-        .command(cash::issue_command(&usd));
+        .output(&usd.held_by(party("Bob"), 1))
+        .command(usd.issue_command());
     next_to_issue.assert_accepted();
     let creating = tx().input(&alice(10)).output(&bob(11)).command(move_by(&["Alice", "Bank"]));
     creating.assert_rejected("neither create nor destroy");
@@ -217,12 +217,12 @@ fn cash_move_rules() {
     let one_of_two_owners =
         tx().input(&alice(10)).input(&bob(1)).output(&bob(11)).command(move_by(&["Bob"]));
     one_of_two_owners.assert_rejected("every owner");
-    let changing_currency = alice_moves_ten().output(&usd.held_by(&party("Bob"), 10));
+    let changing_currency = alice_moves_ten().output(&usd.held_by(party("Bob"), 10));
     changing_currency.assert_rejected("neither create nor destroy");
-    let changing_issuer = alice_moves_ten().output(&other_bank.held_by(&party("Bob"), 10));
+    let changing_issuer = alice_moves_ten().output(&other_bank.held_by(party("Bob"), 10));
     changing_issuer.assert_rejected("neither create nor destroy");
     let changing_reference =
-        alice_moves_ten().output(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10));
+        alice_moves_ten().output(&token("Bank", 2, "GBP").held_by(party("Bob"), 10));
     changing_reference.assert_rejected("neither create nor destroy");
     let hidden_gain = alice_moves_ten().output(&bob(15)).output(&alice(-5));
     hidden_gain.assert_rejected("must have a positive amount");
@@ -254,7 +254,7 @@ fn cash_move_rules() {
 fn cash_exit_rules() {
     let tx = Tx::default;
     let ten_to_four = || tx().input(&alice(10)).output(&alice(4));
-    let by_alice = |quantity| cash::exit_command(&gbp(), quantity, [key("Alice")]);
+    let by_alice = |quantity| gbp().redeem_command(quantity, [key("Alice")]);
 
     let all = tx().input(&alice(10)).command(by_alice(10));
     all.assert_accepted();
@@ -273,12 +273,11 @@ fn cash_exit_rules() {
     not_signed_by_issuer.assert_rejected("the issuer must sign");
     let not_signed_by_owner = tx().input(&alice(10)).command(signed_only_by("Bank", by_alice(10)));
     not_signed_by_owner.assert_rejected("every owner");
-    let exit = cash::exit_command(&token("Bank", 9, "GBP"), 1, [key("Alice")]);
+    let exit = token("Bank", 9, "GBP").redeem_command(1, [key("Alice")]);
     let absent_token = alice_moves_ten().output(&bob(10)).command(exit);
     absent_token.assert_rejected("has no such cash");
-    let next_to_issue =
-        tx().input(&alice(10)).command(by_alice(10)).command(cash::issue_command(&gbp()));
-    next_to_issue.assert_rejected("must not be issued and exited");
+    let next_to_issue = tx().input(&alice(10)).command(by_alice(10)).command(gbp().issue_command());
+    next_to_issue.assert_rejected("must not be issued and redeemed");
 }
 
 #[test]
@@ -315,11 +314,11 @@ fn debt(paid: i64) -> Iou {
 }
 
 fn borrowers_cash(quantity: i64) -> Cash {
-    gbp().held_by(&party("Borrower"), quantity)
+    gbp().held_by(party("Borrower"), quantity)
 }
 
 fn lenders_cash(quantity: i64) -> Cash {
-    gbp().held_by(&party("Lender"), quantity)
+    gbp().held_by(party("Lender"), quantity)
 }
 
 fn signed_only_by(name: &str, command: Command) -> Command {
@@ -408,8 +407,8 @@ fn iou_settlement_rules() {
     let too_little = pay(69).input(&debt(30)).command(settle());
     too_little.assert_rejected("the lender gains 69");
     let wrong_issuer = tx()
-        .input(&own_token.held_by(&party("Borrower"), 70))
-        .output(&own_token.held_by(&party("Lender"), 70))
+        .input(&own_token.held_by(party("Borrower"), 70))
+        .output(&own_token.held_by(party("Lender"), 70))
         .command(move_by(&["Borrower"]))
         .input(&debt(30))
         .command(settle());
@@ -463,16 +462,16 @@ fn any_token() -> impl Strategy<Value = Token> {
 
 fn any_cash(min_quantity: i64) -> impl Strategy<Value = Cash> {
     (any_token(), 0..2_usize, min_quantity..6)
-        .prop_map(|(token, owner, quantity)| token.held_by(&party(NAMES[owner]), quantity))
+        .prop_map(|(token, owner, quantity)| token.held_by(party(NAMES[owner]), quantity))
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
     let signers = proptest::sample::subsequence(NAMES.to_vec(), 1..=3);
     let kind = prop_oneof![
         3 => Just(cash::move_command([])),
-        1 => any_token().prop_map(|token| cash::issue_command(&token)),
+        1 => any_token().prop_map(|token| token.issue_command()),
         1 => (any_token(), -2..6_i64)
-            .prop_map(|(token, quantity)| cash::exit_command(&token, quantity, [])),
+            .prop_map(|(token, quantity)| token.redeem_command(quantity, [])),
     ];
     (kind, signers).prop_map(|(command, signers)| Command {
         signers: Command::new("", signers.into_iter().map(key)).signers,
@@ -512,7 +511,7 @@ proptest! {
                 prop_assert!(change == 0 || signers.contains(&&token.issuer.owning_key));
             }
             for cash in &inputs {
-                prop_assert!(signers.contains(&&cash.owner.owning_key));
+                prop_assert!(signers.contains(&&cash.owner));
             }
             for cash in &outputs {
                 prop_assert!(cash.amount.quantity > 0);
@@ -530,11 +529,11 @@ proptest! {
         let mut tx = Tx::default().command(move_by(&["Alice"]));
         let mut outputs = Vec::new();
         for ((token, quantity), cut) in inputs.iter().zip(cuts) {
-            tx = tx.input(&token.held_by(&party("Alice"), *quantity));
+            tx = tx.input(&token.held_by(party("Alice"), *quantity));
             let part = cut.min(*quantity);
-            outputs.push(token.held_by(&party("Bob"), part));
+            outputs.push(token.held_by(party("Bob"), part));
             if *quantity > part {
-                outputs.push(token.held_by(&party("Alice"), quantity - part));
+                outputs.push(token.held_by(party("Alice"), quantity - part));
             }
         }
         let moved = outputs.iter().fold(tx.clone(), |tx, cash| tx.output(cash));
@@ -551,7 +550,7 @@ fn state_encoding_is_stable() {
     let cash = on_ledger(&alice(10_050));
     let debt = on_ledger(&debt(30));
     let hash = |state: &TransactionState| SecureHash::sha256(&state.data).to_string();
-    assert_eq!(hash(&cash), "AE5D36FD40D5AA32C5F7ED2C0CAE6BB3B482D106338C7046E14C1CADC56289FE");
+    assert_eq!(hash(&cash), "412459456AA0E9038114DC0BDC10282535BF22A96BD1C684D2890BAA84E7F2CE");
     assert_eq!(hash(&debt), "CA84785F0A91090E6B97BC7BF08C12DA7DF223F8EF81B88769B41BA64EB0649C");
     assert_eq!(cash.read::<Cash>().unwrap(), alice(10_050));
     assert_eq!(
@@ -568,7 +567,10 @@ fn state_encoding_is_stable() {
 fn schemas_are_sound_and_map_the_states() {
     let schemas = CashApp.schemas();
     for (state, values) in [
-        (on_ledger(&alice(5)), ["GBP", "O=Alice, L=London, C=GB", "O=Bank, L=London, C=GB"]),
+        (
+            on_ledger(&alice(5)),
+            ["GBP", key("Alice").to_string().as_str(), "O=Bank, L=London, C=GB"],
+        ),
         (on_ledger(&debt(5)), ["GBP", "O=Lender, L=London, C=GB", "O=Borrower, L=London, C=GB"]),
     ] {
         let rows = schemas.iter().filter_map(|schema| {

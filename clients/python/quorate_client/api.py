@@ -146,6 +146,11 @@ class CriteriaParticipants(TypedDict):
     """Matches states that have any of these keys as a participant."""
     participants: list[Key]
 
+class CriteriaHosts(TypedDict):
+    """Matches states that have any of these identity keys, or one of their accounts, as a
+    participant."""
+    hosts: list[Key]
+
 Cmp: TypeAlias = (
     Literal["equal", "notEqual", "less", "lessOrEqual", "greater", "greaterOrEqual", "startsWith"]
 )
@@ -203,7 +208,7 @@ class CriteriaExternalIds(TypedDict):
 Criteria: TypeAlias = (
     Literal["all"] | CriteriaStatus | CriteriaStateTypes | CriteriaContracts | CriteriaContractCodes
     | CriteriaRefs | CriteriaNotaries | CriteriaRecordedBetween | CriteriaSoftLocked |
-    CriteriaParticipants | CriteriaColumn | CriteriaAnd | CriteriaOr | CriteriaNot |
+    CriteriaParticipants | CriteriaHosts | CriteriaColumn | CriteriaAnd | CriteriaOr | CriteriaNot |
     CriteriaLinearIds | CriteriaExternalIds
 )
 """A filter that selects vault states."""

@@ -188,6 +188,7 @@ export type Criteria =
   | CriteriaRecordedBetween
   | CriteriaSoftLocked
   | CriteriaParticipants
+  | CriteriaHosts
   | CriteriaColumn
   | CriteriaAnd
   | CriteriaOr
@@ -218,6 +219,12 @@ export interface CriteriaContracts {
 /** Matches linear states that have any of these external IDs. */
 export interface CriteriaExternalIds {
   externalIds: Array<string>;
+}
+
+/** Matches states that have any of these identity keys, or one of their accounts, as a participant.
+*/
+export interface CriteriaHosts {
+  hosts: Array<Key>;
 }
 
 /** Matches linear states that have any of these linear IDs. */

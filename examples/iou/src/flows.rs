@@ -177,7 +177,10 @@ pub(crate) fn check_recovered(recovered: Recovered<'_>) -> Result<Consent, FlowE
     if ious.iter().any(|iou| iou.borrower != *recovered.me) {
         return Err(failed("check that the ID and the parties of the transferred IOU are genuine"));
     }
-    Ok(Consent { known_parties: ious.into_iter().map(|iou| iou.lender).collect() })
+    Ok(Consent {
+        known_parties: ious.into_iter().map(|iou| iou.lender).collect(),
+        ..Consent::default()
+    })
 }
 
 fn consume(ctx: &Context, input: &StateAndRef, command: &str) -> TransactionBuilder {

@@ -6,9 +6,8 @@ mod flows;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, Consent, FlowError, FlowRegistry, Recovered};
-use quorate_ledger::schema::MappedSchema;
-use quorate_ledger::{Contract, TransactionState};
+use quorate_flow::{App, Consent, FlowError, FlowRegistry, Recovered, StateType, state_type};
+use quorate_ledger::Contract;
 
 pub use contract::{CLOCK_TOLERANCE, ISSUE, Iou, IouContract, MARK_OVERDUE, SETTLE, TRANSFER};
 use flows::{AcceptIssue, MarkOverdue, RecordUpdate};
@@ -32,11 +31,8 @@ impl App for IouApp {
         vec![Arc::new(IouContract)]
     }
 
-    fn schemas(&self) -> Vec<MappedSchema> {
-        vec![
-            MappedSchema::linear::<Iou>("iou_linear"),
-            MappedSchema::scheduled::<Iou>("iou_scheduled"),
-        ]
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Iou, "iou")]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
@@ -53,9 +49,5 @@ impl App for IouApp {
 
     fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
         flows::check_recovered(recovered)
-    }
-
-    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        serde_json::to_value(state.read::<Iou>().ok()?).ok()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::standard::finalise;
-use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
+use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, StateType, state_type};
 use quorate_identity::{Party, PublicKey, SecureHash};
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
@@ -108,11 +108,11 @@ impl App for NotesApp {
         vec![Arc::new(NoteContract)]
     }
 
-    fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow_with_schema::<Write>();
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Note, "notes")]
     }
 
-    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        serde_json::to_value(state.read::<Note>().ok()?).ok()
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow_with_schema::<Write>();
     }
 }

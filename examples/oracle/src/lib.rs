@@ -6,8 +6,8 @@ mod flows;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, FlowRegistry};
-use quorate_ledger::{Contract, TransactionState};
+use quorate_flow::{App, FlowRegistry, StateType, state_type};
+use quorate_ledger::Contract;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -33,6 +33,10 @@ impl App for OracleApp {
         vec![Arc::new(ConversionContract)]
     }
 
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Conversion, "oracle")]
+    }
+
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
             .flow_with_schema::<Convert>()
@@ -43,9 +47,5 @@ impl App for OracleApp {
 
     fn check_settings(&self, settings: &Value) -> Result<(), serde_json::Error> {
         Settings::deserialize(settings).map(drop)
-    }
-
-    fn read_state(&self, state: &TransactionState) -> Option<Value> {
-        serde_json::to_value(state.read::<Conversion>().ok()?).ok()
     }
 }

@@ -10,9 +10,8 @@ mod tests;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, FlowRegistry};
-use quorate_ledger::schema::MappedSchema;
-use quorate_ledger::{Contract, TransactionState};
+use quorate_flow::{App, FlowRegistry, StateType, state_type};
+use quorate_ledger::Contract;
 
 use contract::{Promise, PromiseContract};
 
@@ -37,8 +36,8 @@ impl App for Application {
         vec![Arc::new(PromiseContract)]
     }
 
-    fn schemas(&self) -> Vec<MappedSchema> {
-        vec![MappedSchema::linear::<Promise>("starter_linear")]
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Promise, "starter")]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
@@ -47,9 +46,5 @@ impl App for Application {
             .responder::<flows::MakeResponder>()
             .flow_with_schema::<flows::Keep>()
             .responder::<flows::KeepResponder>();
-    }
-
-    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        serde_json::to_value(state.read::<Promise>().ok()?).ok()
     }
 }

@@ -208,6 +208,7 @@ static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
         }
     };
     Arc::new(NetworkView {
+        dev_mode: true,
         me: party("Me"),
         services: Vec::new(),
         parties: ["You", "Other"].map(|n| (name(n), party(n))).into(),

@@ -25,12 +25,12 @@ fn transaction(inputs: &[StateRef], outputs: &[i64]) -> SignedTransaction {
     let alice = party("Alice");
     let notary = party("Notary");
     let token = Token {
-        currency: "GBP".parse().unwrap(),
+        unit: "GBP".parse().unwrap(),
         issuer: alice.clone(),
         reference: IssuanceReference::default(),
     };
     let mut builder = TransactionBuilder::new(notary.clone()).add_command(match inputs {
-        [] => cash::issue_command(&token),
+        [] => token.issue_command(),
         _ => cash::move_command([alice.owning_key.clone()]),
     });
     for input in inputs {

@@ -8,7 +8,8 @@ use quorate_flow::standard::{
     collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction,
 };
 use quorate_flow::{
-    App, Context, Flow, FlowError, FlowRegistry, LockTarget, Responder, Session, StatesToRecord,
+    App, Context, Flow, FlowError, FlowRegistry, LockTarget, Responder, Session, StateType,
+    StatesToRecord, state_type,
 };
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
@@ -19,7 +20,6 @@ use quorate_ledger::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use quorate_app_test::{MockNetwork, party};
 
@@ -241,8 +241,8 @@ impl App for PromiseApp {
         vec![Arc::new(PromiseContract)]
     }
 
-    fn schemas(&self) -> Vec<MappedSchema> {
-        vec![schema()]
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Promise, "promise").with_table(schema())]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
@@ -251,10 +251,6 @@ impl App for PromiseApp {
             .responder::<Agree>()
             .flow_with_schema::<Keep>()
             .responder::<Learn>();
-    }
-
-    fn read_state(&self, state: &TransactionState) -> Option<Value> {
-        serde_json::to_value(state.read::<Promise>().ok()?).ok()
     }
 }
 

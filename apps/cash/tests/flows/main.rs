@@ -2,12 +2,14 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
+mod accounts;
 mod backchains;
 mod currencies;
 mod guide;
 mod malicious;
 mod notaries;
 mod planted;
+mod samples;
 mod stalling;
 mod versions;
 
@@ -78,8 +80,8 @@ fn sum_cash(states: &[StateAndRef]) -> String {
     let mut sums = BTreeMap::new();
     for state in states.iter().filter(|state| state.state.is::<Cash>()) {
         let amount = state.read::<Cash>().unwrap().amount;
-        let zero = Amount::new(0, amount.currency);
-        let sum = sums.entry(amount.currency).or_insert(zero);
+        let zero = Amount::new(0, amount.unit);
+        let sum = sums.entry(amount.unit).or_insert(zero);
         *sum = sum.checked_add(amount).unwrap();
     }
     let sums: Vec<_> = sums.values().map(ToString::to_string).collect();

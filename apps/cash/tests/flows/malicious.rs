@@ -104,7 +104,7 @@ impl Flow for MaliciousPayment {
         let notary = ctx.notaries().await?[0].identity.clone();
         let code = code::<Cash>(&ctx).await?;
         let token = |issuer: &str, currency: &str| Token {
-            currency: currency.parse().unwrap(),
+            unit: currency.parse().unwrap(),
             // Uses another party's name with Mallory's key.
             issuer: Party::new(party(issuer).name, me.owning_key.clone()),
             reference: IssuanceReference::default(),
@@ -123,7 +123,7 @@ impl Flow for MaliciousPayment {
         let mut builder = TransactionBuilder::new(notary.clone());
         for token in &tokens {
             builder = builder.add_output(state(token, &me));
-            builder = builder.add_command(cash::issue_command(token));
+            builder = builder.add_command(token.issue_command());
         }
         let issued = finalise(&ctx, &sign(&ctx, builder).await?, &[]).await?.id();
         let mut builder = TransactionBuilder::new(notary.clone());
@@ -148,7 +148,7 @@ impl Flow for MaliciousPayment {
         if self.oddity == "another command" {
             let extra = token("Mallory", "EUR");
             builder = builder.add_output(state(&extra, &me));
-            builder = builder.add_command(cash::issue_command(&extra));
+            builder = builder.add_command(extra.issue_command());
         }
         let signed = sign(&ctx, builder).await?;
         if self.oddity == "forgotten" {
@@ -270,7 +270,7 @@ impl Flow for MaliciousSwap {
                 let own = Token { issuer: me.clone(), ..token.clone() };
                 builder = builder.add_output(state(&token, &me, 5_000));
                 builder = builder.add_output(state(&own, &seller, 5_000));
-                builder = builder.add_command(cash::issue_command(&own));
+                builder = builder.add_command(own.issue_command());
             }
             "seller's cash" => {
                 let theirs = load(&ctx, self.sellers_coin).await?.read::<Cash>().unwrap();
@@ -408,14 +408,14 @@ impl Flow for ForgedCashGift {
             TransactionState::new(&cash, cash_code, notary.clone())
         };
         let forged_token = Token {
-            currency: "GBP".parse().unwrap(),
+            unit: "GBP".parse().unwrap(),
             issuer: Party::new(party("Alice").name, me.owning_key.clone()),
             reference: IssuanceReference::default(),
         };
         let builder = TransactionBuilder::new(notary.clone())
             .add_input(&input)
             .add_output(to_victim(&forged_token, 1_000_000))
-            .add_command(cash::issue_command(&forged_token));
+            .add_command(forged_token.issue_command());
         if let Some(coin) = self.coin {
             let coin_state = load(&ctx, coin).await?;
             let money: Cash = coin_state.read().unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_app_test::{MockNetwork, key, party};
-use quorate_cash::{CashApp, CashContract, IssuanceReference, Payment, Token, cash};
+use quorate_cash::{CashApp, CashContract, IssuanceReference, Payment, Token};
 use quorate_flow::{App, FlowRegistry, StatesToRecord};
 use quorate_ledger::schema::{MappedSchema, SchemaChange};
 use quorate_ledger::{Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState};
@@ -15,16 +15,14 @@ use crate::{balance, failure, in_flight, issue, name, net, parse, pay, payment, 
 /// Starts an issuance by Alice of a coin that Bob owns, with `padding` extra bytes.
 fn issuance(quantity: i64, padding: usize) -> TransactionBuilder {
     let token = Token {
-        currency: "GBP".parse().unwrap(),
+        unit: "GBP".parse().unwrap(),
         issuer: party("Alice"),
         reference: IssuanceReference::default(),
     };
-    let cash = token.held_by(&party("Bob"), quantity);
+    let cash = token.held_by(party("Bob"), quantity);
     let mut state = TransactionState::new(&cash, CashContract.code(), party("Notary"));
     state.data.extend(vec![0; padding]);
-    TransactionBuilder::new(party("Notary"))
-        .add_command(cash::issue_command(&token))
-        .add_output(state)
+    TransactionBuilder::new(party("Notary")).add_command(token.issue_command()).add_output(state)
 }
 
 /// Stores an issuance as if Bob had received it, and returns its coin.

@@ -129,7 +129,7 @@ fn sdk_manifest(text: &str) -> String {
             is_omitted = OMITTED_TABLES.iter().any(|table| line.starts_with(table));
         }
         if line.starts_with("members = ") {
-            manifest.push_str("members = [\"crates/*/*\"]\n");
+            manifest.push_str("members = [\"apps/*\", \"crates/*/*\"]\n");
         } else if !is_omitted && !line.starts_with('#') {
             manifest.push_str(line);
         }

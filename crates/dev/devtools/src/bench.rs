@@ -9,6 +9,7 @@
 //! The results are meant for comparing releases and settings on one machine. Each report also
 //! describes the hardware, to allow comparisons between machines.
 
+mod accounts;
 mod cgroup;
 mod chart;
 mod growth;
@@ -112,6 +113,9 @@ struct NodeArguments {
     /// Add 10 ms of CPU time to every verification of a contract
     #[arg(long)]
     slow_contract: bool,
+    /// Number of accounts on each party for the scenario account-payment
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    accounts: u32,
     /// Scenarios to measure
     #[arg(long, value_delimiter = ',', default_values = ["issue", "issue-and-pay", "payment"])]
     scenarios: Vec<Scenario>,
@@ -150,6 +154,8 @@ enum Scenario {
     IssueAndPay,
     /// PartyA pays previously issued cash to PartyB (notarised)
     Payment,
+    /// Like payment, between the accounts of both parties in turns (see --accounts)
+    AccountPayment,
 }
 
 impl Scenario {
@@ -157,7 +163,7 @@ impl Scenario {
         match self {
             Self::Issue => Issue::NAME,
             Self::IssueAndPay => IssueAndPay::NAME,
-            Self::Payment => Payment::NAME,
+            Self::Payment | Self::AccountPayment => Payment::NAME,
         }
     }
 }
@@ -263,7 +269,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         window: Duration::from_secs(arguments.seconds),
     };
     for scenario in &arguments.scenarios {
-        let mut flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
+        let mut flow = issuance(currency);
         if *scenario != Scenario::Issue {
             flow["recipient"] = json!(recipient);
         }
@@ -272,16 +278,28 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
                 issue_payment_coins(&clients, &load, currency, arguments.simulation).await?;
             report.balances.issued += coins * AMOUNT;
         }
+        let mut flows = vec![flow.clone()];
+        let mut label = scenario.flow_name();
+        if *scenario == Scenario::AccountPayment {
+            let count = arguments.accounts;
+            let payee = network.node("PartyB").client().await?;
+            accounts::create(&clients[0], &network.node("PartyA").name, &payee, count).await?;
+            let issuances = accounts::for_each(&issuance(currency), &["account"], count);
+            report.balances.issued +=
+                AMOUNT * issue_coins(&clients, &load, issuances, arguments.simulation).await?;
+            flows = accounts::for_each(&flow, &["account", "recipientAccount"], count);
+            label = "between accounts";
+        }
         let sample = || Sample::take(&network, &processes);
-        let run = load::run_load(&clients, scenario.flow_name(), &flow, &load, sample).await?;
+        let run = load::run_load(&clients, scenario.flow_name(), flows, &load, sample).await?;
         let quantity = run.completed as i64 * AMOUNT;
-        if *scenario != Scenario::Payment {
+        if matches!(scenario, Scenario::Issue | Scenario::IssueAndPay) {
             report.balances.issued += quantity;
         }
         if *scenario != Scenario::Issue {
             report.balances.paid += quantity;
         }
-        let measured = ScenarioReport::new(scenario.flow_name(), run);
+        let measured = ScenarioReport::new(label, run);
         print_line(measured.to_string());
         report.scenarios.push(measured);
     }
@@ -319,6 +337,20 @@ async fn issue_payment_coins(
     if existing > load.in_flight as i64 * 100 {
         return Ok(0);
     }
+    issue_coins(clients, load, vec![issuance(currency)], simulation).await
+}
+
+fn issuance(currency: Currency) -> serde_json::Value {
+    json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency })
+}
+
+/// Runs `issuances` in turns, and returns the number of new states.
+async fn issue_coins(
+    clients: &[Client],
+    load: &LoadSpec,
+    issuances: Vec<serde_json::Value>,
+    simulation: SimulationOptions,
+) -> Result<i64> {
     // Issuing is faster than paying, so issuing for the scenario's duration yields enough states.
     // With a slow database, both take the time of one row, so a margin is needed.
     let margin: u32 = if simulation.has_slow_database() { 2 } else { 1 };
@@ -327,8 +359,7 @@ async fn issue_payment_coins(
         window: (load.warmup + load.window) * margin,
         in_flight: load.in_flight,
     };
-    let flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
-    let run = load::run_load(clients, Issue::NAME, &flow, &load, async || Ok(())).await?;
+    let run = load::run_load(clients, Issue::NAME, issuances, &load, async || Ok(())).await?;
     Ok(run.completed as i64)
 }
 

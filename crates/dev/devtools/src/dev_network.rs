@@ -301,11 +301,15 @@ fn open_or_create(arguments: &Arguments) -> Result<Layout> {
 /// Runs the nodes until this process receives a signal.
 async fn supervise(arguments: &Arguments, layout: &Layout) -> Result<()> {
     let stopped = stop_signal()?;
+    let grants = Vec::from_iter(arguments.packages.iter().filter_map(|it| grant_for(it)));
+    grants.iter().for_each(|line| eprintln!("Granting {line}"));
     let mut nodes = Vec::new();
     for (node, ports) in layout.nodes() {
         let label = node.organisation;
         let name = node.legal_name().parse()?;
         let directory = arguments.dir.join(label);
+        add_lines(&directory.join("node.conf"), &grants)
+            .with_context(|| format!("cannot update {label}/node.conf; add --reset"))?;
         let node = LocalNode::existing(process::quorate, label, name, directory, ports);
         nodes.push(node.with_context(|| format!("cannot read {label}/node.conf; add --reset"))?);
     }
@@ -322,6 +326,29 @@ async fn supervise(arguments: &Arguments, layout: &Layout) -> Result<()> {
         node.reap().await?;
     }
     outcome
+}
+
+/// Returns the line of `node.conf` that lets a package use the states of its dependencies. The nodes
+/// report a package that cannot be read.
+fn grant_for(path: &Path) -> Option<String> {
+    let package = quorate_wasm::Package::read(path).ok()?;
+    let dependencies = quorate_wasm::app::describe(package.flow_module()?).ok()?.dependencies;
+    let apps = Vec::from_iter(dependencies.into_iter().map(|it| it.app));
+    let is_valid = apps.iter().all(|app| quorate_ledger::contract_policy::is_valid_app_name(app));
+    let line = format!("cordapps.grants.{}.sign = [{}]", package.name(), apps.join(", "));
+    (is_valid && !apps.is_empty()).then_some(line)
+}
+
+/// Appends those of `lines` that the file lacks.
+fn add_lines(path: &Path, lines: &[String]) -> std::io::Result<()> {
+    let mut text = fs::read_to_string(path)?;
+    let length = text.len();
+    for line in lines {
+        if !text.lines().any(|it| it == line) {
+            text = format!("{}\n{line}\n", text.trim_end());
+        }
+    }
+    if text.len() == length { Ok(()) } else { fs::write(path, text) }
 }
 
 /// Starts the nodes. Returns only if the start fails or all nodes have exited.

@@ -8,10 +8,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::standard::{finalise, receive_finality_if};
 use quorate_flow::{
     App, Context, Flow, FlowError, FlowRegistry, HttpRequest, HttpResponse, Responder, Session,
-    StatesToRecord,
+    StateType, StatesToRecord, state_type,
 };
 use quorate_identity::{PublicKey, SecureHash, X500Name};
-use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, LinearState,
     SchedulableState, SignedTransaction, StateRef, Timestamp, TransactionBuilder, TransactionState,
@@ -38,11 +37,8 @@ impl App for Reminders {
         vec![Arc::new(Self)]
     }
 
-    fn schemas(&self) -> Vec<MappedSchema> {
-        vec![
-            MappedSchema::linear::<Reminder>("reminders_linear"),
-            MappedSchema::scheduled::<Reminder>("reminders_scheduled"),
-        ]
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Reminder, "reminders")]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {

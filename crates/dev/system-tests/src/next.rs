@@ -28,7 +28,7 @@ impl App for NextThief {
     }
 
     fn schemas(&self) -> Vec<MappedSchema> {
-        let mut cash = quorate_cash::cash::schema();
+        let mut cash = quorate_cash::CashApp.schemas().remove(0);
         // Only one schema of a state type may have a selection index.
         cash.versions.retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
         vec![MappedSchema { name: "thief", table: "thief_coins", ..cash }]

@@ -194,6 +194,7 @@ impl MockNode {
             contracts: Contracts::default(),
             registry: Arc::default(),
             view: Arc::new(NetworkView {
+                dev_mode: true,
                 me: party(organisation),
                 services: Vec::new(),
                 parties: BTreeMap::new(),

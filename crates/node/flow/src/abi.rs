@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::FlowError;
 use crate::ids::FlowId;
+use crate::registry::Dependency;
 use crate::values::{
     Finality, LockTarget, LogLevel, SelectionRequest, SignaturePolicy, StatesToRecord,
 };
@@ -69,6 +70,8 @@ pub struct Description {
     pub side_effects: Vec<String>,
     /// A JSON list with the name, table, versions and state types of each mapped schema.
     pub schemas: String,
+    /// `App::dependencies`.
+    pub dependencies: Vec<Dependency>,
 }
 
 /// The values that stay the same for the whole of a flow.
@@ -210,6 +213,8 @@ pub enum Call {
     SignTearOff(FilteredTransaction, Vec<PublicKey>),
     /// Returns the account, if the node knows it.
     FindAccount(AccountLookup),
+    /// `Context::check_issuer`.
+    CheckIssuer(String, Party),
 }
 
 /// Refers to one of the flow's own sessions. A module never sees a session ID.

@@ -193,6 +193,15 @@ impl Context {
         expect_reply!(reply, Reply::Party, "a party")
     }
 
+    /// Checks that this node accepts the tokens of the application `app` from `issuer`.
+    ///
+    /// The network map must list the issuer with this key, because contracts check only keys. The issuer
+    /// must also be this node, or be in `apps.quorate.acceptedIssuers.<app>`. In development mode, every
+    /// member is accepted unless there is such a list.
+    pub async fn check_issuer(&self, app: &str, issuer: &Party) -> Result<(), FlowError> {
+        self.perform(Request::CheckIssuer(app.to_owned(), issuer.clone())).await
+    }
+
     #[doc(hidden)]
     pub async fn find_account(&self, lookup: AccountLookup) -> Result<Option<Account>, FlowError> {
         let reply = self.host_request(HostRequest::Account(lookup)).await?;

@@ -80,6 +80,7 @@ fn describe(app: &impl App, registry: &FlowRegistry) -> Description {
         flows: flows.map(|(name, startable)| (name.to_owned(), startable)).collect(),
         responders: registry.responders().map(str::to_owned).collect(),
         side_effects: side_effects.map(|(name, _)| name.to_owned()).collect(),
+        dependencies: app.dependencies(),
         schemas: serde_json::to_string(&schemas).expect("plain data always serialises to JSON"),
     }
 }

@@ -4,7 +4,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::PublicKey;
 
 /// The quantity of an asset that one state represents. See
-/// [`App::read_holding`](crate::App::read_holding).
+/// [`StateType::with_holding`](crate::StateType::with_holding).
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Holding {
     /// The quantity in minor units, such as cents.
@@ -13,7 +13,7 @@ pub struct Holding {
     pub decimals: u8,
     /// The short name of the major unit, such as `USD`.
     pub unit: String,
-    /// The key of the party that owns the state.
+    /// The key of the node or account that owns the state.
     pub owner: PublicKey,
     /// The key of the party that issued the asset, if it has an issuer.
     pub issuer: Option<PublicKey>,

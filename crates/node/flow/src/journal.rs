@@ -435,6 +435,8 @@ pub(crate) enum Request {
     },
     Party(X500Name),
     PartyOfKey(PublicKey),
+    /// Checks that the node accepts an issuer for the named application.
+    CheckIssuer(String, Party),
     Members,
     Notaries,
     /// Looks up the nodes that act for a party.
@@ -469,6 +471,7 @@ impl Request {
             Self::Record { .. } => "record",
             Self::Party(_) => "party",
             Self::PartyOfKey(_) => "party-of-key",
+            Self::CheckIssuer(..) => "check-issuer",
             Self::Members => "members",
             Self::Notaries => "notaries",
             Self::NodesOf(_) => "nodes-of",
@@ -527,6 +530,9 @@ impl Request {
                 &mut fingerprint
             }
             Self::Party(name) => fingerprint.text(name),
+            Self::CheckIssuer(app, issuer) => {
+                fingerprint.text(app).text(issuer).text(&issuer.owning_key)
+            }
             Self::PartyOfKey(key) => fingerprint.text(key),
             Self::Contract(name) | Self::Settings(name) | Self::Grants(name) => {
                 fingerprint.text(name)

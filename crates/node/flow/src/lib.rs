@@ -32,6 +32,7 @@ mod ids;
 pub mod prelude;
 mod recovered;
 mod registry;
+mod state_types;
 mod values;
 
 #[cfg_attr(target_family = "wasm", path = "guest/context.rs")]
@@ -67,6 +68,8 @@ mod received_signatures;
 #[cfg(not(target_family = "wasm"))]
 mod session;
 #[cfg(not(target_family = "wasm"))]
+mod settings;
+#[cfg(not(target_family = "wasm"))]
 mod state;
 #[cfg(not(target_family = "wasm"))]
 mod trace;
@@ -88,9 +91,12 @@ pub use ids::{
 #[cfg(not(target_family = "wasm"))]
 pub use network::Grants;
 pub use recovered::{Consent, Recovered};
-pub use registry::{App, FlowRegistry, SideEffect};
+pub use registry::{App, Dependency, FlowRegistry, SideEffect};
 #[doc(hidden)]
 pub use registry::{FlowFuture, FlowInput, FlowPackage, RegistryError};
+pub use state_types::StateType;
+#[doc(hidden)]
+pub use state_types::state_tables;
 pub use values::{
     Finality, LockTarget, LogLevel, Selected, Selection, SelectionRequest, Shortage,
     SignaturePolicy, StatesToRecord,
@@ -115,6 +121,7 @@ pub use {
     message::{Envelope, MessageError, Owner, SessionMessage},
     network::{FlowTimeout, NetworkView},
     received_signatures::{ReceivedSignature, ReceivedSignatures},
+    settings::Settings,
     trace::{FlowTrace, TraceContext, TraceContextError},
     transfer::{
         AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId, TransferStatus,

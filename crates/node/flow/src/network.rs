@@ -9,6 +9,8 @@ use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
 use quorate_ledger::network::NotaryInfo;
 use serde::{Deserialize, Serialize};
 
+use crate::error::FlowError;
+use crate::settings::Settings;
 use crate::transfer::BackchainLimits;
 
 /// Maximum exponent in an exponential backoff. By this many retries, any delay is at its cap.
@@ -44,6 +46,8 @@ pub struct NetworkView {
     pub app_settings: BTreeMap<String, serde_json::Value>,
     /// What the operator has granted to the packages of each application, keyed by its name.
     pub grants: BTreeMap<String, Grants>,
+    /// Whether the node runs in development mode, and so accepts any issuer by default.
+    pub dev_mode: bool,
 }
 
 /// What the flows of a package may do beyond using the states of their own application.
@@ -65,6 +69,31 @@ impl NetworkView {
     /// Returns the party with this name if it is this node or one of this node's services.
     pub(crate) fn local_identity(&self, name: &X500Name) -> Option<&Party> {
         std::iter::once(&self.me).chain(&self.services).find(|party| party.name == *name)
+    }
+
+    /// Implements [`Context::check_issuer`](crate::Context::check_issuer).
+    pub(crate) fn check_issuer(&self, app: &str, issuer: &Party) -> Result<(), FlowError> {
+        match self.party(&issuer.name) {
+            Some(known) if known == issuer => Settings::read(&self.app_settings)?.check_issuer(
+                &self.me,
+                self.dev_mode,
+                app,
+                issuer,
+            ),
+            Some(_) => Err(FlowError::failed(format!(
+                "the key given for {issuer} does not match the key of {issuer} in the network map"
+            ))),
+            // Disclose that the party is unknown, so that the counterparty can send its node info.
+            None => Err(FlowError::failed(self.unknown_party(&issuer.name).to_string())),
+        }
+    }
+
+    pub(crate) fn unknown_party(&self, name: &X500Name) -> FlowError {
+        let reason = match self.revoked.contains(name) {
+            true => "its certificate is revoked",
+            false => "no node info is available for it",
+        };
+        FlowError::unknown(format_args!("party '{name}' ({reason})"))
     }
 
     /// Returns the maximum payload size of a message, in bytes.

@@ -32,7 +32,7 @@ pub use quorate_ledger::vault::{Cmp, Criteria};
 pub use quorate_ledger::{
     Account, AccountName, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
     LinearState, SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow, Timestamp,
-    TransactionBuilder, TransactionState, TxId, UniqueId,
+    TransactionBuilder, TransactionState, TxId, UniqueId, contract_of,
 };
 
 pub use crate::standard::{
@@ -40,5 +40,6 @@ pub use crate::standard::{
     receive_states, send_states, sign_transaction, sign_transaction_as, sign_transaction_if,
 };
 pub use crate::{
-    App, Context, Flow, FlowError, FlowRegistry, LogLevel, Responder, Session, StatesToRecord,
+    App, Context, Dependency, Flow, FlowError, FlowRegistry, LogLevel, Responder, Session,
+    StateType, StatesToRecord, state_type,
 };

@@ -23,4 +23,7 @@ pub struct Consent {
     /// The consent applies only if the network map lists each of these parties with this key.
     /// Contracts check only keys, so a state can pair a bank's name with an attacker's key.
     pub known_parties: Vec<Party>,
+    /// The consent applies only if the node [accepts](crate::Context::check_issuer) each of these
+    /// issuers for the application.
+    pub issuers: Vec<Party>,
 }

@@ -16,6 +16,7 @@ use crate::arguments::{declared_schema, inferred_schema, legal_name_fields};
 use crate::error::{FlowError, HostError};
 use crate::holding::Holding;
 use crate::recovered::{Consent, Recovered};
+use crate::state_types::StateType;
 use crate::{Context, Flow, Responder, Session};
 
 /// An action outside the ledger that a flow can trigger. Its result is recorded in the flow's
@@ -52,25 +53,29 @@ pub trait App: Send + Sync {
     }
     /// Returns the contracts that govern the application's states.
     fn contracts(&self) -> Vec<Arc<dyn Contract>>;
-    /// Returns the schemas of the vault tables to which the application's states are mapped.
-    fn schemas(&self) -> Vec<MappedSchema> {
+    /// Returns the application's state types. The node shows only those, and fills their tables.
+    fn states(&self) -> Vec<StateType> {
+        Vec::new()
+    }
+    /// Returns the other applications whose states this one uses. A node installs the package only if
+    /// it runs each of them.
+    fn dependencies(&self) -> Vec<Dependency> {
         Vec::new()
     }
     /// Registers the application's flows and responders.
     fn register_flows(&self, registry: &mut FlowRegistry);
-    /// Converts a state into JSON for display to clients and operators. Returns `None` if the state
-    /// does not belong to this application or cannot be decoded.
-    fn read_state(&self, _state: &TransactionState) -> Option<serde_json::Value> {
-        None
+    // The node uses the next three, which a loaded package implements instead of `states`.
+    #[doc(hidden)]
+    fn schemas(&self) -> Vec<MappedSchema> {
+        self.states().into_iter().flat_map(|it| it.schemas).collect()
     }
-    /// Describes a fungible state for display. Returns `None` for any other state.
-    ///
-    /// The node reports balances for the states in a
-    /// [`SelectionIndex`](quorate_ledger::schema::SelectionIndex). It sums the index's amounts and
-    /// reads only one state of each sum, so the index's pool and subpool columns must determine all
-    /// fields of the holding except its quantity.
-    fn read_holding(&self, _state: &TransactionState) -> Option<Holding> {
-        None
+    #[doc(hidden)]
+    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
+        self.states().iter().find_map(|it| (it.read)(state))
+    }
+    #[doc(hidden)]
+    fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
+        self.states().iter().find_map(|it| (it.read_holding)(state))
     }
     /// Decides whether `quorate node recover` adds this application's states in a transaction to the
     /// vault. Recovery runs no flows, so repeat the checks of the responders. The node asks only
@@ -92,6 +97,22 @@ pub trait App: Send + Sync {
     /// Only a built-in application can have them. A package uses [`Context::http`] instead.
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         Vec::new()
+    }
+}
+
+/// Another application that an application needs. See [`App::dependencies`].
+#[derive(Debug, Clone, PartialEq, Eq, borsh::BorshSerialize, borsh::BorshDeserialize)]
+pub struct Dependency {
+    /// The name of the other application.
+    pub app: String,
+    /// Its lowest suitable version.
+    pub min_version: u32,
+}
+
+impl Dependency {
+    /// Requires `app` in `min_version` or a later one.
+    pub fn new(app: &str, min_version: u32) -> Self {
+        Self { app: app.to_owned(), min_version }
     }
 }
 

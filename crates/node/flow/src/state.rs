@@ -691,13 +691,7 @@ impl FlowState {
     /// condition that the flow must wait for.
     fn perform(&mut self, sequence: u32, request: Request) -> Result<Reply, WaitCondition> {
         let unknown = |what: String| Reply::Failed(FlowError::Unknown { what });
-        let unknown_party = |name: &X500Name| {
-            let reason = match self.network.revoked.contains(name) {
-                true => "its certificate is revoked",
-                false => "no node info is available for it",
-            };
-            unknown(format!("party '{name}' ({reason})"))
-        };
+        let unknown_party = |name: &X500Name| Reply::Failed(self.network.unknown_party(name));
         Ok(match request {
             Request::OpenSession { peer, flow } => {
                 if self.network.party(&peer).is_none() {
@@ -771,6 +765,10 @@ impl FlowState {
                 Some(party) => Reply::Party(party.clone()),
                 None => unknown(format!("the party with key {key}")),
             },
+            Request::CheckIssuer(app, issuer) => self
+                .network
+                .check_issuer(&app, &issuer)
+                .map_or_else(Reply::Failed, |()| Reply::Done),
             Request::Members => Reply::Parties(self.network.members()),
             Request::Notaries => Reply::Notaries(self.network.notaries.clone()),
             Request::NodesOf(party) => Reply::Names(self.network.nodes_of(&party)),

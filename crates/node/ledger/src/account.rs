@@ -14,8 +14,7 @@ use quorate_identity::{AccountId, HmacKey};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::contract_policy::ACCOUNT_CONTRACT;
-use crate::ledger_transaction::{Contract, ContractViolation, LedgerTransaction};
+use crate::ledger_transaction::{ACCOUNT_CONTRACT, Contract, ContractViolation, LedgerTransaction};
 use crate::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use crate::state::ContractState;
 use crate::vault::{Cmp, Criteria, PageRequest, Sort, SortKey, StateStatus, VaultQuery};

@@ -95,6 +95,31 @@ impl TransactionBuilder {
         self
     }
 
+    /// Adds the signers of `command` to an earlier command with the same kind and data, or else adds
+    /// the command.
+    #[must_use]
+    pub fn merge_command(mut self, command: Command) -> Self {
+        let mut commands = self.parts.commands.iter_mut();
+        let Some(same) = commands.find(|it| it.kind == command.kind && it.data == command.data)
+        else {
+            return self.add_command(command);
+        };
+        same.signers.extend(command.signers);
+        same.signers.sort();
+        same.signers.dedup();
+        self
+    }
+
+    /// Returns the transaction's notary, if it has one.
+    pub fn notary(&self) -> Option<&Party> {
+        self.parts.notary.as_ref()
+    }
+
+    /// Returns the commands so far.
+    pub fn commands(&self) -> &[Command] {
+        &self.parts.commands
+    }
+
     /// Adds an attachment by its ID.
     #[must_use]
     pub fn add_attachment(mut self, attachment: AttachmentId) -> Self {

@@ -14,9 +14,6 @@ use crate::{ledger_transaction::LedgerTransaction, state::ContractRef, time::Tim
 /// The application name of the node's own flows and contracts. No package can have it.
 pub const PLATFORM_APP: &str = "quorate";
 
-/// The name of the contract of accounts.
-pub(crate) const ACCOUNT_CONTRACT: &str = "quorate.Account";
-
 /// Maximum length of a package's application name, in bytes.
 pub const MAX_APP_NAME_BYTES: usize = 24;
 

@@ -16,7 +16,6 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
     canonical::{DecodeError, message_with_cause},
-    contract_policy::ACCOUNT_CONTRACT,
     contract_upgrade::{self, UpgradeError, UpgradedState},
     limits::MAX_ATTACHMENT_BYTES,
     reference::{AttachmentId, StateRef, TxId},
@@ -24,6 +23,9 @@ use crate::{
     time::TimeWindow,
     transaction::{Command, WireTransaction},
 };
+
+/// The name of the contract of accounts.
+pub(crate) const ACCOUNT_CONTRACT: &str = "quorate.Account";
 
 /// The rules that a transaction must satisfy to consume or create certain states. Implementations
 /// must be deterministic and stateless, and must not use clocks or randomness.

@@ -43,6 +43,7 @@ mod notary_error;
 #[cfg(not(target_family = "wasm"))]
 pub mod notary_history;
 mod reference;
+mod rules;
 pub mod scheduled;
 pub mod schema;
 mod signature;
@@ -76,6 +77,7 @@ pub use notarisation::{
 };
 pub use notary_error::{ConsumingTx, NotaryError};
 pub use reference::{AttachmentId, HashedTxId, ReferenceError, StateRef, TxId, UniqueId};
+pub use rules::contract_of;
 pub use scheduled::SchedulableState;
 pub use signature::{SignatureMetadata, TransactionSignature, TransactionSignatureError, signable};
 #[cfg(not(target_family = "wasm"))]

@@ -21,7 +21,7 @@ pub const MAX_EXTERNAL_ID_BYTES: usize = 255;
 
 /// A state that keeps its ID when a transaction replaces it, like Corda's `LinearState`.
 ///
-/// Declare [`MappedSchema::linear`] to query the states by ID, and call
+/// Register it with `state_type!`, which adds [`MappedSchema::linear`] for queries by ID, and call
 /// [`LedgerTransaction::linear_changes`] in the contract.
 ///
 /// The ledger does not make IDs unique. A contract sees only one transaction, so any party that

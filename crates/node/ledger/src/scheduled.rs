@@ -16,8 +16,8 @@ pub const DUE_AT_COLUMN: &str = "quorate_due_at";
 /// The text column of an application's table that holds the name of the flow to start.
 pub const FLOW_COLUMN: &str = "quorate_flow";
 
-/// A state that starts a flow when it is due, like Corda's `SchedulableState`. Declare
-/// [`MappedSchema::scheduled`] to enable it.
+/// A state that starts a flow when it is due, like Corda's `SchedulableState`. Register it with
+/// `state_type!`, which adds [`MappedSchema::scheduled`].
 ///
 /// The node of every participant starts the flow once per state, unless it has recorded the state
 /// as consumed by then. If the flow fails, the node starts it again with backoff while the state is

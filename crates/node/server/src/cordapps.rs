@@ -11,6 +11,7 @@
 mod admission;
 mod directory;
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -202,7 +203,7 @@ impl AppLoader {
         Ok(blocking("list packages", move || list_packages(&directory)).await?)
     }
 
-    /// Adds each acceptable file to `set`, lower versions first.
+    /// Adds each acceptable file to `set`, lower versions first, and each after its dependencies.
     async fn admit<F: Future<Output = Result<(), Refusal>>>(
         self: &Arc<Self>,
         set: AppSet,
@@ -216,7 +217,11 @@ impl AppLoader {
         let read = move || Vec::from_iter(files.iter().map(|file| (file.name(), file.read())));
         let mut packages = blocking("read packages", read).await?;
         packages.sort_by_key(|(_, read)| read.as_ref().ok().map(Package::version));
-        for (file, read) in packages {
+        let mut packages = VecDeque::from(packages);
+        // The files whose dependencies a later file may provide.
+        let mut waiting = Vec::new();
+        while let Some((file, read)) = packages.pop_front() {
+            let copy = read.as_ref().ok().cloned();
             let package = read.as_ref().ok().map(Package::hash);
             if plan.catalog.entries().iter().any(|it| Some(it.package) == package) {
                 continue;
@@ -230,10 +235,19 @@ impl AppLoader {
                 Ok::<_, Refusal>(next)
             };
             match admitted.await {
-                Ok(next) => plan = next,
+                Ok(next) => {
+                    plan = next;
+                    for (file, package) in waiting.drain(..).rev() {
+                        scan.rejected.retain(|it| it.file != file);
+                        packages.push_front((file, Ok(package)));
+                    }
+                }
                 Err(refusal) => {
                     if refusal.can_clear() {
                         scan.retry_at = Some(Instant::now() + RETRY_DELAY);
+                    }
+                    if let Refusal::MissingDependency(_) = refusal {
+                        waiting.extend(copy.map(|package| (file.clone(), package)));
                     }
                     let reason = error_chain(&refusal);
                     scan.rejected.push(RejectedPackage { file, package, reason });

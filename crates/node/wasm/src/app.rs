@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use borsh::BorshDeserialize;
 use quorate_flow::abi::{Description, Input, Json};
 use quorate_flow::{
-    App, Consent, Context, FlowError, FlowFuture, FlowInput, FlowPackage, FlowRegistry, Holding,
-    Recovered,
+    App, Consent, Context, Dependency, FlowError, FlowFuture, FlowInput, FlowPackage, FlowRegistry,
+    Holding, Recovered,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::canonical::encode;
+use quorate_ledger::contract_policy::is_valid_app_name;
 use quorate_ledger::schema::{MappedSchema, Mapper, SchemaError};
 use quorate_ledger::{Contract, TransactionState};
 use serde_json::Value;
@@ -79,6 +80,9 @@ pub enum LoadError {
     /// The application implements [`App::side_effects`].
     #[error("the side effect '{0}' needs I/O, which a package cannot do; use `Context::http`")]
     SideEffect(String),
+    /// A dependency has this invalid name.
+    #[error("the dependency '{0}' is not the name of an application")]
+    Dependency(String),
     /// A schema is invalid.
     #[error(transparent)]
     Schema(#[from] SchemaError),
@@ -171,6 +175,10 @@ impl App for WasmApp {
         loaded.map(|it| it.schemas.clone()).unwrap_or_default()
     }
 
+    fn dependencies(&self) -> Vec<Dependency> {
+        self.flows.loaded().map(|it| it.dependencies.clone()).unwrap_or_default()
+    }
+
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.package(self.flows.clone());
     }
@@ -216,6 +224,7 @@ struct Loaded {
     flows: Vec<(String, bool)>,
     responders: Vec<String>,
     schemas: Vec<MappedSchema>,
+    dependencies: Vec<Dependency>,
 }
 
 impl Flows {
@@ -291,6 +300,9 @@ impl Loaded {
         if let Some(name) = declared.side_effects.first() {
             return Err(LoadError::SideEffect(sanitise(name)));
         }
+        if let Some(other) = declared.dependencies.iter().find(|it| !is_valid_app_name(&it.app)) {
+            return Err(LoadError::Dependency(sanitise(&other.app)));
+        }
         check_names(app, "flow", declared.flows.iter().map(|(name, _)| name))?;
         check_names(app, "responder for", &declared.responders)?;
         let definitions: Vec<_> =
@@ -312,7 +324,8 @@ impl Loaded {
             }
             schemas.push(schema);
         }
-        Ok(Self { module, flows: declared.flows, responders: declared.responders, schemas })
+        let Description { flows, responders, dependencies, .. } = declared;
+        Ok(Self { module, flows, responders, schemas, dependencies })
     }
 }
 

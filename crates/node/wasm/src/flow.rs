@@ -269,6 +269,7 @@ impl GuestFlow<'_> {
             Call::Party(name) => reply(ctx.party(&name).await),
             Call::PartyOfKey(key) => reply(ctx.party_of_key(&key).await),
             Call::FindAccount(lookup) => reply(ctx.find_account(lookup).await),
+            Call::CheckIssuer(app, issuer) => reply(ctx.check_issuer(&app, &issuer).await),
             Call::Members => reply(ctx.members().await),
             Call::Notaries => reply(ctx.notaries().await),
             Call::NodesOf(party) => reply(ctx.nodes_of(&party).await),

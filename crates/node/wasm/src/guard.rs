@@ -11,7 +11,7 @@ use quorate_flow::abi::{Call, Json};
 use quorate_flow::standard::{ChangeNotary, UpgradeContract};
 use quorate_flow::{Context, Flow, FlowError, Grants, LockTarget, Offer, Session, Supervisor};
 use quorate_identity::PublicKey;
-use quorate_ledger::contract_policy::{PLATFORM_APP, app_of};
+use quorate_ledger::contract_policy::{PLATFORM_APP, app_of, is_valid_app_name};
 use quorate_ledger::vault::{Criteria, Field, SortKey};
 use quorate_ledger::{
     AttachmentId, ComponentGroup, FilteredTransaction, SignedTransaction, StateAndRef, StateRef,
@@ -87,6 +87,11 @@ impl<'a> Guard<'a> {
             | Call::ReceiveIdentities(_) => Ok(()),
             // A payer needs this, and it lists nothing.
             Call::FindAccount(_) => Ok(()),
+            // Any member can find this out with a payment.
+            Call::CheckIssuer(app, _) if is_valid_app_name(app) => Ok(()),
+            Call::CheckIssuer(app, _) => {
+                Err(forbid(self.app, format!("name the application '{app}'")))
+            }
             // An ID cannot be guessed, and the result has no content.
             Call::MissingTransactions(_) => Ok(()),
             // The `check_` methods decide on the data that these bring.

@@ -10,7 +10,7 @@ use quorate_flow::standard::{
 };
 use quorate_flow::{
     App, Context, Flow, FlowError, FlowRegistry, LockTarget, Responder, Session, SignaturePolicy,
-    StatesToRecord,
+    StateType, StatesToRecord, state_type,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::vault::Criteria;
@@ -98,9 +98,7 @@ impl Flow for Sell {
         send_transaction(&ctx, &session, &issued).await?;
         let signed = sign_transaction(&ctx, &session, |swap| {
             match &swap.wire().outputs_of::<Cash>().map_err(failed)?[..] {
-                [coin] if coin.owner.owning_key == me && coin.amount.quantity >= self.price => {
-                    Ok(())
-                }
+                [coin] if coin.owner == me && coin.amount.quantity >= self.price => Ok(()),
                 _ => Err(failed("the swap does not pay the price")),
             }
         });
@@ -124,7 +122,7 @@ impl Responder for Buy {
         let coins = ctx.lock_states(Criteria::of_type(Cash::TYPE), LockTarget::Count(1), 1);
         let old_coin = coins.await?.remove(0);
         let deed = Deed { owner: me.clone(), ..old_deed.read().map_err(failed)? };
-        let coin = Cash { owner: seller.clone(), ..old_coin.read().map_err(failed)? };
+        let coin = Cash { owner: seller.owning_key.clone(), ..old_coin.read().map_err(failed)? };
         let builder = TransactionBuilder::new(old_deed.state.notary.clone())
             .add_command(Command::new(COMMAND, [seller.owning_key]))
             .add_command(cash::move_command([me]));
@@ -160,12 +158,12 @@ impl App for DeedsApp {
         vec![Arc::new(DeedContract)]
     }
 
-    fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<Sell>().responder::<Buy>();
+    fn states(&self) -> Vec<StateType> {
+        vec![state_type!(Deed, "deeds")]
     }
 
-    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        serde_json::to_value(state.read::<Deed>().ok()?).ok()
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow::<Sell>().responder::<Buy>();
     }
 }
 

@@ -6,7 +6,7 @@
 //! flow is awaited.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -53,24 +53,28 @@ struct WorkerStats {
 
 /// Runs `flow` in a closed loop over `clients`. Calls `sample` at the start and at the end of the
 /// measurement window.
+/// The flows take their `arguments` in turns.
 pub(super) async fn run_load<L>(
     clients: &[Client],
     flow: &'static str,
-    arguments: &Value,
+    arguments: Vec<Value>,
     load: &LoadSpec,
     sample: impl AsyncFn() -> Result<L>,
 ) -> Result<LoadResult<L>> {
     let stop = Arc::new(AtomicBool::new(false));
+    let turns = Arc::new((arguments, AtomicUsize::new(0)));
     let mut workers = JoinSet::new();
     for client in clients.iter().cycle().take(load.in_flight) {
         let client = client.clone();
-        let arguments = arguments.clone();
+        let turns = Arc::clone(&turns);
         let stop = Arc::clone(&stop);
         workers.spawn(async move {
             let mut worker = WorkerStats::default();
             while !stop.load(Ordering::Relaxed) {
                 let started_at = Instant::now();
-                if let Err(error) = run_flow(&client, flow, &arguments).await {
+                let (all, next) = &*turns;
+                let arguments = &all[next.fetch_add(1, Ordering::Relaxed) % all.len()];
+                if let Err(error) = run_flow(&client, flow, arguments).await {
                     worker.failed += 1;
                     worker.first_failure.get_or_insert(error.to_string());
                 } else {

@@ -165,6 +165,8 @@ fn application_guides_quote_tested_code() {
         ("tutorials/app-parts.md", "apps/cash/tests/flows"),
         ("tutorials/iou.md", "examples/iou"),
         ("tutorials/oracle.md", "examples/oracle"),
+        ("tutorials/delivery-against-payment.md", "examples/bonds"),
+        ("how-to/use-tokens.md", "apps/cash/tests/flows"),
         ("how-to/test-an-app.md", "examples"),
     ] {
         let files = text_files(&root.join(code));

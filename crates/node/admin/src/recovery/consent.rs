@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use quorate_flow::standard::Settings;
-use quorate_flow::{App, Finality, Recording, Recovered, StatesToRecord};
+use quorate_flow::{App, Finality, Recording, Recovered, Settings, StatesToRecord};
 use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::{SignedTransaction, TxId, WireTransaction};
 use quorate_node::OfflineNode;
@@ -61,10 +60,9 @@ pub(super) fn objection(
 }
 
 fn notary_objection(node: &OfflineNode, transaction: &WireTransaction) -> Option<String> {
-    let settings = node.prepared.configuration.app_settings.get(PLATFORM_APP)?;
-    let accepted = match serde_json::from_value::<Settings>(settings.clone()) {
+    let accepted = match Settings::read(&node.prepared.configuration.app_settings) {
         Ok(settings) => settings.accepted_notaries?,
-        Err(error) => return Some(format!("apps.{PLATFORM_APP} is invalid: {error}")),
+        Err(error) => return Some(error.to_string()),
     };
     let mut notaries = own_outputs(node, transaction).into_iter().map(|it| &it.notary.name);
     let unlisted = notaries.find(|name| !accepted.contains(*name))?;
@@ -87,8 +85,17 @@ fn app_objection(
         Err(_) => return Some(format!("the check of application '{name}' panicked")),
     };
     let network = node.prepared.network.borrow();
-    let unknown = consent.known_parties.iter().find(|it| network.party(&it.name) != Some(*it))?;
-    Some(format!("the network map does not list {} with the key that it names", unknown.name))
+    let mut named = consent.known_parties.iter().chain(&consent.issuers);
+    if let Some(unknown) = named.find(|it| network.party(&it.name) != Some(*it)) {
+        let name = &unknown.name;
+        return Some(format!("the network map does not list {name} with the key that it names"));
+    }
+    let configuration = &node.prepared.configuration;
+    let accepted = Settings::read(&configuration.app_settings).and_then(|settings| {
+        let check = |issuer| settings.check_issuer(me, configuration.dev_mode, name, issuer);
+        consent.issuers.iter().try_for_each(check)
+    });
+    accepted.err().map(|error| error.to_string())
 }
 
 /// Decides again on the stored transactions that an earlier recovery has `held` or that the operator

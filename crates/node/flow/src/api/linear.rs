@@ -20,8 +20,7 @@ impl Context {
     }
 
     /// Returns the unconsumed vault state of type `S` with this linear ID, and its decoded value.
-    /// The application must declare
-    /// [`MappedSchema::linear`](quorate_ledger::schema::MappedSchema::linear) for `S`.
+    /// The application must register `S` with [`state_type!`](crate::state_type).
     ///
     /// # Errors
     /// Returns [`FlowError::Unknown`] if there is no such state. Also fails if there are several,

@@ -1,9 +1,9 @@
 //! Builds transactions and queries states, with the choices that most flows make.
 
-use quorate_identity::{Party, PublicKey};
+use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{
-    ContractState, SignedTransaction, StateAndRef, TransactionBuilder, TransactionState,
+    ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState,
 };
 
 use super::Context;
@@ -20,8 +20,19 @@ impl Context {
     /// # Errors
     /// Fails if the network has no notary.
     pub async fn default_notary(&self) -> Result<Party, FlowError> {
-        let oldest = self.notaries().await?.into_iter().next();
-        oldest.map(|it| it.identity).ok_or_else(|| FlowError::failed("this network has no notary"))
+        self.notary(None).await
+    }
+
+    /// Returns the notary called `name`, or else the [default notary](Self::default_notary).
+    ///
+    /// # Errors
+    /// Fails if the network has no such notary.
+    pub async fn notary(&self, name: Option<&X500Name>) -> Result<Party, FlowError> {
+        let mut notaries = self.notaries().await?.into_iter().map(|it| it.identity);
+        notaries.find(|it| name.is_none_or(|name| it.name == *name)).ok_or_else(|| match name {
+            Some(name) => FlowError::unknown(format_args!("notary '{name}'")),
+            None => FlowError::failed("this network has no notary"),
+        })
     }
 
     /// Returns `state` as an output under the contract code that [`Self::contract`] names. For a
@@ -66,6 +77,20 @@ impl Context {
         let wire = builder.submitter(self.me().owning_key).build(self.entropy().await?)?;
         let signatures = self.sign(&wire, keys).await?;
         Ok(SignedTransaction::new(wire, signatures)?)
+    }
+
+    /// Loads one state like [`Self::states`], and decodes it. It may be consumed.
+    ///
+    /// # Errors
+    /// Fails if the state is unknown, or is not of type `S`.
+    pub async fn state_of<S: ContractState>(
+        &self,
+        state: StateRef,
+    ) -> Result<(StateAndRef, S), FlowError> {
+        let found = self.states(vec![state]).await?.pop();
+        let found = found.ok_or_else(|| FlowError::unknown(format_args!("state {state}")))?;
+        let value = found.read()?;
+        Ok((found, value))
     }
 
     /// Returns all vault states of type `S` that match `criteria`, each with its decoded value.

@@ -144,11 +144,13 @@ impl Context {
         call(Call::PartyOfKey(key.clone())).await
     }
 
-    pub(crate) async fn find_account(
-        &self,
-        lookup: AccountLookup,
-    ) -> Result<Option<Account>, FlowError> {
+    #[doc(hidden)]
+    pub async fn find_account(&self, lookup: AccountLookup) -> Result<Option<Account>, FlowError> {
         call(Call::FindAccount(lookup)).await
+    }
+
+    pub async fn check_issuer(&self, app: &str, issuer: &Party) -> Result<(), FlowError> {
+        call(Call::CheckIssuer(app.to_owned(), issuer.clone())).await
     }
 
     pub async fn members(&self) -> Result<Vec<Party>, FlowError> {

@@ -5,24 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_identity::{Party, PublicKey};
 use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::limits::MAX_CRITERION_VALUES;
 use quorate_ledger::vault::{Aggregate, AggregateQuery, Criteria, StateStatus};
 use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, WireTransaction};
-use serde::Deserialize;
 
 use crate::context::Context;
 use crate::error::FlowError;
-
-/// The section `apps.quorate` of `node.conf`.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Settings {
-    /// The notaries under which peers may put this node's states. Without the list, a new state may
-    /// have any notary, and no peer can change it.
-    pub accepted_notaries: Option<BTreeSet<X500Name>>,
-}
+use crate::settings::Settings;
 
 /// Checks a verified transaction that a peer asks this node to sign or accept. Call it before
 /// recording anything.

@@ -39,15 +39,16 @@ mod states;
 
 use std::sync::Arc;
 
+use quorate_ledger::Contract;
 use quorate_ledger::account::{Account, AccountContract};
-use quorate_ledger::schema::MappedSchema;
-use quorate_ledger::{Contract, TransactionState};
 
 use crate::api::Flow;
 use crate::commit::Delivery;
 use crate::error::FlowError;
 use crate::recovered::{Consent, Recovered};
 use crate::registry::{App, FlowRegistry};
+use crate::settings::Settings;
+use crate::state_types::StateType;
 
 pub use accounts::{CreateAccount, ListAccounts, ShareAccount};
 pub use backchain::{receive_transaction, send_transaction};
@@ -69,7 +70,6 @@ pub use {
         AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of,
         is_entitled, topological_sort,
     },
-    consent::Settings,
     contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest},
     identities::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest},
     notarise::copies::{COPYING, KEEP_COPY, late_copy},
@@ -100,12 +100,8 @@ impl App for StandardApp {
         vec![Arc::new(notary_check::ProbeContract), Arc::new(AccountContract)]
     }
 
-    fn schemas(&self) -> Vec<MappedSchema> {
-        vec![Account::schema()]
-    }
-
-    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        serde_json::to_value(state.read::<Account>().ok()?).ok()
+    fn states(&self) -> Vec<StateType> {
+        vec![StateType::of::<Account>().with_table(Account::schema())]
     }
 
     /// Only its host can have signed the creation of an account.

@@ -4,7 +4,7 @@ use std::future::ready;
 use std::ops::Deref;
 
 use quorate_identity::PublicKey;
-use quorate_ledger::{ContractState, SignedTransaction, StateAndRef, StateError};
+use quorate_ledger::{ContractState, SignedTransaction, StateAndRef, StateError, StateRef};
 
 use super::sign_offer;
 use crate::context::{Context, Session};
@@ -34,6 +34,14 @@ impl ResolvedTransaction {
     /// Returns the states that the transaction reads without consuming them, in its order.
     pub fn references(&self) -> &[StateAndRef] {
         &self.states[self.wire().inputs().len()..]
+    }
+
+    /// Fails unless the transaction consumes `state`, so that the state's contract has verified it.
+    pub fn require_input(&self, state: StateRef) -> Result<(), FlowError> {
+        match self.wire().inputs().contains(&state) {
+            true => Ok(()),
+            false => Err(FlowError::failed(format!("the transaction does not consume {state}"))),
+        }
     }
 
     /// Decodes the inputs of type `S`, and skips the others.

@@ -362,6 +362,7 @@ impl Harness {
     /// Returns the default view of the network for flows.
     pub(crate) fn network_view() -> NetworkView {
         NetworkView {
+            dev_mode: true,
             me: party("Me"),
             services: Vec::new(),
             parties: ["Me", "You", "Other"]

@@ -343,6 +343,7 @@ impl NetworkSnapshot {
             contracts,
             app_settings: BTreeMap::new(),
             grants: BTreeMap::new(),
+            dev_mode: false,
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quorate_flow::App;
+use quorate_flow::{App, Dependency};
 use quorate_identity::SecureHash;
 use quorate_ledger::contract_policy::app_of;
 use quorate_ledger::schema::MappedSchema;
@@ -78,6 +78,12 @@ pub enum Refusal {
         "the node's database user needs SELECT, INSERT and DELETE on the table {0}; grant them"
     )]
     NoPrivilege(&'static str),
+    #[error(
+        "it needs the application {} in version {} or later; install that first",
+        .0.app,
+        .0.min_version
+    )]
+    MissingDependency(Dependency),
 }
 
 impl Refusal {
@@ -162,7 +168,15 @@ impl Plan {
             configuration.check_app_settings(&[loaded.app.clone() as Arc<dyn App>])?;
         }
         self.loaded.insert(entry.package, loaded.clone());
-        let schemas = Applications::with_packages(built_in, &self.catalog, &self.loaded)?.schemas;
+        let applications = Applications::with_packages(built_in, &self.catalog, &self.loaded)?;
+        let is_met = |needed: &Dependency| {
+            let mut current = applications.names.iter();
+            current.any(|(app, version)| *app == needed.app && *version >= needed.min_version)
+        };
+        if let Some(missing) = loaded.app.dependencies().into_iter().find(|it| !is_met(it)) {
+            return Err(Refusal::MissingDependency(missing));
+        }
+        let schemas = applications.schemas;
         // The flows of every version query the tables of the newest one.
         for needed in self.schemas.iter().chain(&loaded.app.schemas()) {
             if !schemas.iter().any(|schema| extends(schema, needed)) {

@@ -249,7 +249,7 @@ impl Flow for Relabel {
         let me = ctx.me().owning_key;
         let owner = ctx.party(&name("PartyA")).await?;
         let session = ctx.session_for(&owner.name, "cash.Payment").await?;
-        let cash = Cash { owner, ..input.read().unwrap() };
+        let cash = Cash { owner: owner.owning_key, ..input.read().unwrap() };
         let mut output = TransactionState::new(&cash, self.code, input.notary.clone());
         output.contract.name = self.contract;
         let builder = TransactionBuilder::new(input.notary)

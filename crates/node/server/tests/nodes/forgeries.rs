@@ -34,7 +34,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let forger = Party::new(name("Forger"), key.public().clone());
 
     let token = |issuer: &Party| Token {
-        currency: "GBP".parse().unwrap(),
+        unit: "GBP".parse().unwrap(),
         issuer: issuer.clone(),
         reference: IssuanceReference::default(),
     };
@@ -58,7 +58,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     };
 
     // The forger's own issuance is valid, but the move was never notarised.
-    let own = issuance(coin(&forger, &forger, 100), cash::issue_command(&token(&forger)));
+    let own = issuance(coin(&forger, &forger, 100), token(&forger).issue_command());
     let own_coin = StateRef::new(own.id(), 0);
     let moved = spend(own_coin, coin(&forger, &forger, 100));
     let moved_coin = StateRef::new(moved.id(), 0);
@@ -67,10 +67,10 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let wrongly_signed =
         SignedTransaction::new(Arc::clone(own.wire()), moved.signatures().to_vec()).unwrap();
     let debt = coin(&victim, &victim, 100);
-    let debtor_signs = cash::issue_command(&token(&victim));
+    let debtor_signs = token(&victim).issue_command();
     let forger_signs = Command { signers: vec![forger.owning_key.clone()], ..debtor_signs.clone() };
     let notarys_gift = coin(&notary_party, &victim, 100);
-    let notary_signs = cash::issue_command(&token(&notary_party));
+    let notary_signs = token(&notary_party).issue_command();
     let missing_state = StateRef::new(own.id(), 1);
     let gift = coin(&forger, &victim, 100);
     let imitation = TransactionState {
@@ -86,7 +86,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let forger_notary_issue = signed(
         TransactionBuilder::new(own_notary.clone())
             .add_output(under_forger(coin(&forger, &forger, 100)))
-            .add_command(cash::issue_command(&token(&forger))),
+            .add_command(token(&forger).issue_command()),
     );
     let forger_notary_spend = signed(
         TransactionBuilder::new(own_notary.clone())
@@ -141,7 +141,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     // in the encoded bytes.
     let command = Command {
         signers: vec![forger.owning_key.clone()],
-        ..cash::issue_command(&token(&notary_party))
+        ..token(&notary_party).issue_command()
     };
     let issue_by_notary = signed(
         TransactionBuilder::new(notary_party.clone())
@@ -167,7 +167,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let gift = signed(
         TransactionBuilder::new(notary_party.clone())
             .add_output(coin(&forger, &victim, 100))
-            .add_command(cash::issue_command(&token(&forger)))
+            .add_command(token(&forger).issue_command())
             .time_window(TimeWindow::from_time(Timestamp::EPOCH)),
     );
     let extra_signatures = (1..MAX_SIGNATURES).map(|_| {

@@ -75,6 +75,25 @@ async fn hostile_package_cannot_read_or_spend_cash(#[case] spec: NodeSpec) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn package_is_installed_only_with_its_dependencies() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    for (version, app, min_version) in [(1, "cash", 1), (2, "cash", 2), (3, "missing", 1)] {
+        let mut script = Script::new(Vec::new());
+        script.description.version = version;
+        script.description.dependencies = vec![quorate_flow::Dependency::new(app, min_version)];
+        world.copy_package(&script.package(), &["PartyA"]);
+    }
+    let node = world.start("PartyA").await;
+    let listing = node.client().await.installed_apps().await.unwrap();
+    let installed = listing.apps.iter().filter(|it| it.name == "evil");
+    assert_eq!(Vec::from_iter(installed.map(|it| it.version)), [1]);
+    let [old, missing] = &listing.rejected[..] else { panic!("{:?}", listing.rejected) };
+    assert_contains(&old.reason, "needs the application cash in version 2 or later");
+    assert_contains(&missing.reason, "needs the application missing");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_packages_of_listed_signers_are_installed_and_run() {
     const UNLISTED: &str = "cordapps.signers.evil in node.conf lists none of its signers";
     let [vendor, attacker, successor] = [1, 2, 3].map(key);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_cash::{CashContract, IssuanceReference, Token, cash};
+use quorate_cash::{CashContract, IssuanceReference, Token};
 use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme};
 use quorate_ledger::vault::{Criteria, VaultQuery};
@@ -53,14 +53,14 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     let notary = client.notary_identities().await.unwrap().remove(0);
     let key = KeyPair::generate(SignatureScheme::Ed25519);
     let token = Token {
-        currency: "GBP".parse().unwrap(),
+        unit: "GBP".parse().unwrap(),
         issuer: Party::new(name("Forger"), key.public().clone()),
         reference: IssuanceReference::default(),
     };
     let coin = token.held_by(&token.issuer, 1);
     let small = TransactionBuilder::new(notary.clone())
         .add_output(TransactionState::new(&coin, CashContract.code(), notary))
-        .add_command(cash::issue_command(&token));
+        .add_command(token.issue_command());
     let unsigned =
         |builder: TransactionBuilder| SignedTransaction::unsigned(builder.build([7; 32]).unwrap());
     let signed = |builder| unsigned(builder).sign(&key).unwrap();

@@ -43,7 +43,7 @@ impl Forger {
 
     fn token(issuer: &Party) -> Token {
         Token {
-            currency: "GBP".parse().unwrap(),
+            unit: "GBP".parse().unwrap(),
             issuer: issuer.clone(),
             reference: IssuanceReference::default(),
         }
@@ -56,7 +56,7 @@ impl Forger {
     }
 
     fn issuance(&self, issuer: &Party, owner: &Party) -> TransactionBuilder {
-        let command = cash::issue_command(&Self::token(issuer));
+        let command = Self::token(issuer).issue_command();
         self.output(issuer, owner).add_command(command)
     }
 
@@ -217,7 +217,7 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
         let builder = builder.add_input(StateRef::new(input, 0));
         forger.sign(builder.add_command(cash::move_command([me.owning_key.clone()])))
     };
-    let by_forger = cash::issue_command(&Forger::token(me));
+    let by_forger = Forger::token(me).issue_command();
     let gift = forger.issuance(me, &victim).build([8; 32]).unwrap();
     let forged = [
         (spend(valid.id()), "lacks the signatures"),

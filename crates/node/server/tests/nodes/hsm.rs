@@ -97,6 +97,7 @@ async fn pay_through_outage(tokens: Tokens) {
     })
     .await;
     pay(&client_b, "5", "PartyA").await.unwrap();
+    crate::accounts::trade(&client_a, &client_b).await;
     stop_all([a, b, notary]).await;
 }
 

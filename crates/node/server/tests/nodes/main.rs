@@ -10,6 +10,7 @@
     reason = "this crate contains only tests and their helpers"
 )]
 
+mod accounts;
 mod any_instance;
 mod app;
 mod archive;

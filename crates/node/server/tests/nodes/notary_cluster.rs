@@ -84,7 +84,9 @@ impl Cluster {
         }));
         // Outside development mode, a database notary would need `quorate notary init`.
         let production = "devMode = false, keyStorePassword = first-secret, \
-            trustStorePassword = second-secret";
+            trustStorePassword = second-secret, \
+            apps.quorate.acceptedIssuers.cash = [\"O=PartyA, L=Osaka, C=JP\", \
+            \"O=PartyB, L=Osaka, C=JP\", \"O=One, L=Osaka, C=JP\"]";
         let specs = specs.into_iter().map(|spec| spec.with(production));
         let world = TestNetwork::new(specs.collect()).await;
         let keys = format!("# current\n\n{}\n", *SealingKey::generate().to_text());

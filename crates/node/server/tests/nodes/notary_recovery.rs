@@ -273,7 +273,8 @@ async fn other_validating_worker_returns_a_withheld_spend() {
 #[tokio::test(flavor = "multi_thread")]
 async fn notary_signs_only_after_one_initialisation() {
     let production = "devMode = false, keyStorePassword = first-secret, \
-        trustStorePassword = second-secret";
+        trustStorePassword = second-secret, \
+        apps.quorate.acceptedIssuers.cash = [\"O=PartyA, L=Osaka, C=JP\"]";
     let specs = two_parties_and_notary().into_iter();
     let world = TestNetwork::new(specs.map(|spec| spec.with(production)).collect()).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;

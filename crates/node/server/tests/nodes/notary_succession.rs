@@ -186,7 +186,7 @@ async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
     let input = stored(&world, genuine.tx).await.wire().output(0).unwrap();
     let token = input.read::<Cash>().unwrap().token();
     let output = |holder: &NodeKeys, quantity| {
-        let cash = token.held_by(&holder.party(), quantity);
+        let cash = token.held_by(holder.party(), quantity);
         TransactionState::new(&cash, input.state.contract.code, stolen.party())
     };
     let wire = TransactionBuilder::new(stolen.party())

@@ -36,7 +36,7 @@ impl App for NextCash {
     fn schemas(&self) -> Vec<MappedSchema> {
         let mut schemas = CashApp.schemas();
         for schema in &mut schemas {
-            if schema.name == quorate_cash::cash::schema().name {
+            if schema.name == quorate_cash::CashApp.schemas().remove(0).name {
                 let column = Column::nullable("notary", ColumnKind::Text);
                 schema.versions.push(SchemaChange::AddColumn(column));
                 schema
@@ -58,7 +58,7 @@ impl App for NextCash {
 }
 
 fn with_notary(state: &TransactionState) -> Option<Vec<ColumnValue>> {
-    let mut columns = quorate_cash::cash::schema().map.apply(state).unwrap()?;
+    let mut columns = quorate_cash::CashApp.schemas().remove(0).map.apply(state).unwrap()?;
     columns.push(state.notary.name.to_string().into());
     Some(columns)
 }
@@ -71,7 +71,7 @@ async fn wait_for_balance(owner: &Client, pence: i64) {
 
 /// Counts the vault states whose `notary` column, added by the next release, is null.
 async fn count_without_notary(store: &Store) -> u64 {
-    let schema = quorate_cash::cash::schema().name;
+    let schema = quorate_cash::CashApp.schemas().remove(0).name;
     let without = Criteria::column(schema, "notary", Cmp::Equal, ColumnValue::Null);
     let page = store.vault_query(&VaultQuery::new(without)).await;
     page.unwrap().total.unwrap()

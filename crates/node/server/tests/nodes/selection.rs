@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use quorate_cash::{CashContract, Currency, IssuanceReference, Token, cash};
+use quorate_cash::{CashContract, Currency, IssuanceReference, Token};
 use quorate_flow::standard::finalise;
 use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
 use quorate_ledger::limits::{MAX_COMMANDS, MAX_GROUPS};
@@ -51,13 +51,13 @@ impl Flow for IssueDust {
         let me = ctx.me();
         let notary = ctx.notaries().await?.remove(0).identity;
         let token = Token {
-            currency: "GBP".parse().unwrap(),
+            unit: "GBP".parse().unwrap(),
             issuer: me.clone(),
             reference: IssuanceReference::default(),
         };
         let coin =
             TransactionState::new(&token.held_by(&me, 1), CashContract.code(), notary.clone());
-        let mut builder = TransactionBuilder::new(notary).add_command(cash::issue_command(&token));
+        let mut builder = TransactionBuilder::new(notary).add_command(token.issue_command());
         for _ in 0..self.count {
             builder = builder.add_output(coin.clone());
         }
@@ -80,11 +80,14 @@ impl Flow for IssueCurrencies {
         let notary = ctx.notaries().await?.remove(0).identity;
         let mut builder = TransactionBuilder::new(notary.clone());
         for currency in self.currencies {
-            let token =
-                Token { currency, issuer: me.clone(), reference: IssuanceReference::default() };
+            let token = Token {
+                unit: currency,
+                issuer: me.clone(),
+                reference: IssuanceReference::default(),
+            };
             let coin = token.held_by(&me, 1);
             let coin = TransactionState::new(&coin, CashContract.code(), notary.clone());
-            builder = builder.add_command(cash::issue_command(&token)).add_output(coin);
+            builder = builder.add_command(token.issue_command()).add_output(coin);
         }
         sign_and_finalise(&ctx, builder).await
     }

@@ -1,6 +1,6 @@
 //! Contracts in the sandbox: hand-written faulty ones, and the real cash contract.
 
-use quorate_cash::cash::{issue_command, move_command};
+use quorate_cash::cash::move_command;
 use quorate_cash::{CashContract, IssuanceReference, Token};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::limits::{MAX_INPUTS, MAX_OUTPUTS, MAX_REFERENCES};
@@ -21,14 +21,14 @@ fn party(name: &str) -> Party {
 
 fn token(issuer: &Party, reference: usize) -> Token {
     Token {
-        currency: "GBP".parse().unwrap(),
+        unit: "GBP".parse().unwrap(),
         issuer: issuer.clone(),
         reference: IssuanceReference::new(format!("{reference:032}")).unwrap(),
     }
 }
 
 fn cash(quantity: i64, owner: &str) -> TransactionState {
-    let cash = token(&party("Bank"), 0).held_by(&party(owner), quantity);
+    let cash = token(&party("Bank"), 0).held_by(party(owner), quantity);
     TransactionState::new(&cash, SecureHash::ZERO, party("Notary"))
 }
 
@@ -180,7 +180,7 @@ fn messages_of_abi_version_1_are_fixed() {
     ];
     assert_eq!(
         SecureHash::sha256(&requests.concat()).to_string(),
-        "33452276A29D334E6632F164BB2AB0DC6130CABC7251E4217A7F8DBC892AF0CC"
+        "FA3947505A1E02700C1F49B34E9959433C751A9E1F8BEBFB018FB4CD82EC15A6"
     );
 
     let response = [&b"\x01\0\0\0\x03\0\0\0a.B\x01\0\0\0"[..], &[0; 32]].concat();
@@ -218,7 +218,7 @@ fn cash_contract_gives_the_same_results_as_natively() {
     let wasm = contract(&cash_module());
     let inputs = [cash(10, "Alice")];
     let pay = |output, signer| transaction(&inputs, &[output], move_by(signer));
-    let issue = transaction(&[], &inputs, issue_command(&token(&party("Bank"), 0)));
+    let issue = transaction(&[], &inputs, token(&party("Bank"), 0).issue_command());
     for (tx, is_valid) in [
         (issue, true),
         (payment(), true),

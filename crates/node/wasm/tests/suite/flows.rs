@@ -74,10 +74,9 @@ fn assert_error<T>(result: Result<T, impl ToString>, expected: &str) {
 /// Returns an issue of Alice's cash that only `signer` has signed.
 fn issue(signer: &str) -> SignedTransaction {
     let amount = Amount::new(100, "GBP".parse().unwrap());
-    let token =
-        Token { currency: amount.currency, issuer: party("Alice"), reference: Default::default() };
-    let cash = token.held_by(&party("Alice"), amount.quantity);
-    let mut command = quorate_cash::cash::issue_command(&token);
+    let token = Token { unit: amount.unit, issuer: party("Alice"), reference: Default::default() };
+    let cash = token.held_by(party("Alice"), amount.quantity);
+    let mut command = token.issue_command();
     command.signers = vec![party(signer).owning_key];
     let builder = TransactionBuilder::new(party("Notary"))
         .add_output(TransactionState::new(&cash, CashContract.code(), party("Notary")))

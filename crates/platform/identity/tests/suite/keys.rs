@@ -157,3 +157,38 @@ proptest! {
         let _ = KeyPair::from_pkcs8(&bytes);
     }
 }
+
+#[test]
+fn signature_for_an_account_is_valid_for_no_other_key() {
+    use quorate_identity::{AccountId, SigningKey};
+    for scheme in [SignatureScheme::Ed25519, SignatureScheme::EcdsaP256] {
+        let host = SigningKey::from(KeyPair::generate(scheme));
+        let other_host = SigningKey::from(KeyPair::generate(scheme));
+        let [one, two] = [1, 2].map(|byte| AccountId([byte; 16]));
+        let keys =
+            [host.for_account(one), host.for_account(two), other_host.for_account(one), host];
+        for (index, signer) in keys.iter().enumerate() {
+            let key = signer.public();
+            let signature = signer.sign(b"message").unwrap();
+            for (other_index, other) in keys.iter().map(SigningKey::public).enumerate() {
+                let same = [
+                    other.verify(b"message", &signature).is_ok(),
+                    other == key,
+                    other.hash() == key.hash(),
+                ];
+                assert_eq!(same, [index == other_index; 3]);
+            }
+            let bytes = borsh::to_vec(key).unwrap();
+            assert_eq!(borsh::from_slice::<PublicKey>(&bytes).unwrap(), *key);
+            assert_eq!(key.to_string().parse::<PublicKey>().unwrap(), *key);
+            assert_eq!(key.hash(), quorate_identity::SecureHash::sha256(&bytes));
+        }
+        // An account cannot host another.
+        let account = keys[0].public();
+        assert!(format!("account:{two}@{account}").parse::<PublicKey>().is_err());
+        assert!(
+            borsh::from_slice::<PublicKey>(&borsh::to_vec(&(0x80_u8, two, account)).unwrap())
+                .is_err()
+        );
+    }
+}

@@ -29,7 +29,7 @@ struct Terminal {
 
 impl Terminal {
     fn new() -> Self {
-        Self { dir: TestDir::new().unwrap(), base_port: free_ports(12) }
+        Self { dir: TestDir::new().unwrap(), base_port: free_ports(16) }
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -47,3 +47,32 @@ fn new_app_is_notarised_and_upgraded_while_flows_run() {
     };
     assert_eq!(code(1), code(2));
 }
+
+#[test]
+#[ignore = "full tier: compiles an application"]
+fn bond_is_delivered_against_payment_while_the_regulator_is_offline() {
+    const PAGE: &str = include_str!("../../../../../../docs/tutorials/delivery-against-payment.md");
+    let blocks = |language: &str| {
+        let start = format!("```{language}\n");
+        Vec::from_iter(PAGE.split(&start).skip(1).map(|it| it.split("```").next().unwrap()))
+    };
+    let source = blocks("rust").join("\n");
+    assert!(source.lines().count() <= 150, "{} lines", source.lines().count());
+    let steps = blocks("sh");
+    let terminal = Terminal::new();
+    terminal.run(steps[0]);
+    std::fs::write(terminal.path("bonds/src/lib.rs"), source).unwrap();
+    let mut script = format!("cd bonds\n{}", steps[1..].join(&format!("echo {SEPARATOR}\n")));
+    for (node, port) in (0..).zip([10003, 10007, 10011]) {
+        script = script.replace(&format!("localhost:{port}"), &terminal.rpc_address(node));
+    }
+    let transcript = terminal.run(&script);
+    let outputs = Vec::from_iter(transcript.split(SEPARATOR));
+    let [.., balances, regulator, _stop] = outputs[..] else {
+        panic!("the page lacks code blocks")
+    };
+    let totals = balances.lines().filter_map(|line| line.trim().strip_prefix("total: "));
+    let totals = Vec::from_iter(totals.map(|it| it.trim_matches(['"', '\''])));
+    assert_eq!(totals, ["400.00", "4"], "{balances}");
+    assert_contains(regulator, "4 GILT");
+}

@@ -150,12 +150,14 @@ impl Operator {
 /// Creates nodes whose directories contain only a production `node.conf` with the services at `url`.
 pub(crate) fn unregistered(engine: Engine, nodes: &[NodeSpec], url: &str) -> Result<Network> {
     let mut network = Network::new(engine, nodes)?;
+    let issuers = Vec::from_iter(network.nodes.iter().map(|node| node.name.to_string()));
     for node in &mut network.nodes {
         fs::remove_dir_all(&node.directory)?;
         fs::create_dir(&node.directory)?;
         node.configuration = node.configuration.replace("devMode = true", "devMode = false");
         node.configuration += &format!(
-            "keyStorePassword = {PASSWORD}\ntrustStorePassword = {PASSWORD}\nbuiltInApps = [cash]\n\
+            "apps.quorate.acceptedIssuers.cash = {issuers:?}\n\
+             keyStorePassword = {PASSWORD}\ntrustStorePassword = {PASSWORD}\nbuiltInApps = [cash]\n\
              networkServices {{ doormanURL = {url:?}, networkMapURL = {url:?} }}\n"
         );
         node.configure(&node.configuration)?;

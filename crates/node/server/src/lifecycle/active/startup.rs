@@ -105,10 +105,12 @@ fn network_view_builder(
     let app_settings = prepared.configuration.app_settings.clone();
     let grants = prepared.configuration.cordapps.grants.clone();
     let backchain_limits = prepared.configuration.backchain_limits;
+    let dev_mode = prepared.configuration.dev_mode;
     move |snapshot: &NetworkSnapshot| NetworkView {
         app_settings: app_settings.clone(),
         grants: grants.clone(),
         backchain_limits,
+        dev_mode,
         ..snapshot.network_view(codes.clone(), timeout.clone())
     }
 }

@@ -89,6 +89,7 @@ pub(super) fn calls() -> Vec<Call> {
         Call::FindAccount(AccountLookup::Key(
             party("Bob").owning_key.for_account(AccountId([7; 16])),
         )),
+        Call::CheckIssuer("cash".into(), party("Bob")),
     ]
 }
 
@@ -134,7 +135,10 @@ fn encodings_are_stable() {
         line(&Selection::Insufficient(vec![Shortage::default()])),
         line(&quorate_cash::CashApp.read_holding(&state()).unwrap()),
         line(&Some(row)),
-        line(&quorate_flow::Consent { known_parties: vec![party("Alice")] }),
+        line(&quorate_flow::Consent {
+            known_parties: vec![party("Alice")],
+            issuers: vec![party("Bob")],
+        }),
     ];
     let actual =
         String::from_iter(inputs.iter().map(line).chain(outputs).chain(calls().iter().map(line)));

@@ -86,9 +86,9 @@ fn package_consents_to_a_recovered_payment_but_not_to_another_partys_issuance() 
     let payment = payment.build([1; 32]).unwrap();
     let recovered = Recovered { transaction: &payment, me: &party("Alice"), settings: &json!({}) };
     let app = packaged();
-    assert_eq!(app.check_recovered(recovered).unwrap().known_parties, [party("Alice")]);
+    assert_eq!(app.check_recovered(recovered).unwrap().issuers, [party("Alice")]);
     let issued = Recovered { transaction: issuance.wire(), ..recovered };
-    assert_eq!(app.check_recovered(issued).unwrap().known_parties, [party("Alice")]);
+    assert_eq!(app.check_recovered(issued).unwrap().issuers, [party("Alice")]);
     let refused = app.check_recovered(Recovered { me: &party("Bob"), ..issued });
     assert!(refused.unwrap_err().to_string().contains("no command other than cash.Move"));
 }

@@ -1,7 +1,7 @@
 //! A hostile package tries each route to Alice's cash. It knows the references of her states, and
 //! already has her signature where a route needs one. Each route works once it is granted.
 
-use quorate_cash::cash::{exit_command, move_command};
+use quorate_cash::cash::move_command;
 use quorate_flow::standard::{ChangeNotary, UpgradeContract, attachment_proof};
 use quorate_flow::{Flow, Grants, LockTarget, SelectionRequest, SignaturePolicy};
 use quorate_ledger::vault::{
@@ -42,7 +42,7 @@ fn signed(builder: TransactionBuilder, signer: &str) -> SignedTransaction {
 
 /// Returns a transaction that gives Alice's coin to Bob.
 fn theft() -> TransactionBuilder {
-    let stolen = Cash { owner: party("Bob"), ..coin().read().unwrap() };
+    let stolen = Cash { owner: party("Bob").owning_key, ..coin().read().unwrap() };
     builder()
         .add_input(coin().reference)
         .add_output(TransactionState::new(&stolen, CashContract.code(), party("Notary")))
@@ -325,7 +325,7 @@ fn responder_finds_the_inputs_in_a_backchain_that_is_not_stored_yet() {
             let token = coin.read::<Cash>().unwrap().token();
             let exit = builder()
                 .add_input(coin.reference)
-                .add_command(exit_command(&token, 1_000, [party("Bob").owning_key]))
+                .add_command(token.redeem_command(1_000, [party("Bob").owning_key]))
                 .add_command(command("evil.Do", "Alice"));
             let call = Call::CollectSignatures(signed(exit, "Bob"), vec![FIRST]);
             let result = respond(network, &[call], &sign_as_alice(), grants);

@@ -33,6 +33,7 @@ pub(crate) struct Script {
 impl Script {
     pub(crate) fn new(outputs: Vec<Vec<u8>>) -> Self {
         let description = Description {
+            dependencies: Vec::new(),
             name: "evil".to_owned(),
             version: 1,
             flows: vec![(FLOW.to_owned(), true)],

@@ -11,7 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use quorate_cash::Cash;
 use quorate_devtools::local_network::{DatabaseLocation, Engine, Mode};
-use quorate_identity::SecureHash;
+use quorate_identity::{PublicKey, SecureHash};
+use quorate_ledger::network::SignedNodeInfo;
 use quorate_ledger::{ContractState, SignedTransaction, StateRef, TransactionBuilder, TxId};
 use quorate_testkit::poll::within;
 
@@ -58,6 +59,7 @@ impl Term {
 #[derive(Debug)]
 pub(crate) struct Ledger {
     organisation: &'static str,
+    key: Option<PublicKey>,
     transactions: BTreeMap<TxId, SignedTransaction>,
     pub(crate) unconsumed: BTreeSet<StateRef>,
     consumed: BTreeMap<StateRef, TxId>,
@@ -119,7 +121,7 @@ impl NodeDatabase {
 
     /// Stores a second final transaction that consumes the same state as `payment`.
     pub(crate) async fn plant_double_spend(&mut self, payment: TxId) -> Result<()> {
-        let ledger = self.ledger("").await?;
+        let ledger = self.ledger("", None).await?;
         let wire = ledger.transactions[&payment].wire();
         let rival = TransactionBuilder::new(wire.notary().context("it has a notary")?.clone())
             .add_input(wire.inputs()[0])
@@ -273,7 +275,11 @@ impl NodeDatabase {
         Ok(flows)
     }
 
-    async fn ledger(&mut self, organisation: &'static str) -> Result<Ledger> {
+    async fn ledger(
+        &mut self,
+        organisation: &'static str,
+        key: Option<PublicKey>,
+    ) -> Result<Ledger> {
         let mut transactions = BTreeMap::new();
         let sql = "SELECT tx_id, bytes FROM transactions WHERE status = 1";
         for row in self.rows(sql).await? {
@@ -294,7 +300,7 @@ impl NodeDatabase {
                 consumed.insert(reference(&row)?, TxId::from(hash(&row, 3)?));
             }
         }
-        Ok(Ledger { organisation, transactions, unconsumed, consumed })
+        Ok(Ledger { organisation, key, transactions, unconsumed, consumed })
     }
 
     /// Returns the states that the notary recorded as spent, each with its consuming transaction.
@@ -403,7 +409,7 @@ pub(crate) async fn audit_after_losses(
     for tx in unexplained_moves(&ledgers, payments) {
         let mut matching = Vec::new();
         for (index, (payment, status)) in candidates.iter().enumerate() {
-            if may_have_made(*status, tx, &moves) && pays(&all, tx, payment)? {
+            if may_have_made(*status, tx, &moves) && pays(&ledgers, &all, tx, payment)? {
                 matching.push(index);
             }
         }
@@ -436,21 +442,42 @@ fn may_have_made(status: ClientIdStatus, tx: TxId, moves: &BTreeSet<TxId>) -> bo
 }
 
 /// Returns whether `tx` has the payer, the recipient and the amount of `payment`.
-fn pays(all: &BTreeMap<&TxId, &SignedTransaction>, tx: TxId, payment: &InDoubt) -> Result<bool> {
+fn pays(
+    ledgers: &[Ledger],
+    all: &BTreeMap<&TxId, &SignedTransaction>,
+    tx: TxId,
+    payment: &InDoubt,
+) -> Result<bool> {
     let wire = all[&tx].wire();
     let input = wire.inputs()[0];
     let parent = all.get(&input.tx).with_context(|| format!("no party has {input}"))?;
     let spent = parent.wire().outputs_of::<Cash>()?;
-    let payer = spent[input.index as usize].owner.name.organisation();
+    let payer = owner(ledgers, &spent[input.index as usize])?.organisation;
     // The recipient's outputs precede the change, which may have the same owner.
     let mut paid = 0;
     for cash in wire.outputs_of::<Cash>()? {
-        if paid >= payment.quantity || cash.owner.name != payment.payer.recipient {
+        if paid >= payment.quantity
+            || owner(ledgers, &cash)?.organisation != payment.payer.recipient.organisation()
+        {
             break;
         }
         paid += cash.amount.quantity;
     }
     Ok(payer == payment.payer.organisation && paid == payment.quantity)
+}
+
+fn owner<'a>(ledgers: &'a [Ledger], cash: &Cash) -> Result<&'a Ledger> {
+    let found = ledgers.iter().find(|ledger| ledger.key.as_ref() == Some(&cash.owner));
+    found.with_context(|| format!("{} has no ledger", cash.owner))
+}
+
+/// Reads a node's identity key from its own node info file.
+fn identity_key(directory: &std::path::Path) -> Result<PublicKey> {
+    let mut files = std::fs::read_dir(directory)?.flatten();
+    let file = files.find(|it| it.file_name().to_string_lossy().starts_with("nodeInfo-"));
+    let bytes = std::fs::read(file.context("the node has no node info file")?.path())?;
+    let info = SignedNodeInfo::decode(&bytes)?;
+    Ok(info.unverified()?.identities[0].owning_key().clone())
 }
 
 fn all_transactions(ledgers: &[Ledger]) -> BTreeMap<&TxId, &SignedTransaction> {
@@ -471,7 +498,7 @@ pub(crate) async fn check_ledgers(network: &Network) -> Result<Vec<Ledger>> {
         if name == "Notary" {
             notarised = database.notarised().await?;
         } else if !name.starts_with("Worker") {
-            ledgers.push(database.ledger(name).await?);
+            ledgers.push(database.ledger(name, Some(identity_key(&node.directory)?)).await?);
         }
     }
 
@@ -541,9 +568,8 @@ fn check_vaults(ledgers: &[Ledger]) -> Result<BTreeMap<String, i64>> {
                 bail!("{} is not cash", output.reference);
             }
             let cash: Cash = output.read()?;
-            let name = cash.owner.name.organisation().to_owned();
-            let ledger = ledgers.iter().find(|ledger| ledger.organisation == name);
-            let ledger = ledger.with_context(|| format!("{name} has no ledger"))?;
+            let ledger = owner(ledgers, &cash)?;
+            let name = ledger.organisation.to_owned();
             let state = &output.reference;
             let consumed = spent.contains(state);
             let held = if consumed {

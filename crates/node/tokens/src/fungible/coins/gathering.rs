@@ -1,92 +1,99 @@
-//! Gathers cash that is split between notaries under one of them.
+//! Gathers coins that are split between notaries under one of them.
 //!
-//! One request locks the cash under all notaries, so two payments cannot each lock a part and then
+//! One request locks the coins under all notaries, so two payments cannot each lock a part and then
 //! both fail. Each move is a complete notary change. If the flow ends after one, the node still
-//! owns all its cash.
+//! owns all its coins.
 //!
-//! Cash never moves from a validating notary to a non-validating one, where any member that knows a
+//! Coins never move from a validating notary to a non-validating one, where any member that knows a
 //! coin can destroy it. Otherwise a peer could cause such a move with a gift or with an IOU.
 
 use std::collections::BTreeMap;
 
 use quorate_flow::standard::ChangeNotary;
-use quorate_flow::{Context, FlowError, Selection, SelectionRequest, Shortage};
-use quorate_identity::{Party, X500Name};
+use quorate_flow::{Context, FlowError, Holding, Selection, SelectionRequest, Shortage};
+use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field};
 use quorate_ledger::{StateAndRef, StateRef};
 
-use super::{Coin, CoinFilter, Coins, MAX_COINS, no_notary_error, notaries};
+use super::{Coin, CoinFilter, Coins, MAX_COINS};
 use crate::amount::Amount;
-use crate::cash;
+use crate::fungible::state::{AMOUNT, FungibleKind};
+use crate::kind::{no_notary_error, notaries};
+use crate::unit::Unit as _;
 
-/// Maximum number of times that one payment selects and moves cash. It does so again only if
-/// another flow has locked the moved cash first.
+/// Maximum number of times that one payment selects and moves coins. It does so again only if
+/// another flow has locked the moved coins first.
 const MAX_GATHER_ROUNDS: usize = 8;
 
-impl Coins {
-    /// Selects `amount` after each notary that `filter` allows has reported a shortage. Moves cash
-    /// between notaries if `filter` permits it. Otherwise the error lists the cash under each.
+impl<K: FungibleKind> Coins<K> {
+    /// Selects `amount` after each notary that `filter` allows has reported a shortage. Moves coins
+    /// between notaries if `filter` permits it. Otherwise the error lists the coins under each.
     pub(super) async fn select_across_notaries(
         ctx: &Context,
-        amount: Amount,
+        amount: Amount<K::Unit>,
         filter: CoinFilter<'_>,
         shortages: Vec<Shortage>,
         wait: bool,
     ) -> Result<Self, FlowError> {
+        let noun = K::NAMES.noun;
         let total = |shortage: &Shortage| shortage.available.saturating_add(shortage.locked);
         let combined = combine(&shortages);
         let mut shortage = shortages.into_iter().max_by_key(total).unwrap_or_default();
         let notaries = notaries(ctx, None).await?;
         if notaries.len() < 2 {
-            return Err(filter.insufficient_error(amount, &shortage));
+            return Err(filter.insufficient_error(noun, amount, &shortage));
         }
-        let balances = balances_by_notary(ctx, amount, filter, &notaries).await?;
+        let balances = balances_by_notary::<K>(ctx, amount, filter, &notaries).await?;
         let sum: i128 = balances.values().sum();
         if sum <= i128::from(total(&shortage)) {
-            // No other notary has any cash.
-            return Err(filter.insufficient_error(amount, &shortage));
+            // No other notary has any coins.
+            return Err(filter.insufficient_error(noun, amount, &shortage));
         }
         let mut explained = filter;
-        let mut remedy = "";
+        let mut remedy = String::new();
         if sum < i128::from(amount.quantity) {
             shortage = combined;
         } else if filter.notary.is_some() && !filter.may_change_notary {
-            remedy = "; omit `notary`, or first move the cash with the flow quorate.ChangeNotary";
+            remedy = format!(
+                "; omit `notary`, or first move the {noun} with the flow quorate.ChangeNotary"
+            );
         } else {
-            // If one notary has enough, the selection has already waited for its locked cash.
+            // If one notary has enough, the selection has already waited for its locked coins.
             let wait = wait && total(&shortage) < amount.quantity;
             shortage = match Self::gather(ctx, amount, filter, &notaries, wait).await? {
                 Ok(coins) => return Ok(coins),
                 Err(shortage) => shortage,
             };
             explained.notary = None;
-            remedy = "; the flow quorate.ChangeNotary moves cash to one notary, and only that flow \
-                      moves it from a validating notary to a non-validating one";
+            remedy = format!(
+                "; the flow quorate.ChangeNotary moves {noun} to one notary, and only that flow \
+                      moves it from a validating notary to a non-validating one"
+            );
         }
-        let currency = amount.currency;
+        let unit = amount.unit;
         let describe = |(notary, sum): (&String, &i128)| {
-            format!("{} {currency} under '{notary}'", currency.major_units(*sum))
+            format!("{} {unit} under '{notary}'", Holding::format_quantity(*sum, unit.decimals()))
         };
         Err(FlowError::internal(format!(
             "{}; the vault has {}{remedy}",
-            explained.insufficient_error(amount, &shortage),
+            explained.insufficient_error(noun, amount, &shortage),
             Vec::from_iter(balances.iter().map(describe)).join(" and ")
         )))
     }
 
     /// Locks `amount` under any of `notaries`, and moves it to the notary of `filter`, or else to
     /// the one that has the most of it, preferring validating notaries. Otherwise returns the
-    /// shortage under all notaries from which cash may move.
+    /// shortage under all notaries from which coins may move.
     async fn gather(
         ctx: &Context,
-        amount: Amount,
+        amount: Amount<K::Unit>,
         filter: CoinFilter<'_>,
         notaries: &[Party],
         wait: bool,
     ) -> Result<Result<Self, Shortage>, FlowError> {
         let named = notaries.iter().find(|it| Some(&it.name) == filter.notary);
         let notary = named.or(notaries.first()).ok_or_else(no_notary_error)?;
-        let mut coins = Self::from_states(notary.clone(), Vec::new())?;
+        let mut coins = Self::from_states(filter.owner, notary.clone(), Vec::new())?;
         let known = ctx.notaries().await?;
         let validates =
             |party: &Party| known.iter().any(|it| it.identity == *party && it.validating);
@@ -96,15 +103,15 @@ impl Coins {
             if has_target && !validates(&coins.notary) {
                 sources.retain(|source| !validates(source));
             }
-            let missing = Amount::new(coins.missing(amount), amount.currency);
+            let missing = Amount::new(coins.missing(amount), amount.unit);
             let request = SelectionRequest {
-                alternatives: vec![filter.criteria(&ctx.me(), amount, &sources)],
-                schema: cash::SCHEMA.to_owned(),
-                column: cash::AMOUNT.to_owned(),
+                alternatives: vec![filter.criteria::<K>(amount.unit, &sources)],
+                schema: K::NAMES.schema.to_owned(),
+                column: AMOUNT.to_owned(),
                 at_least: missing.quantity,
                 max_states: MAX_COINS.saturating_sub(coins.states.len() as u32).max(1),
-                // A later round waits although it holds cash, or it would fail while the change of
-                // the moved cash is on its way. Such flows hold less than they need, so they block
+                // A later round waits although it holds coins, or it would fail while the change of
+                // the moved coins are on its way. Such flows hold less than they need, so they block
                 // each other only if the vault cannot pay all of them. The timeout ends that.
                 wait,
             };
@@ -121,7 +128,7 @@ impl Coins {
             if !has_target {
                 let rank = |notary: &&Party| {
                     let states = parts.get(&notary.name).into_iter().flatten();
-                    let sum: i128 = states.map(|coin| i128::from(coin.cash.amount.quantity)).sum();
+                    let sum: i128 = states.map(|coin| i128::from(coin.held.amount.quantity)).sum();
                     (sum > 0 && validates(notary), sum)
                 };
                 // The last maximum wins, so a tie goes to the oldest notary.
@@ -130,7 +137,7 @@ impl Coins {
             }
             for (from, mut states) in parts {
                 if from != coins.notary.name {
-                    states = change_notary(ctx, &states, &coins.notary).await?;
+                    states = change_notary(ctx, filter.owner, &states, &coins.notary).await?;
                 }
                 coins.states.extend(states);
             }
@@ -138,9 +145,10 @@ impl Coins {
                 return Ok(Ok(coins));
             }
         }
+        let noun = K::NAMES.noun;
         Err(FlowError::internal(format!(
-            "cannot gather {amount} of cash under notary {}, because other flows keep spending the \
-             cash that was moved there; repeat the payment",
+            "cannot gather {amount} of {noun} under notary {}, because other flows keep spending the \
+             {noun} that was moved there; repeat the payment",
             coins.notary
         )))
     }
@@ -149,13 +157,13 @@ impl Coins {
     fn needed_by_notary(
         &self,
         selected: Vec<StateAndRef>,
-        amount: Amount,
-    ) -> Result<BTreeMap<X500Name, Vec<Coin>>, FlowError> {
+        amount: Amount<K::Unit>,
+    ) -> Result<BTreeMap<X500Name, Vec<Coin<K>>>, FlowError> {
         let notaries = selected.iter();
         let notaries = notaries.map(|it| (it.reference, it.state.notary.name.clone()));
         let notaries: BTreeMap<StateRef, X500Name> = notaries.collect();
         let mut parts: BTreeMap<X500Name, Vec<_>> = BTreeMap::new();
-        let selected = Self::from_states(self.notary.clone(), selected)?;
+        let selected = Self::from_states(&self.owner, self.notary.clone(), selected)?;
         for state in selected.needed(amount) {
             let notary = notaries[&state.reference].clone();
             parts.entry(notary).or_default().push(state.clone());
@@ -164,7 +172,7 @@ impl Coins {
     }
 }
 
-/// Adds up the shortages under several notaries. A flow that holds cash under more than one may be
+/// Adds up the shortages under several notaries. A flow that holds coins under more than one may be
 /// counted twice if it is not named.
 fn combine(shortages: &[Shortage]) -> Shortage {
     let mut sum = Shortage::default();
@@ -186,33 +194,34 @@ fn combine(shortages: &[Shortage]) -> Shortage {
 
 /// Moves locked states to `notary`, and locks the new states. Returns none if another flow has
 /// locked one of them first.
-async fn change_notary(
+async fn change_notary<K: FungibleKind>(
     ctx: &Context,
-    states: &[Coin],
+    owner: &PublicKey,
+    states: &[Coin<K>],
     notary: &Party,
-) -> Result<Vec<Coin>, FlowError> {
-    ctx.progress("Moving cash to another notary.");
+) -> Result<Vec<Coin<K>>, FlowError> {
+    ctx.progress(&format!("Moving {} to another notary.", K::NAMES.noun));
     let change = ChangeNotary {
         states: states.iter().map(|coin| coin.reference).collect(),
         notary: notary.name.clone(),
     };
     let tx = ctx.sub_flow(change).await?;
     let moved = (0..states.len() as u32).map(|index| StateRef::new(tx, index));
-    let moved = Coins::lock_exact(ctx, notary, moved.collect()).await?;
+    let moved = Coins::lock_exact(ctx, owner, moved.collect()).await?;
     Ok(moved.map(|coins| coins.states).unwrap_or_default())
 }
 
-/// Returns the minor units of matching cash, locked or not, under each of `notaries` that has some.
-async fn balances_by_notary(
+/// Returns the minor units of matching coins, locked or not, under each of `notaries` that has some.
+async fn balances_by_notary<K: FungibleKind>(
     ctx: &Context,
-    amount: Amount,
+    amount: Amount<K::Unit>,
     filter: CoinFilter<'_>,
     notaries: &[Party],
 ) -> Result<BTreeMap<String, i128>, FlowError> {
     let query = AggregateQuery {
-        criteria: filter.criteria(&ctx.me(), amount, notaries),
+        criteria: filter.criteria::<K>(amount.unit, notaries),
         group_by: vec![Field::Notary],
-        aggregates: vec![Aggregate::Sum(Field::column(cash::SCHEMA, cash::AMOUNT))],
+        aggregates: vec![Aggregate::Sum(Field::column(K::NAMES.schema, AMOUNT))],
         after: None,
     };
     let mut balances = BTreeMap::new();

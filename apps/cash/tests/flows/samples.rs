@@ -1,0 +1,347 @@
+//! Applications that do what Corda's samples `stockpaydividend` and `supplychain` do, with only the SDK.
+
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_app_test::{MockNetwork, party};
+use quorate_cash::{Amount, CashApp, Currency, Money};
+use quorate_flow::prelude::*;
+use quorate_testkit::assert_contains;
+use quorate_tokens::{
+    EvolvableKind, FungibleKind, Names, NonFungible, NonFungibleKind, Payment, Symbol, evolvable,
+    fungible, names, non_fungible,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::accounts::{create, pounds, share};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Share;
+
+impl FungibleKind for Share {
+    const NAMES: Names = names!("samples", "Share", "samples_shares");
+    type Unit = Symbol;
+}
+
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    BorshSerialize,
+    BorshDeserialize,
+)]
+struct Dividend {
+    per_share: Amount,
+}
+
+impl EvolvableKind for Share {
+    const NAMES: Names = names!("samples", "Stock", "samples_stocks");
+    type Unit = Symbol;
+    type Terms = Dividend;
+}
+
+/// The company's receipt for a dividend that it has paid on one state of shares.
+#[derive(Serialize, Deserialize, BorshSerialize, BorshDeserialize)]
+struct Receipt {
+    company: Party,
+    shares: StateRef,
+    amount: quorate_tokens::Amount<Currency>,
+}
+
+impl ContractState for Receipt {
+    const TYPE: &str = "samples.Receipt.State";
+    const CONTRACT: &str = "samples.Receipt";
+
+    fn participants(&self) -> Vec<PublicKey> {
+        vec![self.company.owning_key.clone()]
+    }
+}
+
+fn verify_dividend(tx: &LedgerTransaction) -> Result<(), ContractViolation> {
+    let ([receipt], [shares]) = (
+        &tx.outputs_of::<Receipt>()?[..],
+        &tx.references_of::<quorate_tokens::Fungible<Share>>()?[..],
+    ) else {
+        return Err(ContractViolation::new("a dividend needs one receipt and one state of shares"));
+    };
+    tx.require_signer("samples.PayDividend", &receipt.company.owning_key)?;
+    let terms = evolvable::referenced::<Share>(tx, &shares.issuer, shares.amount.unit)?;
+    let due = terms.per_share.quantity.checked_mul(shares.amount.quantity);
+    let is_right =
+        due == Some(receipt.amount.quantity) && terms.per_share.unit == receipt.amount.unit;
+    ContractViolation::require(is_right, "the dividend must follow the current terms")?;
+    fungible::require_received::<Money>(tx, &shares.owner, receipt.amount, &receipt.company)
+}
+
+/// A holder shows its shares to the company, which pays the dividend.
+#[derive(Serialize, Deserialize)]
+struct Claim {
+    shares: StateRef,
+}
+
+impl Flow for Claim {
+    const NAME: &str = "samples.Claim";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let (_, shares) = ctx.state_of::<quorate_tokens::Fungible<Share>>(self.shares).await?;
+        let session = ctx.session(&shares.issuer.name).await?;
+        send_states(&ctx, &session, &[self.shares]).await?;
+        let check = async |tx: SignedTransaction| {
+            fungible::check_issuers::<Money>(&ctx, tx.wire()).await.map(drop)
+        };
+        receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await.map(drop)
+    }
+}
+
+impl Responder for Claim {
+    const INITIATED_BY: &str = Self::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let company = ctx.me();
+        let state = receive_states(&ctx, &session).await?.remove(0);
+        let shares: quorate_tokens::Fungible<Share> = state.read()?;
+        let (terms_state, stock) =
+            evolvable::fetch::<Share>(&ctx, &company, shares.amount.unit).await?;
+        let per_share = stock.terms.per_share;
+        let amount =
+            Amount::new(per_share.quantity.saturating_mul(shares.amount.quantity), per_share.unit);
+        let receipt = Receipt { company: company.clone(), shares: state.reference, amount };
+        let builder = TransactionBuilder::new(state.state.notary.clone())
+            .add_reference(&state)
+            .add_reference(&terms_state)
+            .add_output(ctx.new_state(&receipt, &state.state.notary).await?)
+            .add_command(Command::new("samples.PayDividend", receipt.participants()));
+        let payment = Payment::<Money>::new(amount, &company.owning_key, &shares.owner);
+        let builder = payment.issued_by(&company).add_to(&ctx, builder).await?;
+        finalise(&ctx, &ctx.build_and_sign(builder).await?, &[session]).await.map(drop)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Cargo;
+
+impl NonFungibleKind for Cargo {
+    const NAMES: Names = names!("samples", "Cargo", "samples_cargo");
+    type Details = String;
+}
+
+/// A document between two accounts, which both sign.
+#[derive(Serialize, Deserialize, BorshSerialize, BorshDeserialize)]
+struct Invoice {
+    seller: PublicKey,
+    buyer: PublicKey,
+    text: String,
+}
+
+impl ContractState for Invoice {
+    const TYPE: &str = "samples.Invoice.State";
+    const CONTRACT: &str = "samples.Invoice";
+
+    fn participants(&self) -> Vec<PublicKey> {
+        vec![self.seller.clone(), self.buyer.clone()]
+    }
+}
+
+fn verify_invoice(tx: &LedgerTransaction) -> Result<(), ContractViolation> {
+    let invoices = tx.outputs_of::<Invoice>()?;
+    invoices
+        .iter()
+        .flat_map(Invoice::participants)
+        .try_for_each(|key| tx.require_signer("samples.Bill", &key))
+}
+
+#[derive(Serialize, Deserialize)]
+struct Bill {
+    account: AccountName,
+    buyer: (X500Name, AccountName),
+}
+
+impl Flow for Bill {
+    const NAME: &str = "samples.Bill";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let seller = ctx.own_key(Some(&self.account)).await?;
+        let buyer = ctx.owner_key(&self.buyer.0, Some(&self.buyer.1)).await?;
+        let invoice = Invoice { seller: seller.clone(), buyer, text: "10 widgets".into() };
+        let notary = ctx.default_notary().await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(ctx.new_state(&invoice, &notary).await?)
+            .add_command(Command::new(Self::NAME, invoice.participants()));
+        let sessions = [ctx.session(&self.buyer.0).await?];
+        sessions[0].send(&self.buyer.1).await?;
+        let signed = ctx.build_and_sign_as(builder, vec![seller]).await?;
+        finalise(&ctx, &collect_signatures(&ctx, &signed, &sessions).await?, &sessions)
+            .await
+            .map(drop)
+    }
+}
+
+impl Responder for Bill {
+    const INITIATED_BY: &str = Self::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let buyer = ctx.own_key(Some(&session.receive().await?)).await?;
+        let check = async |tx: ResolvedTransaction| match tx.wire().commands() {
+            [command] if command.kind == Self::NAME => Ok(()),
+            _ => Err(FlowError::failed("the transaction is more than an invoice")),
+        };
+        let id = sign_transaction_as(&ctx, &session, vec![buyer], check).await?.id();
+        receive_finality(&ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await.map(drop)
+    }
+}
+
+struct Samples;
+
+impl App for Samples {
+    fn name(&self) -> &str {
+        "samples"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        vec![
+            fungible::contract::<Share>(),
+            evolvable::contract::<Share>(),
+            non_fungible::contract::<Cargo>(),
+            contract_of::<Receipt>(verify_dividend),
+            contract_of::<Invoice>(verify_invoice),
+        ]
+    }
+
+    fn states(&self) -> Vec<StateType> {
+        vec![
+            fungible::state_type::<Share>(),
+            evolvable::state_type::<Share>(),
+            non_fungible::state_type::<Cargo>(),
+        ]
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        fungible::register_flows::<Share>(registry);
+        evolvable::register_flows::<Share>(registry);
+        non_fungible::register_flows::<Cargo>(registry);
+        registry.flow::<Claim>().responder::<Claim>().flow::<Bill>().responder::<Bill>();
+    }
+}
+
+fn network(nodes: &[&str]) -> MockNetwork {
+    let mut net = MockNetwork::empty();
+    net.add_notary("Notary");
+    for node in nodes {
+        net.add_node(node, vec![Arc::new(CashApp), Arc::new(Samples)]);
+    }
+    net.crash_at_every_commit();
+    net
+}
+
+#[track_caller]
+fn run(net: &mut MockNetwork, node: &str, flow: &str, arguments: Value) -> Value {
+    net.run_by_name(node, flow, arguments).unwrap()
+}
+
+#[test]
+fn dividend_follows_the_current_terms_and_the_current_holder() {
+    let mut net = network(&["Company", "Alice", "Bob"]);
+    let move_to = |amount: u32, name| json!({ "amount": amount, "unit": "ACME", "recipient": party(name).name });
+    run(&mut net, "Company", "cash.Issue", json!({ "amount": 1000, "currency": "GBP" }));
+    run(&mut net, "Company", "samples.Share.Issue", json!({ "amount": 100, "unit": "ACME" }));
+    run(&mut net, "Company", "samples.Share.Move", move_to(30, "Alice"));
+    let shares_of = |net: &MockNetwork, node| {
+        let states = net.node(node).unconsumed().into_iter();
+        Vec::from_iter(states.filter(|it| it.state.is::<quorate_tokens::Fungible<Share>>()))[0]
+            .reference
+    };
+    let sold = shares_of(&net, "Alice");
+    run(&mut net, "Alice", "samples.Share.Move", move_to(10, "Bob"));
+    for per_share in ["1.00 GBP", "2.50 GBP"] {
+        let terms = json!({ "per_share": per_share });
+        run(&mut net, "Company", "samples.Stock.Issue", json!({ "unit": "ACME", "terms": terms }));
+        let asked = json!({ "issuer": party("Company").name, "unit": "ACME" });
+        assert_eq!(run(&mut net, "Bob", "samples.Stock.Terms", asked), terms);
+    }
+    net.run("Alice", Claim { shares: sold }).unwrap_err();
+    for (holder, dividend) in [("Alice", "50.00"), ("Bob", "25.00")] {
+        let shares = shares_of(&net, holder);
+        net.run(holder, Claim { shares }).unwrap();
+        assert_eq!(pounds(&mut net, holder, None), dividend);
+    }
+    run(&mut net, "Company", "samples.Share.Redeem", json!({ "amount": 70, "unit": "ACME" }));
+    assert_eq!(run(&mut net, "Company", "samples.Share.Balance", json!({})), json!([]));
+}
+
+#[test]
+fn supply_chain_runs_between_the_accounts_of_three_nodes() {
+    let mut net = network(&["Seller", "Buyer", "Shipper"]);
+    for (node, account) in [
+        ("Seller", "sales"),
+        ("Seller", "finance"),
+        ("Buyer", "purchasing"),
+        ("Buyer", "warehouse"),
+        ("Shipper", "truck"),
+    ] {
+        create(&mut net, node, account);
+    }
+    for (node, account, with) in [
+        ("Buyer", "purchasing", "Seller"),
+        ("Seller", "finance", "Buyer"),
+        ("Shipper", "truck", "Seller"),
+        ("Buyer", "warehouse", "Shipper"),
+    ] {
+        share(&mut net, node, account, with);
+    }
+    let [seller, buyer, shipper] = ["Seller", "Buyer", "Shipper"].map(|it| party(it).name);
+    // The first invoice is an internal one, between two accounts of one node.
+    for billed in [json!([seller, "finance"]), json!([buyer, "purchasing"])] {
+        run(&mut net, "Seller", "samples.Bill", json!({ "account": "sales", "buyer": billed }));
+    }
+    assert_eq!(
+        ["Seller", "Buyer", "Shipper"].map(|it| net.node(it).states::<Invoice>().len()),
+        [2, 1, 0]
+    );
+    run(
+        &mut net,
+        "Buyer",
+        "cash.Issue",
+        json!({ "amount": 80, "currency": "GBP", "account": "purchasing" }),
+    );
+    let payment = json!({ "amount": 80, "currency": "GBP", "account": "purchasing", "recipient": seller, "recipientAccount": "finance" });
+    run(&mut net, "Buyer", "cash.Payment", payment);
+    assert_eq!(pounds(&mut net, "Seller", Some("finance")), "80.00");
+
+    let mut cargo = run(
+        &mut net,
+        "Seller",
+        "samples.Cargo.Issue",
+        json!({ "details": "10 widgets", "account": "sales" }),
+    );
+    let theft = json!({ "token": cargo, "account": "finance", "recipient": seller });
+    let refusal = net.run_by_name("Seller", "samples.Cargo.Move", theft).unwrap_err();
+    assert_contains(&refusal.to_string(), "is not a Cargo of this owner");
+    for (node, account, recipient, to) in
+        [("Seller", "sales", &shipper, "truck"), ("Shipper", "truck", &buyer, "warehouse")]
+    {
+        let step = json!({ "token": cargo, "account": account, "recipient": recipient, "recipientAccount": to });
+        cargo = run(&mut net, node, "samples.Cargo.Move", step);
+    }
+    let warehouse = create(&mut net, "Buyer", "warehouse");
+    assert_eq!(net.node("Buyer").states::<NonFungible<Cargo>>()[0].owner, warehouse);
+
+    let redemption = json!({ "token": cargo, "account": "warehouse" });
+    let refusal = net.run_by_name("Buyer", "samples.Cargo.Redeem", redemption).unwrap_err();
+    assert_contains(&refusal.to_string(), "only the issuer");
+    let back = json!({ "token": cargo, "account": "warehouse", "recipient": seller });
+    let returned = run(&mut net, "Buyer", "samples.Cargo.Move", back);
+    run(&mut net, "Seller", "samples.Cargo.Redeem", json!({ "token": returned }));
+    assert!(net.node("Seller").states::<NonFungible<Cargo>>().is_empty());
+}

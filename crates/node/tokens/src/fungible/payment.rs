@@ -1,0 +1,411 @@
+//! Payments: alone, in a transaction that this node builds, or in one that a peer builds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
+
+use quorate_flow::standard::{ResolvedTransaction, finalise, receive_states, send_states};
+use quorate_flow::{Consent, Context, FlowError, Recovered, Session};
+use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_ledger::{ContractState as _, StateRef, TransactionBuilder, TxId, WireTransaction};
+
+use super::coins::{CoinFilter, Coins};
+use super::state::{Fungible, FungibleKind, Token};
+use crate::amount::Amount;
+use crate::kind::no_notary_error;
+
+/// Maximum number of selections of tokens that one payment tries to send.
+const MAX_PAYMENT_ATTEMPTS: usize = 3;
+
+/// Describes a payment from one owner to one or more others.
+///
+/// | Who builds the transaction | The payer's node calls | The other node calls |
+/// |---|---|---|
+/// | The payer's node, for the payment alone | [`pay`](Self::pay) | [`ReceiveMove`](super::ReceiveMove) |
+/// | The payer's node | [`add_to`](Self::add_to) | [`check_issuers`] |
+/// | The other node | [`send`](Self::send), then [`check`](Self::check) | [`receive`](Self::receive) |
+///
+/// Selected tokens stay soft-locked until the flow ends. If they are under several notaries, in too
+/// many states or under several versions of the contract, the flow first moves, merges or upgrades them.
+#[derive(Debug, Clone)]
+pub struct Payment<K: FungibleKind> {
+    unit: K::Unit,
+    payer: PublicKey,
+    payees: Vec<(PublicKey, i64)>,
+    issuers: Vec<Party>,
+    excluded: Vec<StateRef>,
+    notary: Option<X500Name>,
+}
+
+/// The result of [`Payment::pay`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Paid<U> {
+    /// The ID of the transaction.
+    pub tx: TxId,
+    /// The change that the payer has received, if any.
+    pub change: Option<Amount<U>>,
+}
+
+/// # Describe a payment
+impl<K: FungibleKind> Payment<K> {
+    /// Describes a payment of `amount` with the tokens of any issuer.
+    pub fn new(amount: Amount<K::Unit>, payer: &PublicKey, payee: &PublicKey) -> Self {
+        Self {
+            unit: amount.unit,
+            payer: payer.clone(),
+            payees: vec![(payee.clone(), amount.quantity)],
+            issuers: Vec::new(),
+            excluded: Vec::new(),
+            notary: None,
+        }
+    }
+
+    /// Also pays `quantity` minor units to `payee`.
+    #[must_use]
+    pub fn and(mut self, quantity: i64, payee: &PublicKey) -> Self {
+        self.payees.push((payee.clone(), quantity));
+        self
+    }
+
+    /// Uses only the tokens of `issuer`, and of the issuers of earlier calls.
+    #[must_use]
+    pub fn issued_by(mut self, issuer: &Party) -> Self {
+        self.issuers.push(issuer.clone());
+        self
+    }
+
+    /// Never uses these states.
+    #[must_use]
+    pub fn excluding(mut self, states: &[StateRef]) -> Self {
+        self.excluded.extend(states);
+        self
+    }
+
+    /// Makes [`Self::pay`] use only the tokens that are under this notary.
+    #[must_use]
+    pub fn under_notary(mut self, notary: Option<X500Name>) -> Self {
+        self.notary = notary;
+        self
+    }
+
+    fn total(&self) -> Result<Amount<K::Unit>, FlowError> {
+        let mut total = Amount::new(0, self.unit);
+        for (_, quantity) in &self.payees {
+            let amount = Amount::new(*quantity, self.unit);
+            if *quantity <= 0 {
+                return Err(FlowError::failed(format!("cannot pay {amount}: it is not positive")));
+            }
+            total = total.checked_add(amount)?;
+        }
+        Ok(total)
+    }
+
+    fn filter(&self) -> CoinFilter<'_> {
+        CoinFilter {
+            notary: self.notary.as_ref(),
+            issuers: &self.issuers,
+            excluded: &self.excluded,
+            ..CoinFilter::owned_by(&self.payer)
+        }
+    }
+
+    fn allows(&self, token: &Token<K>) -> bool {
+        token.unit == self.unit && (self.issuers.is_empty() || self.issuers.contains(&token.issuer))
+    }
+}
+
+/// # Pay in a transaction of its own
+impl<K: FungibleKind> Payment<K> {
+    /// Selects tokens, and finalises the payment with the payees' nodes. If the backchain of some is too
+    /// large to send, it pays with others. If a payee rejects them, it pays with those of other issuers.
+    ///
+    /// A package can call this only for its own application's tokens, because it cannot start another
+    /// application's responder. It can use [`Self::add_to`] with any.
+    ///
+    /// # Errors
+    /// Fails if the payer has too little, and with the errors of [`finalise`].
+    pub async fn pay(&self, ctx: &Context) -> Result<Paid<K::Unit>, FlowError> {
+        let amount = self.total()?;
+        let filter = self.filter();
+        let mut coins = Coins::select(ctx, amount, filter, true).await?;
+        let mut rejected_issuers = Vec::new();
+        for _ in 1..MAX_PAYMENT_ATTEMPTS {
+            let error = match self.pay_with(ctx, &coins).await {
+                Ok(paid) => return Ok(paid),
+                Err(error) => error,
+            };
+            let rejected = match &error {
+                FlowError::BackchainTooLarge { parent, .. } if coins.has_output_of(*parent) => {
+                    coins.set_aside(ctx, *parent).await?;
+                    None
+                }
+                FlowError::Counterparty { peer, message, .. } if *peer != coins.notary.name => {
+                    let Some((state, issuer)) = coins.suspect(amount, message) else {
+                        return Err(error);
+                    };
+                    let rejected = coins.take_issued_by(&issuer);
+                    rejected_issuers.push(issuer);
+                    Some((rejected, state.tx))
+                }
+                _ => return Err(error),
+            };
+            let filter = CoinFilter { rejected_issuers: &rejected_issuers, ..filter };
+            match coins.top_up(ctx, amount, filter).await {
+                Err(FlowError::Internal(_)) if rejected.is_some() => return Err(error),
+                Err(FlowError::Internal(shortfall)) => {
+                    return Err(FlowError::internal(format!(
+                        "{error}; if the backchain has too many transactions or bytes, both nodes \
+                         can also raise `backchain.maxTransactions` or `backchain.maxBytes`. \
+                         Without those outputs: {shortfall}"
+                    )));
+                }
+                result => result?,
+            }
+            // Rejected tokens are avoided only if there are others.
+            if let Some((mut rejected, parent)) = rejected {
+                rejected.set_aside(ctx, parent).await?;
+            }
+        }
+        self.pay_with(ctx, &coins).await
+    }
+
+    /// Like [`Self::pay`], with exactly the output `state` of an issuance that this flow has just
+    /// finalised. No other flow can select it first.
+    pub async fn pay_issued(
+        &self,
+        ctx: &Context,
+        state: StateRef,
+    ) -> Result<Paid<K::Unit>, FlowError> {
+        // The lock fails only if an operator has completed the issuance first.
+        let coins = Coins::lock_exact(ctx, &self.payer, vec![state]).await?;
+        let coins = coins.ok_or_else(|| FlowError::failed("cannot lock the issued state"))?;
+        self.pay_with(ctx, &coins).await
+    }
+
+    async fn pay_with(&self, ctx: &Context, coins: &Coins<K>) -> Result<Paid<K::Unit>, FlowError> {
+        let builder = TransactionBuilder::new(coins.notary.clone());
+        let (builder, change) = coins.add_payment(builder, self.total()?, &self.payees)?;
+        let signed = coins.build_and_sign(ctx, builder).await?;
+        let mut hosts = BTreeSet::from_iter(self.payees.iter().map(|(key, _)| key.host()));
+        hosts.remove(self.payer.host());
+        let mut sessions = Vec::new();
+        for host in hosts {
+            let payee = ctx.party_of_key(host).await?;
+            sessions.push(ctx.session_for(&payee.name, K::NAMES.move_flow).await?);
+        }
+        let tx = finalise(ctx, &signed, &sessions).await?.id();
+        coins.merge_dust(ctx).await;
+        Ok(Paid { tx, change })
+    }
+}
+
+/// # Pay in an application's transaction
+impl<K: FungibleKind> Payment<K> {
+    /// Selects tokens of the payer, which is this node or one of its accounts, and adds the payment
+    /// and the change to a transaction. The flow must then sign with the payer's key.
+    ///
+    /// Change cannot be spent in the same transaction, so use [`Self::and`] for several payees.
+    ///
+    /// # Errors
+    /// Fails if the payer has too little. Peers do not receive the text of that error.
+    pub async fn add_to(
+        &self,
+        ctx: &Context,
+        builder: TransactionBuilder,
+    ) -> Result<TransactionBuilder, FlowError> {
+        let total = self.total()?;
+        let coins = select_for::<K>(ctx, &builder, total, self.filter()).await?;
+        Ok(coins.add_payment(builder, total, &self.payees)?.0)
+    }
+
+    /// Selects tokens of the payer under `notary`, and sends them to a peer that runs
+    /// [`Self::receive`]. Call [`Self::check`] before you sign the peer's transaction.
+    ///
+    /// Give the session a timeout, because the tokens stay locked while the flow waits.
+    pub async fn send(
+        &self,
+        ctx: &Context,
+        session: &Session,
+        notary: &Party,
+    ) -> Result<(), FlowError> {
+        let total = self.total()?;
+        let builder = TransactionBuilder::new(notary.clone());
+        let coins = select_for::<K>(ctx, &builder, total, self.filter()).await?;
+        send_states(ctx, session, &coins.split(total)?.inputs).await
+    }
+
+    /// Receives the tokens that the payer's node has [sent](Self::send), and adds the payment and the
+    /// change to a transaction. That node must sign it with the payer's key.
+    ///
+    /// # Errors
+    /// Fails unless the tokens are the payer's and match this payment. If this node hosts a payee, it
+    /// must also accept their issuers.
+    pub async fn receive(
+        &self,
+        ctx: &Context,
+        session: &Session,
+        builder: TransactionBuilder,
+    ) -> Result<TransactionBuilder, FlowError> {
+        let states = receive_states(ctx, session).await?;
+        let mut issuers = BTreeSet::new();
+        for state in &states {
+            let held: Fungible<K> = state.read()?;
+            if held.owner != self.payer || !self.allows(&held.token()) {
+                let reason = "they have another owner, unit or issuer than agreed";
+                return Err(session.malformed("the tokens of a payment", reason));
+            }
+            issuers.insert(held.issuer);
+        }
+        if self.payees.iter().any(|(payee, _)| ctx.is_host_of(payee)) {
+            for issuer in &issuers {
+                ctx.check_issuer(K::NAMES.app, issuer).await?;
+            }
+        }
+        let notary = builder.notary().ok_or_else(no_notary_error)?.clone();
+        let coins = Coins::<K>::from_states(&self.payer, notary, states)?;
+        Ok(coins.add_payment(builder, self.total()?, &self.payees)?.0)
+    }
+
+    /// Checks that the payer's signature on a peer's transaction authorises only this payment: the
+    /// payer loses no other token of this kind, and each payee receives its part.
+    ///
+    /// `commands` are the kinds of the other commands that the payer may sign. The caller must check
+    /// what those do, and that the payer receives what was agreed in return.
+    pub fn check(&self, tx: &ResolvedTransaction, commands: &[&str]) -> Result<(), FlowError> {
+        let mut signed = tx.wire().commands().iter().filter(|it| it.signers.contains(&self.payer));
+        let is_expected = |kind: &str| kind == K::NAMES.move_command || commands.contains(&kind);
+        if let Some(other) = signed.find(|it| !is_expected(&it.kind)) {
+            return Err(FlowError::failed(format!(
+                "the payer has not agreed to sign {}",
+                other.kind
+            )));
+        }
+        let gains = net_gains::<K>(tx.inputs_of()?, tx.outputs_of()?);
+        let mut due: BTreeMap<&PublicKey, i128> = BTreeMap::new();
+        for (payee, quantity) in self.payees.iter().filter(|(payee, _)| *payee != self.payer) {
+            *due.entry(payee).or_default() += i128::from(*quantity);
+        }
+        // Only losses count, or the peer could return the change in a worthless token.
+        let mut spendable: i128 = due.values().sum();
+        for ((owner, token), gain) in &gains {
+            if *owner == self.payer && *gain < 0 {
+                spendable += gain;
+                if spendable < 0 || !self.allows(token) {
+                    return Err(FlowError::failed(format!(
+                        "the transaction spends too much {token}"
+                    )));
+                }
+            }
+            if let Some(due) = due.get_mut(owner).filter(|_| self.allows(token)) {
+                *due -= gain;
+            }
+        }
+        match due.values().all(|due| *due <= 0) {
+            true => Ok(()),
+            false => Err(FlowError::failed("the transaction does not make the agreed payment")),
+        }
+    }
+}
+
+/// Selects tokens for a transaction, and moves them to its notary if necessary.
+async fn select_for<K: FungibleKind>(
+    ctx: &Context,
+    builder: &TransactionBuilder,
+    amount: Amount<K::Unit>,
+    filter: CoinFilter<'_>,
+) -> Result<Coins<K>, FlowError> {
+    let notary = builder.notary().ok_or_else(no_notary_error)?;
+    let filter = CoinFilter { notary: Some(&notary.name), may_change_notary: true, ..filter };
+    // Two flows that hold tokens and wait for more could block each other.
+    let holds_tokens = builder.commands().iter().any(|it| it.kind == K::NAMES.move_command);
+    Coins::select(ctx, amount, filter, !holds_tokens).await
+}
+
+/// Selects `amount` of the tokens that `issuer` has issued to `owner`, which is this node or one of its
+/// accounts, and adds their redemption to a transaction. Both keys must sign it.
+///
+/// # Errors
+/// Fails if the owner has too little.
+pub async fn add_redemption<K: FungibleKind>(
+    ctx: &Context,
+    builder: TransactionBuilder,
+    amount: Amount<K::Unit>,
+    owner: &PublicKey,
+    issuer: &Party,
+) -> Result<TransactionBuilder, FlowError> {
+    let filter =
+        CoinFilter { issuers: std::slice::from_ref(issuer), ..CoinFilter::owned_by(owner) };
+    let coins = select_for::<K>(ctx, &builder, amount, filter).await?;
+    Ok(coins.add_redemption(builder, amount)?.0)
+}
+
+/// Returns by how many minor units each owner's holding of each token changes.
+fn net_gains<K: FungibleKind>(
+    inputs: Vec<Fungible<K>>,
+    outputs: Vec<Fungible<K>>,
+) -> BTreeMap<(PublicKey, Token<K>), i128> {
+    let mut gains = BTreeMap::new();
+    let inputs = inputs.into_iter().zip(iter::repeat(-1));
+    for (held, sign) in inputs.chain(outputs.into_iter().zip(iter::repeat(1))) {
+        let gain = gains.entry((held.owner.clone(), held.token())).or_default();
+        *gain += sign * i128::from(held.amount.quantity);
+    }
+    gains
+}
+
+/// Returns the outputs that belong to `host` or to one of its accounts.
+fn hosted_outputs<K: FungibleKind>(
+    wire: &WireTransaction,
+    host: &Party,
+) -> Result<Vec<Fungible<K>>, FlowError> {
+    let mut outputs = wire.outputs_of::<Fungible<K>>()?;
+    outputs.retain(|held| *held.owner.host() == host.owning_key);
+    Ok(outputs)
+}
+
+/// Checks that this node [accepts the issuer](Context::check_issuer) of each token of this kind that a
+/// transaction gives to it or to one of its accounts, and returns those tokens. Every responder that
+/// can receive tokens must call it.
+pub async fn check_issuers<K: FungibleKind>(
+    ctx: &Context,
+    transaction: &WireTransaction,
+) -> Result<Vec<Fungible<K>>, FlowError> {
+    let received = hosted_outputs::<K>(transaction, &ctx.me())?;
+    let issuers: BTreeSet<Party> = received.iter().map(|held| held.issuer.clone()).collect();
+    for issuer in &issuers {
+        ctx.check_issuer(K::NAMES.app, issuer).await?;
+    }
+    Ok(received)
+}
+
+/// Checks that a transaction only moves tokens, and pays `me` or its accounts in a single unit.
+pub(super) fn check_is_payment<K: FungibleKind>(
+    wire: &WireTransaction,
+    me: &Party,
+) -> Result<(), FlowError> {
+    K::NAMES.check_only_moves(wire)?;
+    let units = BTreeSet::from_iter(hosted_outputs::<K>(wire, me)?.iter().map(|it| it.amount.unit));
+    match units.len() {
+        0 => Err(FlowError::failed(format!("the transaction does not pay {me}"))),
+        1 => Ok(()),
+        _ => Err(FlowError::failed(format!("a payment must be in one {}", K::NAMES.unit_column))),
+    }
+}
+
+/// Implements [`App::check_recovered`](quorate_flow::App::check_recovered) for this node's own
+/// issuances, and for what [`ReceiveMove`](super::ReceiveMove) accepts.
+pub fn check_recovered<K: FungibleKind>(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
+    let Recovered { transaction, me, .. } = recovered;
+    let received = hosted_outputs::<K>(transaction, me)?;
+    // The contract ensures that the issuer has signed the command that issues the tokens.
+    let is_own_issuance = !received.is_empty()
+        && received.iter().all(|it| it.issuer == *me)
+        && transaction.inputs().is_empty()
+        && transaction.outputs().iter().all(|it| it.contract.name == Fungible::<K>::CONTRACT);
+    if !is_own_issuance {
+        check_is_payment::<K>(transaction, me)?;
+    }
+    Ok(Consent {
+        issuers: received.into_iter().map(|it| it.issuer).collect(),
+        ..Consent::default()
+    })
+}
