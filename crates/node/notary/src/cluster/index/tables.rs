@@ -94,8 +94,10 @@ impl Tables {
             }
             total.merge(&self.summaries[&checksum]);
         }
-        if self.summaries.len() > known {
-            self.save()?;
+        if self.summaries.len() > known
+            && let Err(error) = self.save()
+        {
+            tracing::warn!(%error, "cannot save the index's summaries; the next start takes longer");
         }
         Ok(total)
     }

@@ -325,6 +325,21 @@ async fn damage_that_a_compaction_has_copied_is_detected() {
     }
 }
 
+/// The remaining tables, which are none, still add up to their latest head.
+#[tokio::test]
+async fn loss_of_the_newest_table_is_detected() {
+    let history = History::new(&["a"]).await;
+    for is_opened_again in [false, true] {
+        let (files, _) = history.build(usize::from(is_opened_again));
+        let (index, _) = history.open(files.path()).await.unwrap();
+        if !is_opened_again {
+            index.0.tree.flush();
+        }
+        index.0.tree.lose_tables();
+        assert_contains(&error_chain(&history.read_all(&index).await.unwrap_err()), "are missing");
+    }
+}
+
 /// Without the saved summaries, each start would decode every entry.
 #[tokio::test]
 async fn summaries_are_saved_used_and_replaceable() {

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -188,6 +189,10 @@ pub(super) struct Tree {
     entries: Keyspace,
     database: Database,
     head: Mutex<Head>,
+    /// The number of pages at the start of the latest flush, which may still be running.
+    sealed_pages: AtomicU64,
+    /// The number of pages that the tables must have, because they have left the write buffer.
+    flushed_pages: AtomicU64,
     /// The last field, because `fjall` opens and deletes files by their paths until it has closed.
     _lock: File,
 }
@@ -228,6 +233,8 @@ impl Tree {
             entries,
             database,
             head: Mutex::new(Head::EMPTY),
+            sealed_pages: AtomicU64::new(0),
+            flushed_pages: AtomicU64::new(0),
             _lock: lock,
         };
         tree.load_head()?;
@@ -238,8 +245,32 @@ impl Tree {
     /// Fails if a table is damaged, or if a flush or a compaction has changed the entries. Call it
     /// before you use the result of a read.
     pub(super) fn check_tables(&self) -> Result<()> {
+        let flushed = self.note_finished_flush();
         // A flush takes only whole batches, so the tables end with a head.
-        Head::verified(&lock(&self.tables).verify(&self.entries)?).map(drop)
+        let pages = Head::verified(&lock(&self.tables).verify(&self.entries)?)?.history.pages;
+        // Without its newest table, a tree still adds up to an earlier head.
+        if pages < flushed {
+            return Err(TreeError::Invalid("its latest entries are missing"));
+        }
+        self.flushed_pages.fetch_max(pages, SeqCst);
+        Ok(())
+    }
+
+    /// Returns the number of pages that the tables must now have.
+    fn note_finished_flush(&self) -> u64 {
+        let sealed = self.sealed_pages.load(SeqCst);
+        if self.entries.sealed_memtable_count() == 0 {
+            self.flushed_pages.fetch_max(sealed, SeqCst);
+        }
+        self.flushed_pages.load(SeqCst)
+    }
+
+    /// Starts to move the write buffer to a table. No other flush may be running.
+    fn start_flush(&self) -> Result<()> {
+        self.note_finished_flush();
+        self.entries.rotate_memtable()?;
+        self.sealed_pages.store(self.head().history.pages, SeqCst);
+        Ok(())
     }
 
     /// Makes the next [`Self::open`] delete the tree.
@@ -255,7 +286,7 @@ impl Tree {
         let buffer = self.entries.tree.active_memtable();
         entries.merge(&Summary::of(buffer.iter().map(|it| Ok((it.key.user_key, it.value))))?);
         *lock(&self.head) = Head::verified(&entries)?;
-        Ok(())
+        self.check_tables()
     }
 
     /// Waits for the background thread. Unlike the waits in `fjall`, it ends if that thread fails.
@@ -309,7 +340,7 @@ impl Tree {
             if self.entries.l0_table_count() >= MAX_LEVEL_0_TABLES {
                 self.entries.major_compact()?;
             }
-            self.entries.rotate_memtable()?;
+            self.start_flush()?;
         }
         Ok(())
     }
@@ -405,7 +436,15 @@ fn check_manifests(tree: &Path) -> Result<()> {
 impl Tree {
     /// Moves all entries from the journal to a table.
     pub(super) fn flush(&self) {
-        self.entries.rotate_memtable_and_wait().unwrap();
+        let is_flushing = || self.entries.sealed_memtable_count() > 0;
+        self.wait_while(is_flushing).unwrap();
+        self.start_flush().unwrap();
+        self.wait_while(is_flushing).unwrap();
+    }
+
+    /// Does what a faulty flush or compaction might.
+    pub(super) fn lose_tables(&self) {
+        self.entries.tree.drop_range::<&[u8], _>(..).unwrap();
     }
 
     pub(super) fn compact(&self) {
