@@ -143,7 +143,8 @@ Key: TypeAlias = str
 """A well-formed public key."""
 
 class CriteriaParticipants(TypedDict):
-    """Matches states that have any of these keys as a participant."""
+    """Matches states that have any of these keys as a participant. If all are account keys, the
+    node reads only those accounts' states."""
     participants: list[Key]
 
 class CriteriaHosts(TypedDict):

@@ -247,7 +247,8 @@ export interface CriteriaOr {
   or: Array<Criteria>;
 }
 
-/** Matches states that have any of these keys as a participant. */
+/** Matches states that have any of these keys as a participant. If all are account keys, the node
+reads only those accounts' states. */
 export interface CriteriaParticipants {
   participants: Array<Key>;
 }

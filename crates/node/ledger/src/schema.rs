@@ -595,6 +595,8 @@ pub const NODE_RELATIONS: &[&str] = &[
     "settings",
     "transactions",
     "transactions_in_flight",
+    "vault_account_1",
+    "vault_account_2",
     "vault_consumed",
     "vault_due",
     "vault_forged",

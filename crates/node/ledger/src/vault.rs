@@ -105,7 +105,8 @@ pub enum Criteria {
     },
     /// Matches states by their soft lock.
     SoftLocked(SoftLockFilter),
-    /// Matches states that have any of these keys as a participant.
+    /// Matches states that have any of these keys as a participant. If all are account keys, the node
+    /// reads only those accounts' states.
     Participants(Vec<PublicKey>),
     /// Matches states that have any of these identity keys, or one of their accounts, as a
     /// participant.

@@ -15,8 +15,9 @@ use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
 
 use crate::options::Engine;
-use crate::participants::hashes_of_host;
+use crate::participants::{MANY_ACCOUNTS, account_index_key, hashes_of_host};
 use crate::schemas::{Schemas, to_sql_value};
+use crate::selection_index::conjuncts;
 use crate::sql::Value;
 
 /// Maximum number of bind parameters in one query, slightly below the limits of both database
@@ -72,11 +73,36 @@ impl Filter {
             // A consumed state that the vault has never held has a row without content.
             filter.condition = format!("(v.produced_seq IS NOT NULL AND {})", filter.condition);
         }
+        filter.start_from_accounts(criteria);
         if filter.values.len() > MAX_QUERY_PARAMETERS {
             let count = filter.values.len();
             return Err(QueryError::TooManyValues { count });
         }
         Ok(filter)
+    }
+
+    /// Makes the database read only the states of some accounts, if the criteria match no others. The
+    /// first such term decides. The `CASE` hides the other indexes, which cover the states of all accounts.
+    fn start_from_accounts(&mut self, criteria: &Criteria) {
+        let terms = conjuncts(criteria);
+        if requires_id(criteria) || terms.iter().any(|term| matches!(term, Criteria::Refs(_))) {
+            return;
+        }
+        let accounts = terms.iter().find_map(|term| match term {
+            Criteria::Participants(keys) if !keys.is_empty() => {
+                keys.iter().map(account_index_key).collect::<Option<Vec<_>>>()
+            }
+            _ => None,
+        });
+        let Some(keys) = accounts else { return };
+        let keys = Vec::from_iter(keys.into_iter().map(|key| self.bind(key))).join(", ");
+        // Unlike `status = 0`, this does not let the planner use the indexes of all unconsumed states.
+        let status = if requires_unconsumed(criteria) { " AND v.status < 1" } else { "" };
+        self.condition = format!(
+            "((v.account_1 IN ({keys}, {MANY_ACCOUNTS}){status} OR v.account_2 IN ({keys}){status})
+              AND CASE WHEN {} THEN 1 ELSE 0 END > 0)",
+            self.condition
+        );
     }
 
     /// Adds a value to the query's bind parameters and returns its SQL placeholder.

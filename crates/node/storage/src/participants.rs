@@ -1,9 +1,31 @@
-//! The column `participants` of a vault state: the concatenated hashes of the participants' keys,
-//! followed by a marker for the host of each account key.
+//! The columns by which a vault state is found from its participants.
+//!
+//! `participants` has the concatenated hashes of their keys, followed by a marker for the host of each
+//! account key. It decides whether a state matches. `account_1` and `account_2` only lead from an
+//! account to its states through an index, and are null for a state without accounts.
 
 use std::collections::BTreeSet;
 
 use quorate_identity::{PublicKey, SecureHash};
+
+/// The value of `account_1` for a state that has more than two accounts. Every lookup reads those.
+pub(crate) const MANY_ACCOUNTS: i64 = 0;
+
+/// Returns the columns `account_1` and `account_2`.
+pub(crate) fn account_columns(participants: &[PublicKey]) -> [Option<i64>; 2] {
+    let keys = BTreeSet::from_iter(participants.iter().filter_map(account_index_key));
+    let mut keys = keys.into_iter();
+    match keys.len() {
+        ..=2 => [keys.next(), keys.next()],
+        _ => [Some(MANY_ACCOUNTS), None],
+    }
+}
+
+/// Returns the value under which the states of `key` are indexed, if it is an account key.
+pub(crate) fn account_index_key(key: &PublicKey) -> Option<i64> {
+    key.account()?;
+    key.hash().as_bytes().first_chunk().copied().map(i64::from_be_bytes)
+}
 
 pub(crate) fn encode(participants: &[PublicKey]) -> Vec<u8> {
     let accounts = participants.iter().filter(|key| key.account().is_some());

@@ -91,7 +91,7 @@ impl IndexRanges {
 }
 
 /// Returns the conditions that must all hold for `criteria` to match.
-fn conjuncts(criteria: &Criteria) -> Vec<&Criteria> {
+pub(crate) fn conjuncts(criteria: &Criteria) -> Vec<&Criteria> {
     match criteria {
         Criteria::And(parts) => parts.iter().flat_map(conjuncts).collect(),
         single => vec![single],

@@ -160,6 +160,7 @@ fn vault_state(row: &Row, state: StateAndRef) -> Result<VaultState, Error> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_identity::{AccountId, KeyPair};
     use quorate_ledger::linear::LINEAR_ID_COLUMN;
     use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
     use quorate_ledger::vault::Sort;
@@ -174,9 +175,9 @@ mod tests {
     const STATES: &str = "WITH RECURSIVE n (i) AS
             (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
         INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants,
-            status, produced_seq, recorded_at)
+            status, produced_seq, recorded_at, account_1, account_2)
         SELECT {random16}, 0, CASE i % 2 WHEN 0 THEN 'a' ELSE 'b' END, '', '', {random16},
-            {random16}, CASE i % 3 WHEN 0 THEN 0 ELSE 1 END, i, i FROM n";
+            {random16}, CASE i % 3 WHEN 0 THEN 0 ELSE 1 END, i, i, i, -i FROM n";
 
     const LINEAR_IDS: &str = "CREATE TABLE ids AS
             SELECT tx_id, idx, CAST(produced_seq AS TEXT) AS quorate_linear_id FROM vault_states;
@@ -196,7 +197,7 @@ mod tests {
     /// The cost of a page must depend neither on its position nor on the consumed states.
     #[rstest]
     #[tokio::test]
-    async fn pages_in_recording_order_and_linear_ids_seek_in_an_index(
+    async fn pages_in_recording_order_linear_ids_and_accounts_seek_in_an_index(
         #[values(Engine::Sqlite, Engine::Postgres)] engine: Engine,
     ) {
         let directory = tempfile::tempdir().unwrap();
@@ -248,6 +249,25 @@ mod tests {
         let plan = String::from_iter(rows.iter().map(|row| row.text(column).unwrap()));
         let has_key = plan.contains("vault_states_pkey") || plan.contains("autoindex_vault_states");
         assert!(has_key && plan.contains("ids_by_id"), "{plan}");
+
+        let host = KeyPair::ed25519_from_seed(&[1; 32]);
+        let accounts = [1, 2].map(|id| host.public().for_account(AccountId([id; 16])));
+        for criteria in [Criteria::All, Criteria::unconsumed(), Criteria::of_type("a")] {
+            let mut query =
+                VaultQuery::new(criteria.and(Criteria::Participants(accounts.to_vec())));
+            for after in [None, Some(query.cursor_after(&[5_000.into(), 0.into()]))] {
+                query.page.after = after;
+                let filter = Filter::for_query(&schemas, &query.criteria).unwrap();
+                let (_, sql, values) = page_statement(filter, &schemas, &query).unwrap();
+                let rows = connection.fetch_dynamic("planning", format!("{explain} {sql}"), values);
+                let rows = rows.await.unwrap();
+                let plan = String::from_iter(rows.iter().map(|row| row.text(column).unwrap()));
+                assert!(
+                    plan.contains("vault_account_1") && plan.contains("vault_account_2"),
+                    "{plan}"
+                );
+            }
+        }
         connection.close().await;
     }
 }

@@ -17,6 +17,7 @@ use quorate_ledger::{HashedTxId, StateRef, TxId};
 use super::{Batch, BatchError};
 use crate::error::Error;
 use crate::feed::POSITIONS_PER_BLOCK;
+use crate::participants::account_columns;
 use crate::prepare::PreparedOutput;
 use crate::schemas::Schemas;
 use crate::selection_index::IndexEntry;
@@ -38,6 +39,8 @@ static UPSERT_SQL: LazyLock<String> = LazyLock::new(|| {
         "notary",
         "state",
         "participants",
+        "account_1",
+        "account_2",
         "produced_seq",
         "recorded_at",
         "pool_key",
@@ -51,12 +54,12 @@ static UPSERT_SQL: LazyLock<String> = LazyLock::new(|| {
     format!(
         "INSERT INTO vault_states (tx_id, idx, status, consumed_seq, consumed_at, consumed_by,
              produced_seq, recorded_at, state_type, contract, notary, state, participants, pool_key,
-             subpool_key, quantity, due_at, due_flow)
+             subpool_key, quantity, due_at, due_flow, account_1, account_2)
          SELECT d.tx, d.number, CASE WHEN d.consumed IS NULL THEN 0 ELSE 1 END,
              {first} + d.consumed, CASE WHEN d.consumed IS NOT NULL THEN {{start}} END, d.consumer,
              {first} + d.produced, CASE WHEN d.produced IS NOT NULL THEN {{start}} END,
              d.kind, d.contract, d.notary, d.content, d.people, d.pool, d.subpool, d.quantity, d.due,
-             d.flow
+             d.flow, d.account_1, d.account_2
          FROM {{rows}} WHERE true
          ON CONFLICT (tx_id, idx) DO UPDATE SET status = 1, consumed_at = {{start}},
              consumed_seq = COALESCE(excluded.produced_seq + {LATE_OFFSET}, excluded.consumed_seq),
@@ -70,7 +73,7 @@ static UPSERT_SQL: LazyLock<String> = LazyLock::new(|| {
 batch!(UPSERT, 1, [
         tx: Bytes, number: Int, consumed: Int, consumer: Bytes, produced: Int, kind: Text,
         contract: Text, notary: Text, content: Bytes, people: Bytes, pool: Int, subpool: Int,
-        quantity: Int, due: Int, flow: Text,
+        quantity: Int, due: Int, flow: Text, account_1: Int, account_2: Int,
     ],
     &UPSERT_SQL);
 // A notary's conflict names the consumer only by its hashed id, which the vault stores until the
@@ -161,6 +164,8 @@ pub(super) fn write_steps(
             schedule.map(|it| it.due_at.as_micros()),
             schedule.filter(|_| is_relevant).map(|it| it.flow.clone()),
         ]);
+        let accounts = account_columns(state.map_or(&[], |state| &state.participants));
+        rows.extend(accounts.map(Value::from));
         for (schema, row) in output.iter().flat_map(|output| &output.rows) {
             let rows = mapped.entry(*schema).or_default();
             rows.extend(values![&reference.tx, reference.index]);

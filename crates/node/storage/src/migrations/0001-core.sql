@@ -289,6 +289,7 @@ CREATE TABLE archived_transactions (
 -- is consumed, because the transaction that produced it may be recorded later.
 -- status: 0 unconsumed, 1 consumed, 2 unconsumed but forged with a retired notary's key.
 -- participants: the hashes of the participants' keys, 32 bytes each.
+-- account_1, account_2: the accounts among them; see the module `participants`.
 -- pool_key, subpool_key, quantity: set if the state's application schema has a selection index.
 -- due_at: when a scheduled state starts its flow. It is kept afterwards, so that a backfill does
 --     not schedule the state again.
@@ -303,6 +304,8 @@ CREATE TABLE vault_states (
     notary {text},
     state {bytes},
     participants {bytes},
+    account_1 BIGINT,
+    account_2 BIGINT,
     status BIGINT NOT NULL,
     produced_seq BIGINT,
     recorded_at BIGINT,
@@ -336,6 +339,8 @@ CREATE INDEX vault_subpool ON vault_states (subpool_key, quantity)
     WHERE status < 1 AND subpool_key IS NOT NULL;
 CREATE INDEX vault_due ON vault_states (due_flow, due_at)
     WHERE status < 1 AND due_flow IS NOT NULL;
+CREATE INDEX vault_account_1 ON vault_states (account_1, status) WHERE account_1 IS NOT NULL;
+CREATE INDEX vault_account_2 ON vault_states (account_2, status) WHERE account_2 IS NOT NULL;
 CREATE INDEX vault_forged ON vault_states (tx_id) WHERE status > 1;
 
 -- Soft locks. They change often, so a column in the wide, heavily indexed vault_states would cost

@@ -39,6 +39,24 @@ fn vault_references(states: &[VaultState]) -> Vec<StateRef> {
     states.iter().map(|state| state.state.reference).collect()
 }
 
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn states_are_found_from_each_of_their_accounts(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let account = |id| us().owning_key.for_account(quorate_identity::AccountId([id; 16]));
+    // The state with amount `n` belongs to the first `n` accounts.
+    let shared = |count: u8| TransactionState {
+        participants: (1..=count).map(account).collect(),
+        ..coin(count.into(), "GBP", &us())
+    };
+    node.record(&transaction(&[], (1..=4).map(shared))).await;
+    for id in 1..=5 {
+        let page = query(&node, &VaultQuery::new(Criteria::Participants(vec![account(id)]))).await;
+        let amounts = Vec::from_iter(page.states.iter().map(|it| amount(&it.state.state)));
+        assert_eq!(amounts, Vec::from_iter(i64::from(id)..=4));
+    }
+}
+
 async fn unconsumed(node: &Node) -> BTreeSet<StateRef> {
     let page = query(node, &VaultQuery::default()).await;
     assert_eq!(page.total, Some(page.states.len() as u64));
