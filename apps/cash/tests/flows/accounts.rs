@@ -144,6 +144,7 @@ fn attacks_on_accounts_fail() {
         (Attack::PayWithoutHost, "no session with it"),
         (Attack::PayUnknownAccount, "has no account with the key"),
         (Attack::NameAnotherHostsKey, "created by its host"),
+        (Attack::PadAccount, "no attachment and no command data"),
     ] {
         let mut net = banks();
         share(&mut net, "Bob", "ben", "Alice");
@@ -160,6 +161,8 @@ enum Attack {
     PayWithoutHost,
     PayUnknownAccount,
     NameAnotherHostsKey,
+    /// Creates a large account, which every member that it is shared with would store for ever.
+    PadAccount,
 }
 
 impl Flow for Attack {
@@ -178,6 +181,14 @@ impl Flow for Attack {
             Self::SignAs(other) => signer = ctx.own_key(other.as_ref()).await?,
             Self::PayWithoutHost => sessions.clear(),
             Self::PayUnknownAccount => payee = bob.owning_key.for_account(AccountId([7; 16])),
+            Self::PadAccount => {
+                let account = Account { name: "mallory".parse().unwrap(), key: ann };
+                let command = Command::new(CREATE_ACCOUNT, [ctx.me().owning_key]);
+                let builder = builder
+                    .add_output(ctx.new_state(&account, &notary).await?)
+                    .add_command(Command { data: vec![0; 1000], ..command });
+                return finalise(&ctx, &ctx.build_and_sign(builder).await?, &[]).await.map(drop);
+            }
             Self::NameAnotherHostsKey => {
                 let forged = Account { name: "mallory".parse().unwrap(), key: payee };
                 let builder = builder

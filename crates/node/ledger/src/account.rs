@@ -193,6 +193,11 @@ impl Contract for AccountContract {
                 "an account must be created in a transaction of its own, and is never consumed",
             ));
         };
+        // Any member can make an account known, and the node then stores it for ever.
+        ContractViolation::require(
+            command.data.is_empty() && tx.wire().attachments().is_empty(),
+            "the creation of an account must have no attachment and no command data",
+        )?;
         let Account { key, .. } = output.read()?;
         ContractViolation::require(key.account().is_some(), "an account must have an account key")?;
         ContractViolation::require(
