@@ -114,7 +114,7 @@ impl AppLoader {
         let configuration = self.configuration.clone();
         let combine = move || {
             let set = AppSet::combine(&built_in, &catalog, &store, loaded, failures);
-            set.map(|set| set.report_invalid_settings(&configuration))
+            set.map(|set| set.report_invalid_settings(&configuration).report_missing_dependencies())
         };
         let set = blocking("load applications", combine).await??;
         *lock(&self.latest) = set.clone();
@@ -270,6 +270,19 @@ impl AppSet {
                 let reason = error_chain(&error);
                 tracing::error!(reason, "flows that read {file} may fail");
                 self.failures.push(RejectedPackage { file, package, reason });
+            }
+        }
+        self
+    }
+
+    /// A retirement or a change of `builtInApps` can remove what an installation has checked.
+    fn report_missing_dependencies(mut self) -> Self {
+        for app in self.applications.current() {
+            if let Err(refusal) = admission::check_dependencies(app.as_ref(), &self.applications) {
+                let file = format!("the dependencies of {} {}", app.name(), app.version());
+                let reason = error_chain(&refusal);
+                tracing::error!(reason, "flows that use {file} will fail");
+                self.failures.push(RejectedPackage { file, package: app.package(), reason });
             }
         }
         self

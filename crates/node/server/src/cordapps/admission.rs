@@ -169,13 +169,7 @@ impl Plan {
         }
         self.loaded.insert(entry.package, loaded.clone());
         let applications = Applications::with_packages(built_in, &self.catalog, &self.loaded)?;
-        let is_met = |needed: &Dependency| {
-            let mut current = applications.names.iter();
-            current.any(|(app, version)| *app == needed.app && *version >= needed.min_version)
-        };
-        if let Some(missing) = loaded.app.dependencies().into_iter().find(|it| !is_met(it)) {
-            return Err(Refusal::MissingDependency(missing));
-        }
+        check_dependencies(loaded.app.as_ref(), &applications)?;
         let schemas = applications.schemas;
         // The flows of every version query the tables of the newest one.
         for needed in self.schemas.iter().chain(&loaded.app.schemas()) {
@@ -195,6 +189,19 @@ impl Plan {
         unit.operation = Some(Operation::StorePackages(packages.collect()));
         unit
     }
+}
+
+/// Checks that the current versions of `applications` provide what `app` depends on.
+pub(super) fn check_dependencies(
+    app: &dyn App,
+    applications: &Applications,
+) -> Result<(), Refusal> {
+    let is_met = |needed: &Dependency| {
+        let mut current = applications.names.iter();
+        current.any(|(app, version)| *app == needed.app && *version >= needed.min_version)
+    };
+    let missing = app.dependencies().into_iter().find(|it| !is_met(it));
+    missing.map_or(Ok(()), |missing| Err(Refusal::MissingDependency(missing)))
 }
 
 /// Checks that a configured signer has signed `package`. Its other signatures count for nothing,

@@ -91,6 +91,13 @@ async fn package_is_installed_only_with_its_dependencies() {
     assert_contains(&old.reason, "needs the application cash in version 2 or later");
     assert_contains(&missing.reason, "needs the application missing");
     node.stop().await;
+
+    let without_cash =
+        world.launch("PartyA", &world.directory("PartyA"), Vec::new()).await.unwrap();
+    let node = without_cash.wait_until_active().await.unwrap();
+    let rejected = node.client().await.installed_apps().await.unwrap().rejected;
+    assert!(rejected.iter().any(|it| it.file == "the dependencies of evil 1"), "{rejected:?}");
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
