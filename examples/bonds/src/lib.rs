@@ -90,6 +90,7 @@ impl Flow for Buy {
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let buyer = ctx.own_key(Some(&self.account)).await?;
         let (state, offer) = ctx.state_of::<Offer>(self.offer).await?;
+        FlowError::require(offer.buyer == buyer, "the offer is for another account")?;
         let session = ctx.session(&ctx.host_of_key(&offer.seller).await?.name).await?;
         session.send(&self.offer).await?;
         let builder = TransactionBuilder::new(state.state.notary.clone()).add_input(&state);
@@ -107,13 +108,14 @@ impl Responder for Buy {
     const INITIATED_BY: &str = Self::NAME;
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let session = session.with_timeout(Duration::from_secs(300));
-        let (state, offer) = ctx.state_of::<Offer>(session.receive().await?).await?;
+        let (state, offer) = ctx.lock_state_of::<Offer>(session.receive().await?).await?;
+        let bank = ctx.host_of_key(&offer.buyer).await?.name;
+        FlowError::require(bank == *session.counterparty(), "the offer is for another bank")?;
         let bonds = Payment::<Bond>::new(offer.bonds, &offer.seller, &offer.buyer);
-        let bonds = bonds.issued_by(&offer.issuer);
-        bonds.send(&ctx, &session, &state.state.notary).await?;
+        let sent = bonds.issued_by(&offer.issuer).send(&ctx, &session, &state.state.notary).await?;
         let check = async |tx: ResolvedTransaction| {
             tx.require_input(state.reference)?;
-            bonds.check(&tx, &[])?;
+            sent.check(&tx, &[])?;
             check_issuers(&ctx, &tx).await
         };
         let id = sign_transaction_as(&ctx, &session, vec![offer.seller], check).await?.id();

@@ -64,7 +64,7 @@ fn trade_is_atomic_and_reaches_an_offline_regulator() {
     net.restart("Regulator");
     net.settle();
     assert!(net.node("Regulator").transaction(trade).is_some());
-    assert_eq!(net.node("Regulator").states::<Cash>().len(), 2);
+    assert_eq!(net.node("Regulator").states::<Cash>().len(), 1);
     assert_eq!(holdings(&mut net, "BankA", "sam"), ["6", "400.00"]);
     assert_eq!(holdings(&mut net, "BankB", "bea"), ["4", "100.00"]);
 }
@@ -80,12 +80,38 @@ fn nothing_moves_if_the_buyers_bank_does_not_accept_the_issuer() {
 }
 
 #[test]
+fn used_offer_gets_no_more_bonds_sent() {
+    let (mut net, offer) = market();
+    net.run_by_name("BankB", "bonds.Buy", purchase(offer)).unwrap();
+    let refusal = net.run_by_name("BankB", "bonds.Buy", purchase(offer)).unwrap_err();
+    assert_contains(&refusal, "is consumed, in use or not in the vault");
+}
+
+#[test]
+fn customers_of_one_bank_trade() {
+    let (mut net, _) = market();
+    let bank = party("BankA").name;
+    let terms = json!({ "account": "sam", "buyer": [bank, "tom"], "bonds": "4 GILT", "price": "400 GBP", "issuer": bank });
+    let steps = [
+        ("quorate.CreateAccount", json!({ "name": "tom" })),
+        ("cash.Issue", json!({ "amount": 500, "currency": "GBP", "account": "tom" })),
+        ("bonds.Sell", terms),
+    ];
+    let [.., offer] = steps.map(|(flow, it)| net.run_by_name("BankA", flow, it).unwrap());
+    let purchase =
+        json!({ "account": "tom", "offer": offer, "regulator": party("Regulator").name });
+    net.run_by_name("BankA", "bonds.Buy", purchase).unwrap();
+    assert_eq!(holdings(&mut net, "BankA", "sam"), ["6", "400.00"]);
+    assert_eq!(holdings(&mut net, "BankA", "tom"), ["4", "100.00"]);
+}
+
+#[test]
 fn seller_refuses_every_cheat() {
     for (cheat, refusal) in [
         (Cheat::PayLess, "400.00 GBP issued by"),
         (Cheat::OmitOffer, "does not consume"),
-        (Cheat::TakeMore, "spends too much"),
-        (Cheat::ForgeChange, "spends too much"),
+        (Cheat::TakeMore, "of the payer than it has sent"),
+        (Cheat::ForgeChange, "of the payer than it has sent"),
         (Cheat::AddDebt, "has not agreed to sign cash.IOU.Issue"),
     ] {
         let (mut net, offer) = market();
@@ -124,10 +150,8 @@ impl Flow for BuyAndCheat {
         let mut keys = vec![offer.buyer.clone()];
         match self.cheat {
             Cheat::PayLess => offer.price.quantity -= 1,
-            Cheat::OmitOffer => {}
-            Cheat::TakeMore => offer.bonds.quantity += 1,
+            Cheat::OmitOffer | Cheat::TakeMore => {}
             Cheat::ForgeChange => {
-                offer.bonds.quantity = 10;
                 let junk = Token::<Bond> {
                     unit: offer.bonds.unit,
                     issuer: ctx.me(),
@@ -158,7 +182,14 @@ impl Flow for BuyAndCheat {
             builder = builder.add_input(&state);
         }
         let bonds = Payment::<Bond>::new(offer.bonds, &offer.seller, &offer.buyer);
-        let builder = bonds.receive(&ctx, &session, builder).await?;
+        let mut builder = bonds.receive(&ctx, &session, builder).await?;
+        if matches!(self.cheat, Cheat::TakeMore | Cheat::ForgeChange) {
+            // The seller's change follows the bonds that it has split off.
+            let sent = *builder.clone().build([1; 32])?.inputs().last().unwrap();
+            let (change, held) = ctx.state_of::<Fungible<Bond>>(StateRef::new(sent.tx, 1)).await?;
+            let taken = held.token().held_by(&offer.buyer, held.amount.quantity);
+            builder = builder.add_input(&change).add_output(change.successor(&taken));
+        }
         let cash = Payment::<Money>::new(offer.price, &offer.buyer, &offer.seller);
         let signed = ctx.build_and_sign_as(cash.add_to(&ctx, builder).await?, keys).await?;
         collect_signatures(&ctx, &signed, &[session]).await.map(drop)

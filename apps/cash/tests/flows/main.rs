@@ -5,6 +5,7 @@
 mod accounts;
 mod backchains;
 mod currencies;
+mod escrow;
 mod guide;
 mod malicious;
 mod notaries;

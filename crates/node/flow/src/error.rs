@@ -167,6 +167,11 @@ impl FlowError {
         Self::Failed(reason.into())
     }
 
+    /// Returns [`Self::failed`] with `reason`, unless `condition` holds.
+    pub fn require(condition: bool, reason: &str) -> Result<(), Self> {
+        if condition { Ok(()) } else { Err(Self::failed(reason)) }
+    }
+
     /// Creates a local error whose text is not sent to counterparties.
     pub fn internal(reason: impl Into<String>) -> Self {
         Self::Internal(reason.into())

@@ -162,9 +162,7 @@ pub async fn fetch<K: EvolvableKind>(
     issuer: &Party,
     unit: K::Unit,
 ) -> Result<(StateAndRef, TokenType<K>), FlowError> {
-    if *issuer == ctx.me() {
-        return own_type(ctx, unit).await;
-    }
+    // This node asks itself too, because the flow of a limited RPC user cannot query its states.
     let session = ctx.session_for(&issuer.name, K::NAMES.terms_flow).await?;
     session.send(&unit).await?;
     let state = receive_states(ctx, &session).await?.pop();
@@ -196,6 +194,9 @@ pub struct Define<K: EvolvableKind> {
     pub unit: K::Unit,
     /// The new terms.
     pub terms: K::Terms,
+    /// The legal name of the notary of a new unit. Defaults to the network's oldest notary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notary: Option<X500Name>,
 }
 
 impl<K: EvolvableKind> Flow for Define<K> {
@@ -204,20 +205,34 @@ impl<K: EvolvableKind> Flow for Define<K> {
 
     async fn call(self, ctx: Context) -> Result<StateRef, FlowError> {
         let new = TokenType::<K> { issuer: ctx.me(), unit: self.unit, terms: self.terms };
-        let old = own_types::<K>(&ctx, self.unit).await?;
-        let output = match old.first() {
-            Some((state, _)) => state.successor(&new),
-            None => ctx.new_state(&new, &ctx.default_notary().await?).await?,
-        };
-        let mut builder = TransactionBuilder::new(output.notary.clone())
-            .add_output(output)
-            .add_command(Command::new(K::NAMES.issue, new.participants()));
-        for (state, _) in &old {
-            builder = builder.add_input(state);
+        let defined = define(&ctx, &new, self.notary.as_ref()).await?;
+        // The first definition has no input, so a concurrent one would stay valid beside it.
+        match own_types::<K>(&ctx, self.unit).await?.len() {
+            ..=1 => Ok(defined),
+            _ => define(&ctx, &new, None).await,
         }
-        let signed = ctx.build_and_sign(builder).await?;
-        Ok(StateRef::new(finalise(&ctx, &signed, &[]).await?.id(), 0))
     }
+}
+
+/// Replaces all of this node's states for a unit with `new`.
+async fn define<K: EvolvableKind>(
+    ctx: &Context,
+    new: &TokenType<K>,
+    notary: Option<&X500Name>,
+) -> Result<StateRef, FlowError> {
+    let old = own_types::<K>(ctx, new.unit).await?;
+    let output = match old.first() {
+        Some((state, _)) => state.successor(new),
+        None => ctx.new_state(new, &ctx.notary(notary).await?).await?,
+    };
+    let mut builder = TransactionBuilder::new(output.notary.clone())
+        .add_output(output)
+        .add_command(Command::new(K::NAMES.issue, new.participants()));
+    for (state, _) in &old {
+        builder = builder.add_input(state);
+    }
+    let signed = ctx.build_and_sign(builder).await?;
+    Ok(StateRef::new(finalise(ctx, &signed, &[]).await?.id(), 0))
 }
 
 /// A flow that [fetches](fetch) the current terms of a unit.

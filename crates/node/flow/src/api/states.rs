@@ -79,7 +79,28 @@ impl Context {
         Ok(SignedTransaction::new(wire, signatures)?)
     }
 
-    /// Loads one state like [`Self::states`], and decodes it. It may be consumed.
+    /// Soft-locks one unconsumed vault state until the flow finishes, and decodes it.
+    ///
+    /// # Errors
+    /// Fails if the state is consumed, locked by another flow, not in the vault, or not of type `S`.
+    pub async fn lock_state_of<S: ContractState>(
+        &self,
+        state: StateRef,
+    ) -> Result<(StateAndRef, S), FlowError> {
+        let target = crate::LockTarget::References(vec![state]);
+        let found = match self.lock_states(Criteria::unconsumed(), target, 1).await {
+            Err(FlowError::Insufficient { .. }) => None,
+            locked => locked?.pop(),
+        };
+        let found = found.ok_or_else(|| {
+            FlowError::failed(format!("state {state} is consumed, in use or not in the vault"))
+        })?;
+        let value = found.read()?;
+        Ok((found, value))
+    }
+
+    /// Loads one state like [`Self::states`], and decodes it. It may be consumed, so use
+    /// [`Self::lock_state_of`] for a state on which a peer bases a claim.
     ///
     /// # Errors
     /// Fails if the state is unknown, or is not of type `S`.

@@ -4,6 +4,7 @@
 //! issuers. Selected states are soft-locked until the flow finishes, so that two local flows do not
 //! spend the same state.
 
+mod exact;
 mod gathering;
 mod merging;
 mod versions;
@@ -18,6 +19,7 @@ use quorate_ledger::{
     SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId,
 };
 
+pub(super) use self::exact::Transfer;
 use super::state::{AMOUNT, Fungible, FungibleKind, ISSUER_KEY, OWNER_KEY, Token, move_command};
 use crate::amount::Amount;
 use crate::kind::{no_notary_error, notaries};

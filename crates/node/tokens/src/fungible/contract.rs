@@ -77,7 +77,7 @@ pub fn net_received<K: FungibleKind>(
 ///
 /// One payment satisfies any number of calls. A contract must therefore add up what its states are due,
 /// or allow only one of them in a transaction. A payee that signs must also check that no other contract
-/// counts the same payment, as [`Payment::check`](super::Payment::check) does.
+/// counts the same payment, for example by allowing no other contract's states.
 pub fn require_received<K: FungibleKind>(
     tx: &LedgerTransaction,
     owner: &PublicKey,

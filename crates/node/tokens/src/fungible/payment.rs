@@ -1,14 +1,13 @@
 //! Payments: alone, in a transaction that this node builds, or in one that a peer builds.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
+use std::collections::BTreeSet;
 
 use quorate_flow::standard::{ResolvedTransaction, finalise, receive_states, send_states};
 use quorate_flow::{Consent, Context, FlowError, Recovered, Session};
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::{ContractState as _, StateRef, TransactionBuilder, TxId, WireTransaction};
 
-use super::coins::{CoinFilter, Coins};
+use super::coins::{CoinFilter, Coins, Transfer};
 use super::state::{Fungible, FungibleKind, Token};
 use crate::amount::Amount;
 use crate::kind::no_notary_error;
@@ -22,10 +21,12 @@ const MAX_PAYMENT_ATTEMPTS: usize = 3;
 /// |---|---|---|
 /// | The payer's node, for the payment alone | [`pay`](Self::pay) | [`ReceiveMove`](super::ReceiveMove) |
 /// | The payer's node | [`add_to`](Self::add_to) | [`check_issuers`] |
-/// | The other node | [`send`](Self::send), then [`check`](Self::check) | [`receive`](Self::receive) |
+/// | The other node | [`send`](Self::send), then [`SentPayment::check`] | [`receive`](Self::receive) |
 ///
 /// Selected tokens stay soft-locked until the flow ends. If they are under several notaries, in too
 /// many states or under several versions of the contract, the flow first moves, merges or upgrades them.
+/// For an application's transaction, it also first splits off the exact amount, so that the change cannot
+/// inherit a peer's backchain. Those transactions stay final if the flow fails.
 #[derive(Debug, Clone)]
 pub struct Payment<K: FungibleKind> {
     unit: K::Unit,
@@ -34,6 +35,14 @@ pub struct Payment<K: FungibleKind> {
     issuers: Vec<Party>,
     excluded: Vec<StateRef>,
     notary: Option<X500Name>,
+}
+
+/// The tokens that [`Payment::send`] has sent to a peer.
+#[derive(Debug, Clone)]
+#[must_use = "check the peer's transaction before you sign it"]
+pub struct SentPayment<K: FungibleKind> {
+    payers: Vec<PublicKey>,
+    transfers: Vec<Transfer<K>>,
 }
 
 /// The result of [`Payment::pay`].
@@ -200,10 +209,8 @@ impl<K: FungibleKind> Payment<K> {
 
 /// # Pay in an application's transaction
 impl<K: FungibleKind> Payment<K> {
-    /// Selects tokens of the payer, which is this node or one of its accounts, and adds the payment
-    /// and the change to a transaction. The flow must then sign with the payer's key.
-    ///
-    /// Change cannot be spent in the same transaction, so use [`Self::and`] for several payees.
+    /// Selects tokens of the payer, which is this node or one of its accounts, and adds the payment to
+    /// a transaction. The flow must then sign with the payer's key.
     ///
     /// # Errors
     /// Fails if the payer has too little. Peers do not receive the text of that error.
@@ -213,28 +220,37 @@ impl<K: FungibleKind> Payment<K> {
         builder: TransactionBuilder,
     ) -> Result<TransactionBuilder, FlowError> {
         let total = self.total()?;
-        let coins = select_for::<K>(ctx, &builder, total, self.filter()).await?;
+        let whole = [(self.payer.clone(), total.quantity)];
+        let coins = select_and_split::<K>(ctx, &builder, total, &whole, self.filter()).await?;
         Ok(coins.add_payment(builder, total, &self.payees)?.0)
     }
 
     /// Selects tokens of the payer under `notary`, and sends them to a peer that runs
-    /// [`Self::receive`]. Call [`Self::check`] before you sign the peer's transaction.
+    /// [`Self::receive`]. Call [`SentPayment::check`] before you sign the peer's transaction.
     ///
-    /// Give the session a timeout, because the tokens stay locked while the flow waits.
+    /// First check that the peer has a current claim to the payment. It learns the tokens and their
+    /// backchain, and under a non-validating notary it could destroy them. Give the session a timeout,
+    /// because they stay locked while the flow waits.
     pub async fn send(
         &self,
         ctx: &Context,
         session: &Session,
         notary: &Party,
-    ) -> Result<(), FlowError> {
-        let total = self.total()?;
+    ) -> Result<SentPayment<K>, FlowError> {
         let builder = TransactionBuilder::new(notary.clone());
-        let coins = select_for::<K>(ctx, &builder, total, self.filter()).await?;
-        send_states(ctx, session, &coins.split(total)?.inputs).await
+        let coins =
+            select_and_split::<K>(ctx, &builder, self.total()?, &self.payees, self.filter());
+        let transfers = coins.await?.assign(&self.payees);
+        let transfers = transfers.ok_or_else(|| FlowError::internal("the split is not exact"))?;
+        send_states(ctx, session, &Vec::from_iter(transfers.iter().map(|(state, _)| *state)))
+            .await?;
+        Ok(SentPayment { payers: vec![self.payer.clone()], transfers })
     }
 
-    /// Receives the tokens that the payer's node has [sent](Self::send), and adds the payment and the
-    /// change to a transaction. That node must sign it with the payer's key.
+    /// Receives the tokens that the payer's node has [sent](Self::send), and adds the payment to a
+    /// transaction. That node must sign it with the payer's key.
+    ///
+    /// Receive all payments of a kind of token before you add other inputs or outputs of that kind.
     ///
     /// # Errors
     /// Fails unless the tokens are the payer's and match this payment. If this node hosts a payee, it
@@ -245,13 +261,14 @@ impl<K: FungibleKind> Payment<K> {
         session: &Session,
         builder: TransactionBuilder,
     ) -> Result<TransactionBuilder, FlowError> {
+        self.total()?;
+        let malformed = |reason| session.malformed("the tokens of a payment", reason);
         let states = receive_states(ctx, session).await?;
         let mut issuers = BTreeSet::new();
         for state in &states {
             let held: Fungible<K> = state.read()?;
             if held.owner != self.payer || !self.allows(&held.token()) {
-                let reason = "they have another owner, unit or issuer than agreed";
-                return Err(session.malformed("the tokens of a payment", reason));
+                return Err(malformed("they have another owner, unit or issuer than agreed"));
             }
             issuers.insert(held.issuer);
         }
@@ -262,16 +279,30 @@ impl<K: FungibleKind> Payment<K> {
         }
         let notary = builder.notary().ok_or_else(no_notary_error)?.clone();
         let coins = Coins::<K>::from_states(&self.payer, notary, states)?;
-        Ok(coins.add_payment(builder, self.total()?, &self.payees)?.0)
+        let transfers = coins.assign(&self.payees);
+        let transfers =
+            transfers.ok_or_else(|| malformed("they have another amount than agreed"))?;
+        Ok(coins.add_transfers(builder, transfers))
+    }
+}
+
+impl<K: FungibleKind> SentPayment<K> {
+    /// Combines two payments for the same transaction, such as those in two units, for one check.
+    pub fn and(mut self, other: Self) -> Self {
+        self.payers.extend(other.payers);
+        self.transfers.extend(other.transfers);
+        self
     }
 
-    /// Checks that the payer's signature on a peer's transaction authorises only this payment: the
-    /// payer loses no other token of this kind, and each payee receives its part.
+    /// Checks that the payer's signature on a peer's transaction authorises only this payment: each sent
+    /// token goes to its payee, and the payer spends no other of this kind. Among the states of this kind,
+    /// a token's input and its output must have the same position, as [`Payment::receive`] arranges.
     ///
     /// `commands` are the kinds of the other commands that the payer may sign. The caller must check
     /// what those do, and that the payer receives what was agreed in return.
     pub fn check(&self, tx: &ResolvedTransaction, commands: &[&str]) -> Result<(), FlowError> {
-        let mut signed = tx.wire().commands().iter().filter(|it| it.signers.contains(&self.payer));
+        let is_payer = |key: &PublicKey| self.payers.contains(key);
+        let mut signed = tx.wire().commands().iter().filter(|it| it.signers.iter().any(is_payer));
         let is_expected = |kind: &str| kind == K::NAMES.move_command || commands.contains(&kind);
         if let Some(other) = signed.find(|it| !is_expected(&it.kind)) {
             return Err(FlowError::failed(format!(
@@ -279,45 +310,52 @@ impl<K: FungibleKind> Payment<K> {
                 other.kind
             )));
         }
-        let gains = net_gains::<K>(tx.inputs_of()?, tx.outputs_of()?);
-        let mut due: BTreeMap<&PublicKey, i128> = BTreeMap::new();
-        for (payee, quantity) in self.payees.iter().filter(|(payee, _)| *payee != self.payer) {
-            *due.entry(payee).or_default() += i128::from(*quantity);
-        }
-        // Only losses count, or the peer could return the change in a worthless token.
-        let mut spendable: i128 = due.values().sum();
-        for ((owner, token), gain) in &gains {
-            if *owner == self.payer && *gain < 0 {
-                spendable += gain;
-                if spendable < 0 || !self.allows(token) {
+        // Without positions, one output could satisfy two payers, and the peer keep the other's tokens.
+        let outputs = tx.outputs_of::<Fungible<K>>()?;
+        let inputs = tx.inputs().iter().filter(|it| it.state.is::<Fungible<K>>());
+        let mut paid = 0;
+        for (position, input) in inputs.enumerate() {
+            match self.transfers.iter().find(|(state, _)| *state == input.reference) {
+                Some((_, output)) => paid += usize::from(outputs.get(position) == Some(output)),
+                None if is_payer(&input.read::<Fungible<K>>()?.owner) => {
+                    let noun = K::NAMES.noun;
                     return Err(FlowError::failed(format!(
-                        "the transaction spends too much {token}"
+                        "the transaction spends other {noun} of the payer than it has sent"
                     )));
                 }
-            }
-            if let Some(due) = due.get_mut(owner).filter(|_| self.allows(token)) {
-                *due -= gain;
+                None => {}
             }
         }
-        match due.values().all(|due| *due <= 0) {
+        match paid == self.transfers.len() {
             true => Ok(()),
-            false => Err(FlowError::failed("the transaction does not make the agreed payment")),
+            false => Err(FlowError::failed(
+                "the transaction does not make the agreed payment; its builder must call \
+                 `Payment::receive` before it adds other tokens of that kind",
+            )),
         }
     }
 }
 
-/// Selects tokens for a transaction, and moves them to its notary if necessary.
-async fn select_for<K: FungibleKind>(
+/// Selects tokens for a transaction that add up to exactly the quantity of each of `payees`, and moves
+/// them to its notary if necessary.
+async fn select_and_split<K: FungibleKind>(
     ctx: &Context,
     builder: &TransactionBuilder,
-    amount: Amount<K::Unit>,
+    total: Amount<K::Unit>,
+    payees: &[(PublicKey, i64)],
     filter: CoinFilter<'_>,
 ) -> Result<Coins<K>, FlowError> {
     let notary = builder.notary().ok_or_else(no_notary_error)?;
     let filter = CoinFilter { notary: Some(&notary.name), may_change_notary: true, ..filter };
     // Two flows that hold tokens and wait for more could block each other.
     let holds_tokens = builder.commands().iter().any(|it| it.kind == K::NAMES.move_command);
-    Coins::select(ctx, amount, filter, !holds_tokens).await
+    for _ in 0..MAX_PAYMENT_ATTEMPTS {
+        let coins = Coins::select(ctx, total, filter, !holds_tokens).await?;
+        if let Some(exact) = coins.split_off(ctx, total, payees).await? {
+            return Ok(exact);
+        }
+    }
+    Err(FlowError::internal(format!("other flows keep taking the {total} to be paid; try again")))
 }
 
 /// Selects `amount` of the tokens that `issuer` has issued to `owner`, which is this node or one of its
@@ -334,22 +372,9 @@ pub async fn add_redemption<K: FungibleKind>(
 ) -> Result<TransactionBuilder, FlowError> {
     let filter =
         CoinFilter { issuers: std::slice::from_ref(issuer), ..CoinFilter::owned_by(owner) };
-    let coins = select_for::<K>(ctx, &builder, amount, filter).await?;
+    let whole = [(owner.clone(), amount.quantity)];
+    let coins = select_and_split::<K>(ctx, &builder, amount, &whole, filter).await?;
     Ok(coins.add_redemption(builder, amount)?.0)
-}
-
-/// Returns by how many minor units each owner's holding of each token changes.
-fn net_gains<K: FungibleKind>(
-    inputs: Vec<Fungible<K>>,
-    outputs: Vec<Fungible<K>>,
-) -> BTreeMap<(PublicKey, Token<K>), i128> {
-    let mut gains = BTreeMap::new();
-    let inputs = inputs.into_iter().zip(iter::repeat(-1));
-    for (held, sign) in inputs.chain(outputs.into_iter().zip(iter::repeat(1))) {
-        let gain = gains.entry((held.owner.clone(), held.token())).or_default();
-        *gain += sign * i128::from(held.amount.quantity);
-    }
-    gains
 }
 
 /// Returns the outputs that belong to `host` or to one of its accounts.
