@@ -278,6 +278,8 @@ impl Flow for Swap {
     async fn call(self, ctx: Context) -> Result<SwapResult, FlowError> {
         currencies::check_spendable(&ctx, self.currency).await?;
         let price = self.amount.to_amount(self.currency)?;
+        // A limited RPC user must not negotiate in the node's name.
+        ctx.own_key(None).await?;
         let me = ctx.me();
         let seller = resolve_counterparty(&ctx, &self.seller).await?;
         let to_seller = ctx.session(&seller.name).await?;

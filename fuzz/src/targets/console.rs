@@ -90,6 +90,7 @@ fn send(request: Request<Vec<u8>>, access: Access, key: &[u8]) -> Response<Bytes
         password: "password".into(),
         refuses_weak_password: false,
         permissions: vec!["ALL".to_owned()],
+        accounts: None,
     };
     let options = RpcOptions {
         users: Users::new([user]).unwrap(),

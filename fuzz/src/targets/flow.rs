@@ -134,7 +134,7 @@ impl Node {
     fn with_script() -> Self {
         let mut node = Self::new();
         let flow = FlowId::from_bytes(FLOW);
-        node.handle(Event::Start { flow, start: start(), trace: None, seed: SEED });
+        node.handle(Event::Start { flow, start: start(), scope: None, trace: None, seed: SEED });
         node
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_node_api::{Oidc, OidcClient, OidcSettings, fuzzing};
+use quorate_node_api::{Oidc, OidcClient, OidcRole, OidcSettings, fuzzing};
 use quorate_runtime::Secret;
 use quorate_runtime::http_client::HttpClient;
 use serde_json::{Value, json};
@@ -86,7 +86,11 @@ fn provider(document: &[u8], key_set: &[u8]) -> Option<Arc<Oidc>> {
         require_access_token_type: false,
         user_claim: "sub".to_owned(),
         roles_claim: vec!["realm".to_owned(), "roles".to_owned()],
-        roles: [("admin".to_owned(), vec!["ALL".to_owned()])].into(),
+        roles: [(
+            "admin".to_owned(),
+            OidcRole { permissions: vec!["ALL".to_owned()], accounts: None },
+        )]
+        .into(),
         console: Some(OidcClient {
             id: "console".to_owned(),
             secret: Secret::new("secret"),

@@ -2,7 +2,8 @@
 //!
 //! Permissions use Corda's syntax: `ALL`, `InvokeRpc.<operation>` and `StartFlow.<flow class>`. A
 //! trailing `*` matches any suffix. Corda's newer form `InvokeRpc:<interface>#<operation>` is also
-//! supported. This module does no I/O and takes the current time as an argument.
+//! supported. A user may also be limited to accounts, which no permission overrides. This module does no
+//! I/O and takes the current time as an argument.
 //!
 //! A password may be configured as an Argon2 hash. The hash is computed only until the user's first
 //! successful login. Later logins, correct or not, are compared with a digest in memory.
@@ -14,10 +15,11 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_flow::FlowTrace;
+use quorate_flow::{FlowTrace, Origin};
 use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
 use quorate_identity::{HmacKey, SecureHash};
-use quorate_ledger::Timestamp;
+use quorate_ledger::contract_policy::{PLATFORM_APP, app_of};
+use quorate_ledger::{AccountName, Timestamp};
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
@@ -78,6 +80,8 @@ pub struct RpcUser {
     /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
     /// `StartFlow.<flow class>`.
     pub permissions: Vec<String>,
+    /// The accounts to which the user is limited, or `None` if it acts for the whole node.
+    pub accounts: Option<Vec<AccountName>>,
 }
 
 /// An error in the configured RPC users.
@@ -121,6 +125,8 @@ pub struct Permissions {
     /// the permitted flows in the same form.
     invoke: Patterns,
     start: Patterns,
+    /// See [`Caller::accounts`].
+    accounts: Option<BTreeSet<AccountName>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -158,6 +164,18 @@ impl Permissions {
             }
         }
         Ok(permissions)
+    }
+
+    /// Limits the user to the accounts of all `lists`, if there is a list. It may be empty.
+    #[must_use]
+    pub(crate) fn with_accounts<'a>(
+        mut self,
+        lists: impl IntoIterator<Item = &'a Vec<AccountName>>,
+    ) -> Self {
+        for list in lists {
+            self.accounts.get_or_insert_default().extend(list.iter().cloned());
+        }
+        self
     }
 
     pub fn unknown_operations(&self) -> impl Iterator<Item = String> {
@@ -278,8 +296,21 @@ impl Caller {
         }
     }
 
+    /// Returns the accounts to which the user is limited, or `None` if it acts for the whole node.
+    pub fn accounts(&self) -> Option<&BTreeSet<AccountName>> {
+        self.permissions.accounts.as_ref()
+    }
+
+    /// Returns whether the user's limit allows a flow with this origin. Any other must seem not to exist.
+    pub fn may_see_flow(&self, origin: &Origin) -> bool {
+        self.accounts().is_none() || matches!(origin, Origin::Rpc { user } if **user == *self.user)
+    }
+
     /// Returns an error that names the missing permission, unless the RPC user may invoke `method`.
     pub fn require(&self, method: Method) -> Result<(), RpcError> {
+        if self.accounts().is_some() && !method.spec().for_limited_users {
+            return Err(self.not_for_limited_users(format_args!("call {method}")));
+        }
         if self.permissions.may_invoke(method) {
             return Ok(());
         }
@@ -288,6 +319,10 @@ impl Caller {
 
     /// Returns an error that names the missing permission, unless the RPC user may start `flow`.
     pub fn require_start(&self, flow: &str) -> Result<(), RpcError> {
+        // These create, share and list accounts, and repair the node.
+        if self.accounts().is_some() && app_of(flow) == PLATFORM_APP {
+            return Err(self.not_for_limited_users(format_args!("start {flow}")));
+        }
         if self.permissions.may_start(flow) {
             return Ok(());
         }
@@ -304,6 +339,13 @@ impl Caller {
             }
             _ => self.require(method),
         }
+    }
+
+    fn not_for_limited_users(&self, action: fmt::Arguments<'_>) -> RpcError {
+        let message =
+            format!("user '{}' is limited to accounts, so it may not {action}", self.user);
+        RpcError::new(ErrorCode::PermissionDenied, message)
+            .with_remedy("log in as a user that has no `accounts` in node.conf")
     }
 
     fn permission_denied(&self, permission: &str) -> RpcError {
@@ -380,7 +422,7 @@ impl Users {
                 hash,
                 refuses_weak_password: user.refuses_weak_password,
                 password: Arc::new(known),
-                permissions: Arc::new(permissions),
+                permissions: Arc::new(permissions.with_accounts(&user.accounts)),
             };
             if users.insert(Arc::from(name.as_str()), entry).is_some() {
                 return Err(UsersError::Duplicate(name));
@@ -929,6 +971,7 @@ mod tests {
             password: Password::from("pa:ss"),
             refuses_weak_password: false,
             permissions: permissions.iter().map(ToString::to_string).collect(),
+            accounts: None,
         }
     }
 

@@ -47,7 +47,7 @@ pub use feed::check_cursor;
 pub use grpc::RpcServer;
 pub use known_logins::KnownLogins;
 pub use listen::ListenOptions;
-pub use oidc::{Oidc, OidcCallback, OidcClient, OidcSettings};
+pub use oidc::{Oidc, OidcCallback, OidcClient, OidcRole, OidcSettings};
 pub use shares::{Permit, Shares};
 pub use socket::ControlSocket;
 pub use web::WebServer;

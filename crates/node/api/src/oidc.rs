@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::SecureHash;
-use quorate_ledger::Timestamp;
+use quorate_ledger::{AccountName, Timestamp};
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_runtime::http_client::{HttpClient, HttpError, HttpUrl};
 use quorate_runtime::{Clock, Tasks};
@@ -51,10 +51,19 @@ pub struct OidcSettings {
     pub user_claim: String,
     /// The path through nested objects to the claim that lists a user's roles.
     pub roles_claim: Vec<String>,
-    /// The permissions of each role, in the syntax of configured users.
-    pub roles: BTreeMap<String, Vec<String>>,
+    /// The roles, by their value in that claim.
+    pub roles: BTreeMap<String, OidcRole>,
     /// The console's registration at the provider, if users can log in through it.
     pub console: Option<OidcClient>,
+}
+
+/// What a role gives its users.
+#[derive(Debug, Clone, Default)]
+pub struct OidcRole {
+    /// The permissions, in the syntax of configured users.
+    pub permissions: Vec<String>,
+    /// A user is limited to the accounts of its roles, if one of them has a list, even an empty one.
+    pub accounts: Option<Vec<AccountName>>,
 }
 
 /// A user whom the provider has authenticated.
@@ -156,8 +165,9 @@ impl Oidc {
     }
 
     fn permissions<'a>(&self, roles: impl IntoIterator<Item = &'a String>) -> Permissions {
-        let granted = roles.into_iter().filter_map(|role| self.settings.roles.get(role));
-        Permissions::parse(granted.flatten()).unwrap_or_default()
+        let roles = Vec::from_iter(roles.into_iter().filter_map(|it| self.settings.roles.get(it)));
+        let permissions = Permissions::parse(roles.iter().flat_map(|role| &role.permissions));
+        permissions.unwrap_or_default().with_accounts(roles.iter().flat_map(|role| &role.accounts))
     }
 
     /// Returns the operations that roles name but this node does not have.

@@ -318,7 +318,7 @@ impl MockNode {
         let flow = FlowId::from_bytes(u128::from(env.next_number()).to_be_bytes());
         let trace = None;
         let seed = env.seed();
-        self.handle(Event::Start { flow, start, trace, seed }, env);
+        self.handle(Event::Start { flow, start, scope: None, trace, seed }, env);
         flow
     }
 

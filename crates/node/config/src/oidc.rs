@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_node_api::{OidcCallback, OidcClient, OidcSettings, Permissions, logins};
+use quorate_node_api::{OidcCallback, OidcClient, OidcRole, OidcSettings, Permissions, logins};
 use quorate_runtime::config::Section;
 use quorate_runtime::http_client::HttpUrl;
 
@@ -51,7 +51,7 @@ pub(crate) fn decode(root: &Section<'_>, base: &Path) -> Option<OidcSettings> {
     })
 }
 
-fn roles(section: &Section<'_>) -> BTreeMap<String, Vec<String>> {
+fn roles(section: &Section<'_>) -> BTreeMap<String, OidcRole> {
     let mut roles = BTreeMap::new();
     for role in section.sections("roles") {
         let permissions = role.texts("permissions");
@@ -63,10 +63,11 @@ fn roles(section: &Section<'_>) -> BTreeMap<String, Vec<String>> {
             );
             role.report_problem("permissions", reason);
         }
+        let accounts = crate::rpc::accounts(&role);
         let name = role.text("name").unwrap_or_default();
         if name.is_empty() {
             role.report_problem("name", "is missing; use a value of the roles claim");
-        } else if roles.insert(name, permissions).is_some() {
+        } else if roles.insert(name, OidcRole { permissions, accounts }).is_some() {
             role.report_problem("name", "is listed twice");
         }
     }

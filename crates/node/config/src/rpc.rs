@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 use quorate_identity::password_hash::PasswordHash;
+use quorate_ledger::AccountName;
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node_api::{Permissions, RpcUser, Users};
 use quorate_rpc::{Method, Password};
@@ -13,6 +14,9 @@ use quorate_runtime::{Secret, net};
 
 /// The maximum number of RPC users.
 const MAX_USERS: usize = 10_000;
+
+/// The maximum number of accounts of a user or a role. Each commit of a flow stores their keys.
+const MAX_ACCOUNTS: usize = 100;
 
 /// The settings of the RPC server for applications and operators.
 #[derive(Debug, Clone)]
@@ -231,12 +235,22 @@ pub(crate) fn warn_unknown_operations(section: &Section<'_>, permissions: &[Stri
     }
 }
 
+/// Decodes the key `accounts` of a user or an OIDC role.
+pub(crate) fn accounts(section: &Section<'_>) -> Option<Vec<AccountName>> {
+    let accounts = section.has("accounts").then(|| section.parsed_list("accounts"))?;
+    if accounts.len() > MAX_ACCOUNTS {
+        section.report_problem("accounts", format!("has more than {MAX_ACCOUNTS} accounts"));
+    }
+    Some(accounts)
+}
+
 fn user(section: Section<'_>, is_exposed: bool) -> Option<RpcUser> {
     let user = section.text("user");
     let username = section.text("username");
     let password = section.secret("password");
     let permissions = section.texts("permissions");
     warn_unknown_operations(&section, &permissions);
+    let accounts = accounts(&section);
     if user.is_some() && username.is_some() {
         section.report_problem("username", "is an alias of `user`; keep one of the two");
     }
@@ -265,5 +279,5 @@ fn user(section: Section<'_>, is_exposed: bool) -> Option<RpcUser> {
     }
     section.finish();
     let password = Password::new(password?.expose());
-    Some(RpcUser { username: name?, password, refuses_weak_password, permissions })
+    Some(RpcUser { username: name?, password, refuses_weak_password, permissions, accounts })
 }

@@ -1060,6 +1060,8 @@ fn oidc_settings_are_validated_and_redacted() {
     assert!(!format!("{config:?}").contains("hunter2"));
     assert!(config.findings.secrets.contains(&Secret::new("hunter2")));
     assert_eq!(config.oidc.unwrap().issuer, "https://id.example.com");
+    let limited = parse_valid(&format!("{valid}\noidc.roles = [{{ name = a, accounts = [] }}]"));
+    assert_eq!(limited.oidc.unwrap().roles["a"].accounts, Some(Vec::new()));
     for (change, expected) in [
         (r#"issuer = "http://id""#, "must use https"),
         (r#"issuer = "https://a:b@id""#, "without a user name"),
@@ -1067,6 +1069,7 @@ fn oidc_settings_are_validated_and_redacted() {
         ("audience = null, console = null", "is missing"),
         ("roles = []", "is empty"),
         ("roles = [{ name = a, permissions = [x] }]", "'x' is not"),
+        ("roles = [{ name = a, accounts = [ann, \"*\"] }]", "an account's name must have"),
         ("console.clientSecret = null", "confidential client"),
         ("console.redirectUrls = []", "must list URLs"),
     ] {

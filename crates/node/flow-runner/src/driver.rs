@@ -47,7 +47,7 @@ use self::handle::{CommandChannel, DriverCommand, MAX_PARKED_MESSAGES, ReadError
 use self::releases::Releases;
 pub use self::starts::StartError;
 pub use self::starts::rpc_origin;
-use self::starts::{StartRegistry, StartRequest, StartedFlow};
+use self::starts::{StartRegistry, StartRequest, StartedFlow, Starter};
 use self::transient_failures::RetryLog;
 use crate::change_log::encode_change;
 use crate::host::{FlowCategory, FlowHost, stopping_error};
@@ -488,13 +488,15 @@ impl FlowDriver {
             let _ = reply.send(Err(StartError::Stopping));
             return;
         };
-        self.starts.register(flow, &start, Some(reply));
+        let scope = request.scope;
+        self.starts.register(flow, &start, Some(Starter { scope: scope.clone(), reply }));
         self.context.metrics.started.inc();
         let seed = self.context.entropy.bytes();
         let traced = self.context.traces.is_enabled();
         self.handle_event(Event::Start {
             flow,
             start,
+            scope,
             trace: traced.then(|| FlowTrace::new(flow, request.parent)),
             seed,
         });
@@ -835,7 +837,7 @@ impl FlowDriver {
                 if !is_expected {
                     tracing::error!(%flow, reason, "the database rejected a flow step");
                 }
-                for reply in self.starts.take_waiting(flow) {
+                for Starter { reply, .. } in self.starts.take_waiting(flow) {
                     let _ = reply.send(Err(StartError::Store(reason.clone())));
                 }
                 self.handle_event(Event::CommitFailed { flow, reason: reason.clone() });
@@ -906,7 +908,7 @@ impl FlowDriver {
             let elapsed = self.now().since(start.started_at);
             self.context.metrics.start.observe(elapsed.as_secs_f64());
         }
-        for (index, reply) in waiting.into_iter().enumerate() {
+        for (index, Starter { reply, .. }) in waiting.into_iter().enumerate() {
             let reattached = index > 0;
             let _ = reply.send(Ok(StartedFlow { flow, reattached }));
         }

@@ -138,7 +138,8 @@ impl Scheduler {
         now: Timestamp,
     ) -> Result<(), SchedulingError> {
         let state = due.state;
-        match self.flows.start(FlowStart::scheduled(state, class, due.attempt, now), None).await {
+        let start = FlowStart::scheduled(state, class, due.attempt, now);
+        match self.flows.start(start, None, None).await {
             Ok(started) => {
                 let flow = started.flow;
                 let failures = due.attempt.failures;

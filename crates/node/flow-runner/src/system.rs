@@ -65,7 +65,7 @@ pub async fn run_flow<F: Flow>(
         origin: Origin::Service,
         started_at: Timestamp::from_micros(clock.now_micros()),
     };
-    let started = flows.driver().start(start, None).await?;
+    let started = flows.driver().start(start, None, None).await?;
     let shutdown = flows.driver().tasks().shutdown();
     let outcome = shutdown.run(wait_for_outcome(flows, started.flow)).await;
     match outcome.transpose()?.flatten() {

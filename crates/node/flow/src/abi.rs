@@ -24,7 +24,7 @@ use crate::error::FlowError;
 use crate::ids::FlowId;
 use crate::registry::Dependency;
 use crate::values::{
-    Finality, LockTarget, LogLevel, SelectionRequest, SignaturePolicy, StatesToRecord,
+    AccountScope, Finality, LockTarget, LogLevel, SelectionRequest, SignaturePolicy, StatesToRecord,
 };
 
 /// A request from the node to a flow module.
@@ -89,6 +89,8 @@ pub struct Start {
     pub arguments: String,
     /// For a responder, the peer of session 0.
     pub initiator: Option<X500Name>,
+    /// The accounts of a limited RPC user, for `Context::own_key`. The node enforces them itself.
+    pub scope: Option<AccountScope>,
 }
 
 /// The node's response to a [`Call`].

@@ -116,6 +116,12 @@ impl Context {
         self.state.lock().sessions().header().me.clone()
     }
 
+    /// Returns the accounts to which the flow is limited, if a limited RPC user has started it.
+    #[doc(hidden)]
+    pub fn account_scope(&self) -> Option<crate::AccountScope> {
+        self.state.lock().sessions().header().scope.clone()
+    }
+
     /// Returns the [`API_VERSION`](crate::API_VERSION) of the release that started this flow.
     ///
     /// A replay must request the operations that the journal records. Code whose operations have

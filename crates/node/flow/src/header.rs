@@ -12,6 +12,7 @@ use crate::ids::{ClientTag, SessionId};
 use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
 use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
 use crate::trace::FlowTrace;
+use crate::values::AccountScope;
 
 /// The API version with which this release starts flows. See
 /// [`Context::api_version`](crate::Context::api_version).
@@ -41,6 +42,9 @@ pub(crate) struct FlowHeader {
     /// The hash of the package whose code runs the flow, or `None` for a built-in application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) package: Option<SecureHash>,
+    /// The accounts to which the flow's RPC user was limited when it started the flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) scope: Option<AccountScope>,
 }
 
 /// Returns the hash of the package that runs a flow, given the header of its checkpoint. Returns
@@ -63,6 +67,7 @@ impl FlowHeader {
             client_tag: None,
             api_version: API_VERSION,
             package: None,
+            scope: None,
         }
     }
 

@@ -97,6 +97,8 @@ pub use registry::{FlowFuture, FlowInput, FlowPackage, RegistryError};
 pub use state_types::StateType;
 #[doc(hidden)]
 pub use state_types::state_tables;
+#[doc(hidden)]
+pub use values::AccountScope;
 pub use values::{
     Finality, LockTarget, LogLevel, Selected, Selection, SelectionRequest, Shortage,
     SignaturePolicy, StatesToRecord,

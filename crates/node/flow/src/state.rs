@@ -6,6 +6,7 @@
 //!
 //! Start reading at [`SharedState::operation`].
 
+mod scope;
 mod uncommitted;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -803,6 +804,11 @@ impl FlowState {
                 Reply::Failed(FlowError::internal(reason))
             }
             Request::Host(mut request) => {
+                if let Some(scope) = &self.sessions.header().scope
+                    && let Err(refusal) = scope::confine(&mut request, scope)
+                {
+                    return Ok(Reply::Failed(refusal));
+                }
                 let me = &self.sessions.header().me.owning_key;
                 if let Some(reply) = self.output.reply_to(&request, sequence, me) {
                     return Ok(reply);

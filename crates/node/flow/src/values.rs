@@ -1,6 +1,7 @@
 //! The arguments and results of flow operations. Their encodings are part of the
 //! [flow ABI](crate::abi).
 
+mod scope;
 mod selection;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -9,6 +10,7 @@ use quorate_ledger::canonical::base64_bytes;
 use serde::{Deserialize, Serialize};
 
 pub use quorate_ledger::SignaturePolicy;
+pub use scope::AccountScope;
 pub use selection::{Selected, Selection, SelectionRequest, Shortage};
 
 /// The severity of a message for [`Context::log`](crate::Context::log).

@@ -74,6 +74,7 @@ methods! {
         idempotent: false,
         // The flow driver records each flow that starts.
         administrative: false,
+        for_limited_users: true,
     }
 
     /// Returns the status of a running or finished flow, after waiting for it to finish. Returns
@@ -93,6 +94,7 @@ methods! {
         usage: "flowId: <id>, waitMillis?: <n>",
         aliases: &["flowResult"],
         interface: FLOW_STATUS_RPC_OPS,
+        for_limited_users: true,
     }
 
     /// Returns the status of the flow that the caller started with this client id, after waiting
@@ -110,6 +112,7 @@ methods! {
         grpc: custom,
         policy: custom,
         usage: "clientId: <id>, waitMillis?: <n>",
+        for_limited_users: true,
     }
 
     /// Removes one of the caller's client ids and the flow outcome stored under it. Returns `false`
@@ -124,6 +127,7 @@ methods! {
         policy: custom,
         usage: "clientId: <id>",
         administrative: false,
+        for_limited_users: true,
     }
 
     /// Like `removeClientId`, but the client id may belong to any user, or to a flow that was lost
@@ -157,6 +161,7 @@ methods! {
         http: Get "/client-ids",
         grpc: { FinishedFlowsWithClientIds(FinishedFlowsRequest { after }) -> FinishedFlows },
         policy: default,
+        for_limited_users: true,
     }
 
     /// Like `finishedFlowsWithClientIds`, but lists the flows of all users.
@@ -203,6 +208,7 @@ methods! {
                 suspendedBefore?: <time>, startedBefore?: <time>, \
                 order?: newest|longestSuspended, after?: <cursor>, limit?: <n>",
         interface: FLOW_STATUS_RPC_OPS,
+        for_limited_users: true,
     }
 
     /// Returns a flow with its timeline, or `NOT_FOUND`. The permission to start the flow's class
@@ -217,6 +223,7 @@ methods! {
         policy: custom,
         usage: "flowId: <id>",
         interface: FLOW_STATUS_RPC_OPS,
+        for_limited_users: true,
     }
 
     /// Returns the current status of the flows that have started, changed or finished since the
@@ -377,6 +384,7 @@ methods! {
         http: Get "/registered-flows",
         grpc: { RegisteredFlows(Empty {}) -> RegisteredFlowsReply },
         policy: default,
+        for_limited_users: true,
     }
 
     /// Like `registeredFlows`, but lists only the classes that the caller may start. Any `StartFlow`
@@ -389,6 +397,7 @@ methods! {
         http: Get "/startable-flows",
         grpc: { StartableFlows(Empty {}) -> RegisteredFlowsReply },
         policy: custom,
+        for_limited_users: true,
     }
 
     /// Returns one page of the vault states that match the query. They are unconsumed unless the
@@ -408,6 +417,7 @@ methods! {
             "vaultQueryBy", "vaultQueryByCriteria", "vaultQueryByWithPagingSpec",
             "vaultQueryByWithSorting",
         ],
+        for_limited_users: true,
     }
 
     /// Returns counts, sums, minima, maxima and averages of the vault states that match the query,
@@ -424,6 +434,7 @@ methods! {
         policy: custom,
         usage: "aggregates?: [count, {sum|min|max|avg: <field>}, …], groupBy?: [<field>, …], \
                 criteria?: {…}, after?: [<value>, …]",
+        for_limited_users: true,
     }
 
     /// Returns the fungible assets that the node owns, by state type, unit and issuer.
@@ -473,6 +484,7 @@ methods! {
             "vaultTrackBy", "vaultTrackByCriteria", "vaultTrackByWithPagingSpec",
             "vaultTrackByWithSorting",
         ],
+        for_limited_users: true,
     }
 
     /// Returns a recorded transaction, or `NOT_FOUND` if the node does not have it.
@@ -599,6 +611,7 @@ methods! {
         grpc: { NodeInfo(Empty {}) -> NodeInfoReply },
         policy: default,
         aliases: &["waitUntilNetworkReady"],
+        for_limited_users: true,
     }
 
     /// Returns all entries of the network map.
@@ -611,6 +624,7 @@ methods! {
         grpc: { NetworkMapSnapshot(Empty {}) -> NetworkMap },
         policy: default,
         aliases: &["partiesFromName", "partyFromKey", "nodeInfoFromParty"],
+        for_limited_users: true,
     }
 
     /// Returns the network map as soon as it has changed, or when the wait ends.
@@ -626,6 +640,7 @@ methods! {
         http: Get "/network-map-updates",
         grpc: custom,
         policy: custom,
+        for_limited_users: true,
     }
 
     /// Lists the notaries of the network.
@@ -638,6 +653,7 @@ methods! {
         grpc: { NotaryIdentities(Empty {}) -> PartyList },
         policy: default,
         aliases: &["notaryPartyFromX500Name"],
+        for_limited_users: true,
     }
 
     /// Probes the workers of all notaries. On a notary, also returns its workers' counters, lag and
@@ -662,6 +678,7 @@ methods! {
         grpc: { NetworkParameters(Empty {}) -> NetworkParametersReply },
         policy: default,
         aliases: &["getNetworkParameters", "networkParametersFeed"],
+        for_limited_users: true,
     }
 
     /// Durably accepts the proposed network parameters with this hash. They take effect at the
@@ -692,6 +709,7 @@ methods! {
         policy: default,
         usage: "name: \"O=…, L=…, C=…\"",
         aliases: &["partyFromName"],
+        for_limited_users: true,
     }
 
     /// Returns the outbound queue of each peer for which a message was ever queued.
@@ -727,6 +745,7 @@ methods! {
         http: Get "/time",
         grpc: { CurrentNodeTime(Empty {}) -> TimeReply },
         policy: default,
+        for_limited_users: true,
     }
 
     /// Returns the node's version, role, lease, flow counts and message queues. Available even

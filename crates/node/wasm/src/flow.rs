@@ -87,6 +87,7 @@ pub(crate) async fn run(
         api_version: ctx.api_version(),
         arguments,
         initiator: sessions.first().map(|it| it.counterparty().clone()),
+        scope: ctx.account_scope(),
     };
     let host_failed = &AtomicBool::new(false);
     let usage = Usage::default();

@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, Commitments, Envelope, FlowId, FlowStart, FlowStatus, FlowView, HostError, InboxId,
-    MessageError, NetworkView, Origin, PartitionSet, Reply, ScopedClientId, SessionMessage,
-    StoredHeader, TraceContext,
+    AccountScope, Checkpoint, Commitments, Envelope, FlowId, FlowStart, FlowStatus, FlowView,
+    HostError, InboxId, MessageError, NetworkView, Origin, PartitionSet, Reply, ScopedClientId,
+    SessionMessage, StoredHeader, TraceContext,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
@@ -141,14 +141,15 @@ impl DriverHandle {
         response.await.ok()
     }
 
-    /// Starts a flow and waits until the start is durable.
-    /// `parent` becomes the parent of its trace span.
+    /// Starts a flow and waits until the start is durable. With a `scope`, the flow acts only for those
+    /// accounts. `parent` becomes the parent of its trace span.
     pub async fn start(
         &self,
         start: FlowStart,
+        scope: Option<AccountScope>,
         parent: Option<TraceContext>,
     ) -> Result<StartedFlow, StartError> {
-        let command = |reply| DriverCommand::Start(StartRequest { start, parent, reply });
+        let command = |reply| DriverCommand::Start(StartRequest { start, scope, parent, reply });
         self.request(command).await.ok_or(StartError::Stopping)?
     }
 

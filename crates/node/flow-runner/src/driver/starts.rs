@@ -12,7 +12,8 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_flow::{
-    FlowId, FlowStart, FlowStartError, Origin, PartitionSet, ScopedClientId, TraceContext,
+    AccountScope, FlowId, FlowStart, FlowStartError, Origin, PartitionSet, ScopedClientId,
+    TraceContext,
 };
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{FlowRecord, Store};
@@ -55,8 +56,15 @@ pub(super) type StartReply = oneshot::Sender<Result<StartedFlow, StartError>>;
 
 pub(super) struct StartRequest {
     pub(super) start: FlowStart,
+    pub(super) scope: Option<AccountScope>,
     /// The trace span of the RPC call that starts the flow.
     pub(super) parent: Option<TraceContext>,
+    pub(super) reply: StartReply,
+}
+
+/// What is needed to handle a [`StartRequest`] again, if its flow is abandoned before it is durable.
+pub(super) struct Starter {
+    pub(super) scope: Option<AccountScope>,
     pub(super) reply: StartReply,
 }
 
@@ -65,7 +73,7 @@ struct TrackedFlow {
     start: FlowStart,
     /// The callers waiting for the flow's start to be committed: first the original caller, then
     /// those that repeated the request.
-    waiting: Vec<StartReply>,
+    waiting: Vec<Starter>,
 }
 
 /// The result of looking up a client id in the database.
@@ -94,12 +102,7 @@ impl StartRegistry {
     }
 
     /// Tracks a flow. `starter` is the caller that has just started it, if any.
-    pub(super) fn register(
-        &mut self,
-        flow: FlowId,
-        start: &FlowStart,
-        starter: Option<StartReply>,
-    ) {
+    pub(super) fn register(&mut self, flow: FlowId, start: &FlowStart, starter: Option<Starter>) {
         if matches!(start.origin, Origin::Peer { .. }) {
             return;
         }
@@ -129,8 +132,8 @@ impl StartRegistry {
     /// start to become durable, each of which must be passed to [`Self::admit`] again.
     pub(super) fn abandon(&mut self, flow: FlowId) -> Vec<StartRequest> {
         let waiting = self.take_waiting(flow).into_iter();
-        let requests = waiting.filter_map(|reply| {
-            Some(StartRequest { start: self.get(flow)?.clone(), parent: None, reply })
+        let requests = waiting.filter_map(|Starter { scope, reply }| {
+            Some(StartRequest { start: self.get(flow)?.clone(), scope, parent: None, reply })
         });
         let requests = requests.collect();
         self.remove(flow);
@@ -170,7 +173,7 @@ impl StartRegistry {
 
     /// Takes the callers waiting for the flow's start to become durable, with the original caller
     /// first. Each of them must be sent a reply.
-    pub(super) fn take_waiting(&mut self, flow: FlowId) -> Vec<StartReply> {
+    pub(super) fn take_waiting(&mut self, flow: FlowId) -> Vec<Starter> {
         let tracked = self.flows.get_mut(&flow);
         tracked.map_or_else(Vec::new, |tracked| std::mem::take(&mut tracked.waiting))
     }
@@ -244,7 +247,9 @@ impl StartRegistry {
             return Some(request);
         };
         match match_existing(flow, &tracked.start, &request.start) {
-            Ok(_) if !tracked.waiting.is_empty() => tracked.waiting.push(request.reply),
+            Ok(_) if !tracked.waiting.is_empty() => {
+                tracked.waiting.push(Starter { scope: request.scope, reply: request.reply });
+            }
             result => {
                 let _ = request.reply.send(result);
             }

@@ -280,7 +280,7 @@ impl TestNode {
         id: &str,
     ) -> Result<StartedFlow, StartError> {
         let start = flow_start(class, arguments, id);
-        tokio::time::timeout(TIMEOUT, self.flows.start(start, None))
+        tokio::time::timeout(TIMEOUT, self.flows.start(start, None, None))
             .await
             .expect("the start request gets a response before the timeout")
     }
@@ -350,7 +350,7 @@ fn start_unchecked(
     start: FlowStart,
 ) -> oneshot::Receiver<Result<StartedFlow, StartError>> {
     let (reply, response) = oneshot::channel();
-    driver.start(StartRequest { start, parent: None, reply });
+    driver.start(StartRequest { start, scope: None, parent: None, reply });
     response
 }
 

@@ -34,9 +34,18 @@ impl Context {
         })
     }
 
-    /// Like [`Self::owner_key`], for this node or one of its accounts.
+    /// Returns the key of the account for which the flow acts, or of this node if there is no account.
+    /// For a payee, use [`Self::owner_key`].
+    ///
+    /// # Errors
+    /// Fails like `owner_key`. If the flow's RPC user is limited to other accounts, it fails with the
+    /// code `quorate.AccountNotPermitted`.
     pub async fn own_key(&self, account: Option<&AccountName>) -> Result<PublicKey, FlowError> {
-        self.owner_key(&self.me().name, account).await
+        let key = self.owner_key(&self.me().name, account).await?;
+        if let Some(scope) = self.account_scope() {
+            scope.check_key(&key)?;
+        }
+        Ok(key)
     }
 
     /// Returns the account that has this key, if it is this node's or has been made known to it.

@@ -54,6 +54,11 @@ impl Context {
         &self,
         transaction: &SignedTransaction,
     ) -> Result<(), FlowError> {
+        if self.account_scope().is_some() {
+            return Err(FlowError::internal(
+                "the flow of a limited RPC user cannot see all linear ids; check them in a responder",
+            ));
+        }
         let tx = transaction.id();
         let wire = transaction.wire();
         let invalid = |reason| FlowError::Verification { tx, reason };

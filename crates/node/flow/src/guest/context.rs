@@ -94,6 +94,11 @@ impl Context {
         self.start.me.clone()
     }
 
+    #[doc(hidden)]
+    pub fn account_scope(&self) -> Option<crate::AccountScope> {
+        self.start.scope.clone()
+    }
+
     pub fn api_version(&self) -> u32 {
         self.start.api_version
     }

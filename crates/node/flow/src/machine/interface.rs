@@ -17,6 +17,7 @@ use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
 use crate::network::MAX_BACKOFF_STEPS;
 use crate::trace::FlowTrace;
+use crate::values::AccountScope;
 use crate::values::LogLevel;
 
 /// The retry policy for transient failures of work that the node does for a flow, such as a query.
@@ -166,6 +167,8 @@ pub enum Event {
         flow: FlowId,
         /// The name, arguments and origin of the flow.
         start: FlowStart,
+        /// The accounts for which alone the flow may act, if its RPC user is limited.
+        scope: Option<AccountScope>,
         /// The flow's distributed tracing IDs, if the flow is traced.
         trace: Option<FlowTrace>,
         /// 32 secret random bytes from which the flow's random values are derived.

@@ -402,10 +402,11 @@ impl Machine {
         let flows = &mut self.flows;
         let env = &mut self.env;
         match event {
-            Event::Start { flow, start, trace, seed } => {
+            Event::Start { flow, start, scope, trace, seed } => {
                 if flows.get(flow).is_none() {
                     let mut header = FlowHeader::new(env.network.me.clone(), trace);
                     header.package = env.registry.current_package(&start.class).map(|it| it.hash());
+                    header.scope = scope;
                     let keyed = self.client_tag_key.as_ref().zip(start.scoped_client_id());
                     header.client_tag = keyed.map(|(key, id)| ClientTag::new(key, &id));
                     let mailboxes = Mailboxes::default();

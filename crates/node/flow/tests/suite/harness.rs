@@ -471,7 +471,7 @@ impl Harness {
             started_at: self.now,
         };
         let seed = [id; 32];
-        let actions = self.handle(Event::Start { flow, start, trace: None, seed });
+        let actions = self.handle(Event::Start { flow, start, scope: None, trace: None, seed });
         (flow, actions)
     }
 

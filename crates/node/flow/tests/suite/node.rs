@@ -186,7 +186,7 @@ impl Node {
             origin,
             started_at: self.harness.now,
         };
-        let event = Event::Start { flow: FLOW, start, trace: None, seed: [1; 32] };
+        let event = Event::Start { flow: FLOW, start, scope: None, trace: None, seed: [1; 32] };
         let actions = self.harness.run_event(event);
         self.serve(actions);
         self

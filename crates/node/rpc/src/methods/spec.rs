@@ -67,6 +67,9 @@ pub struct MethodSpec {
     /// Whether only the control socket serves the method. No permission grants it, and it is absent
     /// from gRPC, the web port, the OpenAPI document and the shell.
     pub local_only: bool,
+    /// Whether a user who is limited to accounts may be permitted to call the method. The method must
+    /// then return nothing about other accounts, or about other users' flows.
+    pub for_limited_users: bool,
 }
 
 impl MethodSpec {
@@ -92,6 +95,7 @@ impl MethodSpec {
             always_available: false,
             administrative: !read_only,
             local_only: false,
+            for_limited_users: false,
         }
     }
 }

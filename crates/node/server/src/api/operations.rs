@@ -75,6 +75,17 @@ impl ActiveOperations {
         }
     }
 
+    /// Returns a flow of any instance, unless it is hidden from `caller`.
+    async fn visible_flow(&self, caller: &Caller, flow: FlowId) -> RpcResult<Option<FoundFlow>> {
+        let found = self.node_flows.find(flow).await.map_err(store_error)?;
+        Ok(found.filter(|found| {
+            caller.may_see_flow(match found {
+                FoundFlow::Local(view) => &view.origin,
+                FoundFlow::Stored { flow, .. } => &flow.record.start.origin,
+            })
+        }))
+    }
+
     /// Returns the flow that has this client id, and whether it is still running.
     async fn find_by_client_id(&self, id: &ScopedClientId) -> RpcResult<Option<(FlowId, bool)>> {
         if let Some(flow) = self.flows.find_by_client_id(id).await {
@@ -159,15 +170,15 @@ impl ActiveOperations {
     /// Returns the status of a flow once it has finished, or after `wait` at the latest.
     async fn wait_for_flow(
         &self,
-        user: &str,
+        caller: &Caller,
         key: api::FlowKey,
         wait: Duration,
     ) -> RpcResult<api::FlowStatus> {
         let deadline = Instant::now() + wait;
-        let flow = self.find_flow(user, &key).await?;
+        let flow = self.find_flow(&caller.user, &key).await?;
         loop {
             let finished = self.node_flows.possible_finish(flow);
-            let found = self.node_flows.find(flow).await.map_err(store_error)?;
+            let found = self.visible_flow(caller, flow).await?;
             let is_local = matches!(found, Some(FoundFlow::Local(_)));
             let status = self.status(found.ok_or_else(|| flow_not_found(&key))?);
             if status.state.is_finished() || Instant::now() >= deadline {
@@ -357,7 +368,8 @@ impl Operations<Caller> for ActiveOperations {
             return Err(lost);
         }
         let parent = caller.trace.map(|trace| trace.own);
-        let started = self.flows.start(start, parent).await.map_err(start_error)?;
+        let scope = self.queries.scope_of(caller);
+        let started = self.flows.start(start, scope, parent).await.map_err(start_error)?;
         Ok(api::FlowHandle {
             flow_id: to_api_flow_id(started.flow),
             client_id: request.client_id,
@@ -372,7 +384,7 @@ impl Operations<Caller> for ActiveOperations {
         wait: api::WaitMillis,
     ) -> RpcResult<api::FlowStatus> {
         let key = api::FlowKey::Flow(id);
-        self.wait_for_flow(&caller.user, key, wait.duration()).await
+        self.wait_for_flow(caller, key, wait.duration()).await
     }
 
     async fn flow_status_by_client_id(
@@ -382,7 +394,7 @@ impl Operations<Caller> for ActiveOperations {
         wait: api::WaitMillis,
     ) -> RpcResult<api::FlowStatus> {
         let key = api::FlowKey::Client(id);
-        self.wait_for_flow(&caller.user, key, wait.duration()).await
+        self.wait_for_flow(caller, key, wait.duration()).await
     }
 
     async fn remove_client_id(&self, caller: &Caller, id: api::ClientId) -> RpcResult<bool> {
@@ -416,7 +428,7 @@ impl Operations<Caller> for ActiveOperations {
         let mut details = match self.queries.flow_details(caller, id).await {
             // The result of a flow without a client id is only in memory.
             Err(error) if error.code == ErrorCode::NotFound => {
-                let found = self.node_flows.find(flow).await.map_err(store_error)?;
+                let found = self.visible_flow(caller, flow).await?;
                 let status = self.status(found.ok_or(error)?);
                 api::FlowDetails {
                     timeline_truncated: status.state.is_finished(),
@@ -531,18 +543,19 @@ impl Operations<Caller> for ActiveOperations {
 
     async fn vault_updates(
         &self,
-        _: &Caller,
+        caller: &Caller,
         cursor: Option<api::VaultCursor>,
         limit: usize,
         wait: api::WaitMillis,
     ) -> RpcResult<api::VaultUpdates> {
         let deadline = Instant::now() + wait.duration();
-        let after = self.queries.cursor_or_latest(cursor).await?;
+        let mut after = self.queries.cursor_or_latest(cursor).await?;
         self.queries.check_issued(after).await?;
         let mut own_updates = self.writer.own_vault_changes();
         let mut foreign_updates = self.writer.changes(Topic::Vault);
         loop {
-            if let Some(updates) = self.queries.vault_updates_since(after, limit).await? {
+            let updates = self.queries.vault_updates_since(caller, &mut after, limit);
+            if let Some(updates) = updates.await? {
                 return Ok(updates);
             }
             let updated = async {

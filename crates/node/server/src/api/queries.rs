@@ -4,18 +4,20 @@
 mod failure;
 mod flows;
 mod ledger;
+mod limited_reads;
 mod state_reader;
+mod updates;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_flow::{
-    ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet, ScopedClientId,
-    describe_entry,
+    AccountScope, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet,
+    ScopedClientId, describe_entry,
 };
-use quorate_identity::{Party, SecureHash, X500Name};
+use quorate_identity::{HmacKey, Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, Page, VaultQuery, VaultUpdate};
-use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
+use quorate_ledger::{Account, AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_node_api::{Caller, check_cursor, store_error};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::driver::{failure_message, rpc_origin};
@@ -29,6 +31,7 @@ use quorate_runtime::tasks::blocking;
 use quorate_storage::{AttachmentFilter, CoveredStore, FlowRecord};
 use tokio::sync::watch;
 
+use self::limited_reads::LimitedReads;
 use self::state_reader::StateReader;
 
 /// The number of finished flows read per query. One response holds at most [`MAX_FINISHED_FLOWS`],
@@ -58,6 +61,10 @@ pub(crate) struct Queries {
     pub(crate) agreement: AgreementFollower,
     pub(crate) applications: Arc<Applications>,
     pub(crate) clock: Clock,
+    /// The node's identity key, and the secret from which the IDs of its accounts are derived.
+    pub(crate) identity: PublicKey,
+    pub(crate) account_secret: HmacKey,
+    pub(crate) limited_reads: Arc<LimitedReads>,
     pub(crate) instance_info: Arc<InstanceInfo>,
     /// The methods that work in every role. A command's process has none.
     pub(crate) instance_operations: Option<Arc<dyn Operations<Caller>>>,
@@ -66,6 +73,14 @@ pub(crate) struct Queries {
 impl Queries {
     pub(crate) fn now(&self) -> Timestamp {
         Timestamp::from_micros(self.clock.now_micros())
+    }
+
+    /// Returns the keys of the accounts to which `caller` is limited. They need not exist yet.
+    pub(crate) fn scope_of(&self, caller: &Caller) -> Option<AccountScope> {
+        let names = caller.accounts()?.iter().cloned();
+        Some(
+            names.map(|it| Account::derive(&self.identity, &self.account_secret, it).key).collect(),
+        )
     }
 
     /// Runs `read`, which calls applications. With packages it runs on a blocking thread, because
@@ -91,10 +106,14 @@ impl Queries {
         self.store.flow_by_client_id(id).await.map_err(store_error)
     }
 
-    /// Returns the status of a flow as stored in the database.
-    pub(crate) async fn stored_flow(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
+    /// Returns the status of a flow as stored in the database, unless it is hidden from `caller`.
+    pub(crate) async fn stored_flow(
+        &self,
+        caller: &Caller,
+        flow: FlowId,
+    ) -> RpcResult<Option<api::FlowStatus>> {
         let record = self.store.flow(flow).await.map_err(store_error)?;
-        Ok(record.map(status_from_record))
+        Ok(record.filter(|it| caller.may_see_flow(&it.start.origin)).map(status_from_record))
     }
 
     fn to_api_update(
@@ -114,28 +133,40 @@ impl Queries {
         }
     }
 
-    /// Returns up to `limit` vault updates after the cursor `after`, or `None` if there are none.
+    /// Returns up to `limit` vault updates after the cursor `after`, or `None` if there are none. It
+    /// then advances `after` past the updates that are hidden from `caller`.
     pub(crate) async fn vault_updates_since(
         &self,
-        after: api::VaultCursor,
+        caller: &Caller,
+        after: &mut api::VaultCursor,
         limit: usize,
     ) -> RpcResult<Option<api::VaultUpdates>> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let updates = self.store.vault_updates_since(Cursor(after.position), limit);
-        let updates = updates.await.map_err(store_error)?.into_iter();
+        let scope = self.scope_of(caller);
+        let batch = updates::read(&self.store, Cursor(after.position), limit, scope.as_ref());
+        let batch = self.limited_reads.run(caller, batch).await.map_err(store_error)?;
         // Read the incarnation last, because a read-only node keeps running through a restore.
         let incarnation = self.incarnation().await?;
-        check_cursor(after, incarnation)?;
+        check_cursor(*after, incarnation)?;
+        let end = api::VaultCursor::new(incarnation, batch.end.0);
+        if batch.is_exhausted {
+            if end.position > after.position {
+                *after = end;
+            }
+            return Ok(None);
+        }
+        let count = batch.updates.len();
         let read = move |node: &Self| {
             let reader = StateReader::new(&node.applications);
-            updates
-                .take_while(|_| !reader.should_end_page())
-                .map(|it| Self::to_api_update(&reader, it, incarnation))
-                .collect()
+            let updates = batch.updates.into_iter().take_while(|_| !reader.should_end_page());
+            updates.map(|it| Self::to_api_update(&reader, it, incarnation)).collect()
         };
         let updates: Vec<_> = self.with_apps(read).await?;
-        let cursor = updates.last().map(|last| last.cursor);
-        Ok(cursor.map(|cursor| api::VaultUpdates { cursor, updates }))
+        let cursor = match updates.len() == count {
+            true => end,
+            false => updates.last().map_or(*after, |last| last.cursor),
+        };
+        Ok(Some(api::VaultUpdates { cursor, updates }))
     }
 
     /// Lists the finished flows that have a client id, for `user` or, if `None`, for all users.
@@ -369,15 +400,24 @@ impl Operations<Caller> for Queries {
 
     async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
         let flow = self.store.listed_flow(flow_id(&id)?).await;
-        let flow = flow.map_err(store_error)?;
+        let flow =
+            flow.map_err(store_error)?.filter(|it| caller.may_see_flow(&it.record.start.origin));
         let flow = flow.ok_or_else(|| flow_not_found(&api::FlowKey::Flow(id)))?;
         Ok(flows::details(flow, caller))
     }
 
-    async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
+    async fn vault_query(
+        &self,
+        caller: &Caller,
+        mut query: VaultQuery,
+    ) -> RpcResult<api::VaultPage> {
+        if let Some(scope) = self.scope_of(caller) {
+            scope.narrow(&mut query.criteria);
+        }
         let mut max_states = usize::MAX;
         loop {
-            let page = self.store.vault_query_up_to(&query, max_states).await;
+            let page = self.store.vault_query_up_to(&query, max_states);
+            let page = self.limited_reads.run(caller, page).await;
             let Page { states, total, number, size, next } = page.map_err(query_error)?;
             let found = states.len();
             let read = |node: &Self| {
@@ -397,8 +437,16 @@ impl Operations<Caller> for Queries {
         }
     }
 
-    async fn vault_aggregate(&self, _: &Caller, query: AggregateQuery) -> RpcResult<Vec<Group>> {
-        self.store.vault_aggregate(&query).await.map_err(query_error)
+    async fn vault_aggregate(
+        &self,
+        caller: &Caller,
+        mut query: AggregateQuery,
+    ) -> RpcResult<Vec<Group>> {
+        if let Some(scope) = self.scope_of(caller) {
+            scope.narrow(&mut query.criteria);
+        }
+        let groups = self.store.vault_aggregate(&query);
+        self.limited_reads.run(caller, groups).await.map_err(query_error)
     }
 
     async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {

@@ -33,7 +33,7 @@ impl ReadOnlyOperations {
     /// Returns the stored status of a flow once it has finished, or after `wait` at the latest.
     async fn poll_flow(
         &self,
-        user: &str,
+        caller: &Caller,
         key: api::FlowKey,
         wait: Duration,
     ) -> RpcResult<api::FlowStatus> {
@@ -41,13 +41,13 @@ impl ReadOnlyOperations {
         let flow = match &key {
             api::FlowKey::Flow(id) => flow_id(id)?,
             api::FlowKey::Client(id) => {
-                let id = scoped_client_id(user, id)?;
+                let id = scoped_client_id(&caller.user, id)?;
                 let found = self.queries.find_by_client_id(&id).await?;
                 found.ok_or_else(|| flow_not_found(&key))?.flow
             }
         };
         loop {
-            let stored = self.queries.stored_flow(flow).await?;
+            let stored = self.queries.stored_flow(caller, flow).await?;
             let status = stored.ok_or_else(|| flow_not_found(&key))?;
             if status.state.is_finished() || Instant::now() >= deadline {
                 return Ok(status);
@@ -89,7 +89,7 @@ impl Operations<Caller> for ReadOnlyOperations {
         wait: api::WaitMillis,
     ) -> RpcResult<api::FlowStatus> {
         let key = api::FlowKey::Flow(id);
-        self.poll_flow(&caller.user, key, wait.duration()).await
+        self.poll_flow(caller, key, wait.duration()).await
     }
 
     async fn flow_status_by_client_id(
@@ -99,20 +99,21 @@ impl Operations<Caller> for ReadOnlyOperations {
         wait: api::WaitMillis,
     ) -> RpcResult<api::FlowStatus> {
         let key = api::FlowKey::Client(id);
-        self.poll_flow(&caller.user, key, wait.duration()).await
+        self.poll_flow(caller, key, wait.duration()).await
     }
 
     async fn vault_updates(
         &self,
-        _: &Caller,
+        caller: &Caller,
         cursor: Option<api::VaultCursor>,
         limit: usize,
         wait: api::WaitMillis,
     ) -> RpcResult<api::VaultUpdates> {
         let deadline = Instant::now() + wait.duration();
-        let after = self.queries.cursor_or_latest(cursor).await?;
+        let mut after = self.queries.cursor_or_latest(cursor).await?;
         loop {
-            if let Some(updates) = self.queries.vault_updates_since(after, limit).await? {
+            let updates = self.queries.vault_updates_since(caller, &mut after, limit);
+            if let Some(updates) = updates.await? {
                 return Ok(updates);
             }
             if Instant::now() >= deadline {

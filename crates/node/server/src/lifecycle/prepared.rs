@@ -174,6 +174,9 @@ impl PreparedNode {
             agreement: self.agreement.clone(),
             applications: Arc::clone(&self.applications),
             clock: self.clock.clone(),
+            identity: self.keys.legal_identity().key().public().clone(),
+            account_secret: self.deposit_key.account_id_key(),
+            limited_reads: Arc::default(),
             instance_info: Arc::clone(&self.instance_info),
             instance_operations: self.instance_operations.clone(),
         }

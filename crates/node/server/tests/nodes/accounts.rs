@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::ledger_recovery::{back_up, lose_deposits, put_back, recover};
 use crate::world::*;
 
-async fn create(client: &Client, account: &str) -> Value {
+pub(crate) async fn create(client: &Client, account: &str) -> Value {
     run_ok(client, "quorate.CreateAccount", json!({ "name": account })).await
 }
 
@@ -18,7 +18,7 @@ async fn share(client: &Client, account: &str, with: &str) {
     run_ok(client, "quorate.ShareAccount", json!({ "name": account, "with": name(with) })).await;
 }
 
-async fn issue_to(client: &Client, account: &str, amount: u32) {
+pub(crate) async fn issue_to(client: &Client, account: &str, amount: u32) {
     run_ok(
         client,
         "cash.Issue",
@@ -27,7 +27,12 @@ async fn issue_to(client: &Client, account: &str, amount: u32) {
     .await;
 }
 
-async fn pay_from(client: &Client, account: &str, amount: u32, (host, payee): (&str, &str)) {
+pub(crate) async fn pay_from(
+    client: &Client,
+    account: &str,
+    amount: u32,
+    (host, payee): (&str, &str),
+) {
     let payment = json!({
         "amount": amount, "currency": "GBP", "account": account,
         "recipient": name(host), "recipientAccount": payee,
@@ -35,7 +40,7 @@ async fn pay_from(client: &Client, account: &str, amount: u32, (host, payee): (&
     run_ok(client, "cash.Payment", payment).await;
 }
 
-async fn wait_for_pounds(client: &Client, account: &str, expected: &str) {
+pub(crate) async fn wait_for_pounds(client: &Client, account: &str, expected: &str) {
     let balance = async || run_ok(client, "cash.Balance", json!({ "account": account })).await;
     until("the account has the cash", async || balance().await[0]["total"] == expected).await;
 }

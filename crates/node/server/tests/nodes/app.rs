@@ -67,6 +67,7 @@ impl App for TestApp {
             .flow::<Coax>()
             .flow::<Introduce>()
             .flow::<Report>()
+            .flow::<crate::limited_users::UseState>()
             .responder::<Observe>()
             .responder::<AskResponder>()
             .responder::<IntroduceResponder>()

@@ -45,6 +45,7 @@ mod large_states;
 mod leases;
 mod ledger_recovery;
 mod lifecycle;
+mod limited_users;
 mod map_server;
 mod map_service;
 mod memory_shortage;

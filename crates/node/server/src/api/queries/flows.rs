@@ -44,7 +44,7 @@ pub(super) async fn search(
     if statuses.is_empty() && !query.states.is_empty() {
         return Ok(api::FlowPage::default());
     }
-    let only_own = caller.require(Method::QueryFlows).is_err();
+    let only_own = caller.accounts().is_some() || caller.require(Method::QueryFlows).is_err();
     let filter = FlowFilter {
         statuses,
         class: query.class,

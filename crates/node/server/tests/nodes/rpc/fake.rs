@@ -698,6 +698,7 @@ fn users() -> Users {
         password: Password::from("secret"),
         refuses_weak_password: false,
         permissions: permissions.iter().map(ToString::to_string).collect(),
+        accounts: None,
     };
     Users::new([
         user("ops", &["ALL"]),

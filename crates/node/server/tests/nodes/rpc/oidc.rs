@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::future::join_all;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey};
-use quorate_node_api::{ListenOptions, Oidc, OidcSettings};
+use quorate_node_api::{ListenOptions, Oidc, OidcRole, OidcSettings};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Clock, ManualClock, Tasks, http};
 use quorate_testkit::assert_contains;
@@ -87,6 +87,7 @@ impl Fixture {
         http::serve(listener, &tasks, router);
 
         let roles = [("admin", "ALL"), ("reader", "InvokeRpc.nodeInfo")];
+        let role = |granted: &str| OidcRole { permissions: vec![granted.into()], accounts: None };
         let mut settings = OidcSettings {
             issuer: issuer.clone(),
             issuer_url: issuer.parse().unwrap(),
@@ -95,7 +96,7 @@ impl Fixture {
             require_access_token_type: true,
             user_claim: "sub".into(),
             roles_claim: vec!["groups".into()],
-            roles: roles.map(|(name, granted)| (name.into(), vec![granted.into()])).into(),
+            roles: roles.map(|(name, granted)| (name.into(), role(granted))).into(),
             console: None,
         };
         configure(&mut settings);
@@ -241,6 +242,16 @@ async fn nested_roles_and_verified_email_addresses_are_mapped() {
     assert_contains(&fixture.call(&token).await, ACCEPTED);
     let (_, body) = request_json(&fixture.instance, "GET /api/v1/flows", &bearer(&token), "").await;
     assert_contains(&body.to_string(), "'oidc:a@example.com' lacks the permission");
+}
+
+#[tokio::test]
+async fn empty_list_of_accounts_limits_the_permissions_of_all_roles() {
+    let customer = OidcRole { accounts: Some(Vec::new()), ..OidcRole::default() };
+    let fixture = Fixture::start(|it| drop(it.roles.insert("customer".into(), customer))).await;
+    let token = fixture.token(json!({ "groups": ["admin", "customer"] }));
+    assert_contains(&fixture.call(&token).await, ACCEPTED);
+    let (_, body) = request_json(&fixture.instance, "GET /api/v1/flows", &bearer(&token), "").await;
+    assert_contains(&body.to_string(), "is limited to accounts");
 }
 
 #[tokio::test]

@@ -111,6 +111,7 @@ fn encodings_are_stable() {
         api_version: 1,
         arguments: "{}".into(),
         initiator: Some(party("Bob").name),
+        scope: None,
     };
     let inputs = [
         Input::Describe,
