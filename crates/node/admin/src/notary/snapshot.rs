@@ -80,7 +80,8 @@ pub async fn create(
     let creating = async {
         migrate::check_current(&store).await?;
         let name = &options.configuration.my_legal_name;
-        Ok(snapshot::create(&store, name, &keys, path, progress).await?)
+        let scratch = &options.configuration.base_directory;
+        Ok(snapshot::create(&store, name, &keys, path, scratch, progress).await?)
     };
     let result = Box::pin(creating).await;
     store.close().await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const MAX_COMMIT_BLOCKS: usize = 1_000;
 const MAX_COMMIT_BYTES: usize = 1024 * 1024;
 
 /// The delay before the follower reloads its state after a failure. It grows only while the index
-/// keeps failing, because each attempt may write the whole history.
+/// cannot be opened or keeps needing pages, because each attempt may then write the whole history.
 const RELOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
 /// The time after which a failure of the index no longer counts as a repeated one.
@@ -44,7 +45,7 @@ pub(super) async fn run(shared: &Shared) {
     let mut index_failures = 0_u32;
     loop {
         let started = Instant::now();
-        let Err(failure) = follow(shared).await;
+        let Err(failure) = follow(shared, &mut index_failures).await;
         index_failures = match failure {
             NotServing::Index(_) if started.elapsed() < INDEX_FAILURE_WINDOW => {
                 index_failures.saturating_add(1)
@@ -70,8 +71,12 @@ pub(super) async fn run(shared: &Shared) {
     }
 }
 
-async fn follow(shared: &Shared) -> Result<Infallible, NotServing> {
+/// Resets `index_failures` if the index turns out to be intact and complete.
+async fn follow(shared: &Shared, index_failures: &mut u32) -> Result<Infallible, NotServing> {
     let mut follower = Follower::load(shared).await?;
+    if follower.was_index_complete {
+        *index_failures = 0;
+    }
     *lock(&shared.index) = Some(follower.index.clone());
     let mut stream = shared.context.log.follow(follower.position());
     shared.update(|view| follower.publish_position(view));
@@ -79,7 +84,6 @@ async fn follow(shared: &Shared) -> Result<Infallible, NotServing> {
         let mut download = Download::default();
         let received = tokio::select! {
             biased;
-            // A status query may be the first to find damage.
             reason = follower.index.failure() => return Err(NotServing::Index(reason)),
             received = download.receive(&mut stream, shared) => received,
         };
@@ -104,13 +108,16 @@ fn index_failure(error: IndexError) -> NotServing {
     }
 }
 
-/// Opens the worker's index, and reports the progress while that adds pages.
-async fn open_index(shared: &Shared, end: HistoryHead) -> Result<Index, NotServing> {
+/// Opens the worker's index, and reports the progress while that adds pages. Also returns whether
+/// it had all pages.
+async fn open_index(shared: &Shared, end: HistoryHead) -> Result<(Index, bool), NotServing> {
     let directory = shared.options.base_directory.join(INDEX_DIRECTORY);
     // After a failure, its cause remains the more useful reason.
     shared.update(|view| view.failure = view.failure.take().or(Some(NotServing::CheckingIndex)));
     let logged_at = Mutex::new(Instant::now());
+    let was_complete = AtomicBool::new(true);
     let progress = |_: &str, done, total| {
+        was_complete.store(false, Ordering::Relaxed);
         let mut logged_at = lock(&logged_at);
         if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
             *logged_at = Instant::now();
@@ -118,7 +125,8 @@ async fn open_index(shared: &Shared, end: HistoryHead) -> Result<Index, NotServi
         }
         shared.update(|view| view.failure = Some(NotServing::Indexing { done, total }));
     };
-    Index::open(&directory, &shared.context.store, end, &progress).await.map_err(index_failure)
+    let index = Index::open(&directory, &shared.context.store, end, &progress).await;
+    Ok((index.map_err(index_failure)?, was_complete.load(Ordering::Relaxed)))
 }
 
 /// Consecutive blocks that are committed together.
@@ -188,6 +196,7 @@ struct Follower<'a> {
     checkpoint: Checkpoint,
     /// Contains exactly the history of the checkpoint.
     index: Index,
+    was_index_complete: bool,
     configuration: Option<Arc<[u8]>>,
 }
 
@@ -232,11 +241,13 @@ impl<'a> Follower<'a> {
         if let Some(Err(error)) = checkpoint.last_key().map(|id| shared.options.keys.key(id)) {
             return Err(halted(format!("cannot read the last applied record: {error}")));
         }
+        let (index, was_index_complete) = open_index(shared, stored.head).await?;
         Ok(Self {
             shared,
             version: stored.version,
             checkpoint,
-            index: open_index(shared, stored.head).await?,
+            index,
+            was_index_complete,
             configuration: stored.configuration,
         })
     }

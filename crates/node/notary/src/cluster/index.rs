@@ -13,6 +13,7 @@ mod tree;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_ledger::{StateRef, TxId};
 use quorate_runtime::tasks::{blocking, error_chain};
@@ -26,6 +27,9 @@ pub const INDEX_DIRECTORY: &str = "notary-index";
 
 /// The maximum number of pages in one query.
 const MAX_READ_PAGES: u64 = 1_000;
+
+/// How often an idle worker checks its tables, so that its health shows damage before a request does.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 const DIVERGED_REMEDY: &str = "there may be more repeats; keep the database for analysis, give the \
      worker an empty one, and restore only a snapshot of a worker that is serving";
@@ -262,11 +266,19 @@ impl Index {
         Err(error)
     }
 
-    /// Waits until a call through any handle has failed, and returns the text of its error.
+    /// Waits until a call through any handle or a periodic check has failed, and returns the text of
+    /// its error.
     pub(super) async fn failure(&self) -> String {
         let mut failure = self.0.failure.subscribe();
-        let failure = failure.wait_for(Option::is_some).await.expect("`self` has the sender");
-        failure.clone().unwrap_or_default()
+        loop {
+            if let Some(reason) = failure.borrow_and_update().clone() {
+                return reason;
+            }
+            if tokio::time::timeout(IDLE_CHECK_INTERVAL, failure.changed()).await.is_err() {
+                // `run` checks the tables, and publishes its error.
+                let _ = self.run(|_| Ok(())).await;
+            }
+        }
     }
 
     fn history(&self) -> HistoryHead {

@@ -30,7 +30,7 @@ use tempfile::NamedTempFile;
 pub use self::file::FileError;
 use self::file::{Decoder, Encoder, Frame};
 pub use super::index::OnProgress;
-use super::{Checkpoint, RecordError, RecordKeys};
+use super::{Checkpoint, IndexError, RecordError, RecordKeys, SpentReader};
 
 /// The maximum number of pages in one query or commit.
 const MAX_BATCH_PAGES: u32 = 1_000;
@@ -69,6 +69,9 @@ pub enum SnapshotError {
          was replaced meanwhile; use another worker, and restore this one into an empty database"
     )]
     DamagedHistory,
+    /// The history cannot be indexed, so no worker could use the snapshot.
+    #[error("cannot check the history for repeated spends")]
+    Index(#[source] IndexError),
     /// The stored checkpoint cannot be decoded.
     #[error(
         "the checkpoint in the database cannot be read; use the release that wrote it, or \
@@ -217,21 +220,24 @@ fn directory_of(path: &Path) -> &Path {
 }
 
 /// Writes the current state of the database of `worker` to a new file, and verifies the file. The
-/// worker may be running.
+/// worker may be running. The history is first indexed in a temporary directory below `scratch`,
+/// because an operator prunes the channel once a snapshot exists.
 ///
 /// # Errors
-/// Returns an error if the database has no complete state, if other workers dispute its digest, or
-/// if the database or the file system fails.
+/// Returns an error if the database has no complete state or repeats a spend, if other workers dispute
+/// its digest, or if the database or the file system fails.
 pub async fn create(
     store: &Store,
     worker: &X500Name,
     keys: &RecordKeys,
     path: &Path,
+    scratch: &Path,
     progress: OnProgress<'_>,
 ) -> Result<Snapshot> {
     let stored = store.notary_replica().await?;
     let checkpoint = complete_checkpoint(&stored, worker)?;
     let mut writer = SnapshotWriter::create(path, keys)?;
+    SpentReader::open(store, scratch, progress).await.map_err(SnapshotError::Index)?.close().await;
     let total = stored.head.pages;
     while writer.head().pages < total {
         let done = writer.head().pages;

@@ -13,7 +13,10 @@ use tempfile::{TempDir, tempdir};
 use super::tree::REBUILD_FILE;
 use super::*;
 use crate::cluster::fixture::{Fixture, record};
-use crate::cluster::{LogBlock, LogPosition, NotServing, SpentReader, find_spent_state, follower};
+use crate::cluster::{
+    Checkpoint, LogBlock, LogPosition, NotServing, SpentReader, find_spent_state, follower,
+    snapshot,
+};
 
 const PAGE_TRANSACTIONS: usize = 70;
 
@@ -354,6 +357,67 @@ async fn summaries_are_saved_used_and_replaceable() {
     saved[4 + 16] ^= 1;
     fs::write(&path, saved).unwrap();
     history.assert_rebuilds(files.path()).await;
+}
+
+#[tokio::test]
+async fn idle_index_reports_a_deleted_table() {
+    let files = tempdir().unwrap();
+    let index = open_flushed(&History::new(&["a"]).await, files.path()).await;
+    fs::remove_file(files.path().join(FIRST_TABLE)).unwrap();
+    let failure = tokio::time::timeout(poll::TIMEOUT, index.failure()).await;
+    assert_contains(&failure.unwrap(), "table 0");
+}
+
+/// An operator would prune the channel, although no worker could use the snapshot.
+#[tokio::test]
+async fn history_with_a_repeat_gives_no_snapshot() {
+    let history = History::new(&["a", "a"]).await;
+    let shared = &history.fixture.shared;
+    let checkpoint = Some(Checkpoint::initial(history.pages[1].head).encode());
+    let update = ReplicaUpdate { checkpoint, ..ReplicaUpdate::default() };
+    let mut unit = UnitOfWork::new();
+    unit.notary_replica = Some(ReplicaCommit { version: 1, update });
+    shared.context.writer.commit(unit).await.unwrap();
+    let files = tempdir().unwrap();
+    let path = files.path().join("snapshot");
+    let worker = "O=Worker, L=Oslo, C=NO".parse().unwrap();
+    let keys = &shared.options.keys;
+    let created = snapshot::create(history.store(), &worker, keys, &path, files.path(), QUIET);
+    assert_contains(&error_chain(&created.await.unwrap_err()), "twice");
+    assert_eq!(fs::read_dir(files.path()).unwrap().count(), 0);
+}
+
+/// Recursive `chown` commands and backups with hard links must not lengthen the pause more and more.
+#[tokio::test]
+async fn worker_resumes_promptly_after_each_harmless_change() {
+    let fixture = Fixture::new().await;
+    let shared = &fixture.shared;
+    let block = |block, records| LogBlock {
+        position: LogPosition { block, hash: [0; 32], configuration: Arc::from([7]) },
+        records,
+    };
+    let sealed = record().seal(&shared.options.keys);
+    *lock(&fixture.log.blocks) = vec![block(0, Vec::new()), block(1, vec![sealed])];
+    fixture.log.stays_open.store(true, Ordering::Relaxed);
+    let test = async {
+        shared.status().wait_for(|it| it.block == Some(1)).await.unwrap();
+        lock(&fixture.log.blocks).clear();
+        lock(&shared.index).clone().unwrap().0.tree.flush();
+        // With a growing delay, these would take over two minutes.
+        for _ in 0..9 {
+            let open =
+                async || lock(&shared.index).clone().filter(|it| it.0.failure.borrow().is_none());
+            let index = poll::until("the index is open", async || open().await.ok_or("no")).await;
+            index.consumers(&[]).await.unwrap();
+            let table = index.0.directory.join(FIRST_TABLE);
+            rewrite(&table, &fs::read(&table).unwrap());
+            index.consumers(&[]).await.unwrap_err();
+        }
+    };
+    tokio::select! {
+        () = follower::run(shared) => panic!("the worker has halted"),
+        finished = tokio::time::timeout(poll::TIMEOUT, test) => finished.unwrap(),
+    }
 }
 
 /// A diverged worker has such a history. Its hash chain is valid.

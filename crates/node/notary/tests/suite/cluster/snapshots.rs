@@ -234,8 +234,17 @@ async fn interrupted_restore_continues(#[values(Sqlite, Postgres)] engine: Engin
     let copy = directory.path().join("copy");
     let keys = keys();
     let name = worker_name(0);
-    let create =
-        async || snapshot::create(&target.store, &name, &keys, &copy, &ignore_progress).await;
+    let create = async || {
+        snapshot::create(
+            &target.store,
+            &name,
+            &keys,
+            &copy,
+            copy.parent().unwrap(),
+            &ignore_progress,
+        )
+        .await
+    };
     assert!(matches!(create().await, Err(SnapshotError::Empty)));
     let file = write(&directory.path().join("file"), 0..1_010).await;
     let bytes = fs::read(&file.path).unwrap();
@@ -321,7 +330,8 @@ fn worker_name(worker: usize) -> X500Name {
 pub(super) async fn take(cluster: &Cluster, worker: usize, path: PathBuf) -> Result<Snapshot> {
     let name = worker_name(worker);
     let keys = cluster.members[worker].record_keys();
-    snapshot::create(cluster.store(worker), &name, &keys, &path, &ignore_progress).await
+    let scratch = path.parent().unwrap();
+    snapshot::create(cluster.store(worker), &name, &keys, &path, scratch, &ignore_progress).await
 }
 
 #[tokio::test]
