@@ -573,9 +573,9 @@ fn schemas_are_sound_and_map_the_states() {
         ),
         (on_ledger(&debt(5)), ["GBP", "O=Lender, L=London, C=GB", "O=Borrower, L=London, C=GB"]),
     ] {
-        let rows = schemas.iter().filter_map(|schema| {
+        let rows = schemas.iter().flat_map(|schema| {
             let table = schema.describe().unwrap();
-            schema.row(&table, &state).unwrap()
+            schema.rows(&table, &state).unwrap()
         });
         let rows: Vec<_> = rows.collect();
         assert_eq!(rows.len(), 1, "one schema maps a {}", state.state_type);

@@ -206,11 +206,19 @@ class CriteriaExternalIds(TypedDict):
     """Matches linear states that have any of these external IDs."""
     externalIds: list[str]
 
+class CriteriaHasRowFields(TypedDict):
+    schema: str
+    criteria: list[Criteria]
+
+class CriteriaHasRow(TypedDict):
+    """Matches states with a row in a table that satisfies all of the criteria."""
+    hasRow: CriteriaHasRowFields
+
 Criteria: TypeAlias = (
     Literal["all"] | CriteriaStatus | CriteriaStateTypes | CriteriaContracts | CriteriaContractCodes
     | CriteriaRefs | CriteriaNotaries | CriteriaRecordedBetween | CriteriaSoftLocked |
     CriteriaParticipants | CriteriaHosts | CriteriaColumn | CriteriaAnd | CriteriaOr | CriteriaNot |
-    CriteriaLinearIds | CriteriaExternalIds
+    CriteriaLinearIds | CriteriaExternalIds | CriteriaHasRow
 )
 """A filter that selects vault states."""
 

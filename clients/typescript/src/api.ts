@@ -194,7 +194,8 @@ export type Criteria =
   | CriteriaOr
   | CriteriaNot
   | CriteriaLinearIds
-  | CriteriaExternalIds;
+  | CriteriaExternalIds
+  | CriteriaHasRow;
 
 /** Matches states that satisfy all of the criteria. An empty list matches every state. */
 export interface CriteriaAnd {
@@ -219,6 +220,11 @@ export interface CriteriaContracts {
 /** Matches linear states that have any of these external IDs. */
 export interface CriteriaExternalIds {
   externalIds: Array<string>;
+}
+
+/** Matches states with a row in a table that satisfies all of the criteria. */
+export interface CriteriaHasRow {
+  hasRow: { schema: string; criteria: Array<Criteria> };
 }
 
 /** Matches states that have any of these identity keys, or one of their accounts, as a participant.

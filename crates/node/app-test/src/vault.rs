@@ -19,6 +19,12 @@ pub(crate) use self::locks::Demand;
 
 type Tables = BTreeMap<&'static str, (MappedSchema, TableDescription)>;
 
+/// The values of a row, by column name.
+type Row = BTreeMap<&'static str, ColumnValue>;
+
+/// A schema and the one row in its table to which its columns refer, if a query has chosen one.
+type Current<'a> = Option<(&'a str, &'a Row)>;
+
 #[derive(Clone, Default)]
 pub(crate) struct Vault {
     tables: Tables,
@@ -34,8 +40,8 @@ struct Entry {
     consumed: Option<(TxId, Timestamp)>,
     /// The holder of the soft lock, and the number of the operation that took it.
     lock: Option<(FlowId, u32)>,
-    /// The column values by schema and column name.
-    rows: BTreeMap<&'static str, BTreeMap<&'static str, ColumnValue>>,
+    /// The rows by schema.
+    rows: BTreeMap<&'static str, Vec<Row>>,
     schedule: Option<Schedule>,
 }
 
@@ -96,15 +102,20 @@ impl Vault {
 
     fn matching(&self, criteria: &Criteria) -> Result<Vec<&Entry>, QueryError> {
         self.check_columns(criteria)?;
-        Ok(self.filter(|entry| entry.matches(criteria)))
+        Ok(self.filter(|entry| entry.matches(criteria, None)))
     }
 
     fn check_columns(&self, criteria: &Criteria) -> Result<(), QueryError> {
         match criteria {
-            Criteria::And(parts) | Criteria::Or(parts) => {
+            Criteria::Not(part) => self.check_columns(part),
+            Criteria::HasRow { schema, .. } if !self.tables.contains_key(schema.as_str()) => {
+                Err(QueryError::UnknownSchema { schema: schema.clone() })
+            }
+            Criteria::And(parts)
+            | Criteria::Or(parts)
+            | Criteria::HasRow { criteria: parts, .. } => {
                 parts.iter().try_for_each(|part| self.check_columns(part))
             }
-            Criteria::Not(part) => self.check_columns(part),
             Criteria::Column { schema, column, op, value } => {
                 let declared = self.kind(schema, column)?;
                 if value.kind().is_some_and(|kind| kind != declared) {
@@ -115,6 +126,19 @@ impl Vault {
                 Ok(())
             }
             _ => Ok(()),
+        }
+    }
+
+    fn is_child(&self, schema: &str) -> bool {
+        self.tables.get(schema).is_some_and(|(_, table)| table.is_child)
+    }
+
+    /// Like [`Self::kind`], for a column that must have one value for each state.
+    fn single_kind(&self, schema: &str, column: &str) -> Result<ColumnKind, QueryError> {
+        let kind = self.kind(schema, column)?;
+        match self.is_child(schema) {
+            true => Err(QueryError::ChildColumn { schema: schema.to_owned() }),
+            false => Ok(kind),
         }
     }
 
@@ -132,19 +156,28 @@ impl Entry {
     fn map(&mut self, tables: &Tables) {
         let state = &self.state.state;
         for (schema, table) in tables.values() {
-            let row = schema.row(table, state);
-            let Some(row) = row.unwrap_or_else(|error| panic!("{error}")) else {
+            let rows = schema.rows(table, state).unwrap_or_else(|error| panic!("{error}"));
+            let Some(first) = rows.first() else {
                 continue;
             };
-            self.schedule = Schedule::from_row(table, &row, state).or(self.schedule.take());
-            let names = table.columns.iter().map(|column| column.name);
-            self.rows.insert(schema.name, names.zip(row).collect());
+            self.schedule = Schedule::from_row(table, first, state).or(self.schedule.take());
+            let names = || table.columns.iter().map(|column| column.name);
+            let rows = rows.into_iter().map(|row| Row::from_iter(names().zip(row)));
+            self.rows.insert(schema.name, rows.collect());
         }
     }
 
-    /// Returns `None` if the state has no row in the schema.
+    /// Returns the state's rows in the schema, or only the current one.
+    fn rows<'a>(&'a self, schema: &str, current: Current<'a>) -> &'a [Row] {
+        match current {
+            Some((name, row)) if name == schema => std::slice::from_ref(row),
+            _ => self.rows.get(schema).map(Vec::as_slice).unwrap_or_default(),
+        }
+    }
+
+    /// Returns `None` if the state has no row in the schema, whose table is an ordinary one.
     fn column(&self, schema: &str, column: &str) -> Option<&ColumnValue> {
-        self.rows.get(schema)?.get(column)
+        self.rows(schema, None).first()?.get(column)
     }
 
     fn status(&self) -> StateStatus {
@@ -159,11 +192,11 @@ impl Entry {
         Some(UniqueId::from_bytes(*flow.as_bytes()))
     }
 
-    fn matches(&self, criteria: &Criteria) -> bool {
+    fn matches(&self, criteria: &Criteria, current: Current<'_>) -> bool {
         let state = &self.state.state;
         let has = |column: &str, text: String| {
             let value = ColumnValue::Text(text);
-            self.rows.values().any(|it| it.get(column) == Some(&value))
+            self.rows.values().flatten().any(|it| it.get(column) == Some(&value))
         };
         match criteria {
             Criteria::All | Criteria::Status(StateStatus::All) => true,
@@ -189,12 +222,16 @@ impl Entry {
                 SoftLockFilter::UnlockedOr(id) => self.locked_by().is_none_or(|it| it == id),
             },
             Criteria::Column { schema, column, op, value } => {
-                let stored = self.column(schema, column);
-                stored.is_some_and(|stored| compare(stored, *op, value))
+                let mut stored =
+                    self.rows(schema, current).iter().filter_map(|row| row.get(column.as_str()));
+                stored.any(|stored| compare(stored, *op, value))
             }
-            Criteria::And(parts) => parts.iter().all(|part| self.matches(part)),
-            Criteria::Or(parts) => parts.iter().any(|part| self.matches(part)),
-            Criteria::Not(part) => !self.matches(part),
+            Criteria::HasRow { schema, criteria } => self.rows(schema, None).iter().any(|row| {
+                criteria.iter().all(|part| self.matches(part, Some((schema.as_str(), row))))
+            }),
+            Criteria::And(parts) => parts.iter().all(|part| self.matches(part, current)),
+            Criteria::Or(parts) => parts.iter().any(|part| self.matches(part, current)),
+            Criteria::Not(part) => !self.matches(part, current),
         }
     }
 }

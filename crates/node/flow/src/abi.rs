@@ -48,7 +48,7 @@ pub enum Input {
     ReadState(TransactionState),
     /// `App::read_holding`.
     ReadHolding(TransactionState),
-    /// Maps a state with the schema at this index. Returns the optional row.
+    /// Maps a state with the schema at this index. Returns its rows.
     MapState(u32, TransactionState),
     /// `App::check_recovered`, with the fields of `Recovered`. Returns the consent, or the error as
     /// JSON.

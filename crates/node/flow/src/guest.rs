@@ -58,8 +58,8 @@ pub fn run_flows(app: &impl App, input: &[u8]) -> Vec<u8> {
         }
         Input::MapState(schema, state) => {
             let schemas = SCHEMAS.get_or_init(|| app.schemas());
-            let row = schemas[schema as usize].map.apply(&state);
-            encode(&row.expect("cannot map the state"))
+            let rows = schemas[schema as usize].map.apply(&state);
+            encode(&rows.expect("cannot map the state"))
         }
     }
 }

@@ -120,6 +120,18 @@ pub const MAX_IDENTIFIER_BYTES: usize = 41;
 pub const MAX_COLUMNS: usize = 64;
 /// Maximum size of a text or binary column value, in bytes.
 pub const MAX_COLUMN_VALUE_BYTES: usize = 64 * 1024;
+/// Maximum number of rows of one state in a child table.
+pub const MAX_CHILD_ROWS: usize = 1_000;
+
+/// Returns the maximum size of the encoded rows of one state in a child table, or in any table of a
+/// package, in bytes. It is proportional to the state's size, because a transaction can have
+/// thousands of states.
+pub fn max_row_bytes(state_bytes: usize) -> usize {
+    const BASE_BYTES: usize = 2 * 1024;
+    const BYTES_PER_BYTE: usize = 4;
+    const MAX_BYTES: usize = 1024 * 1024;
+    MAX_BYTES.min(BASE_BYTES + BYTES_PER_BYTE * state_bytes)
+}
 
 /// Maximum number of addresses in a node info.
 pub const MAX_ADDRESSES: usize = 16;

@@ -4,6 +4,9 @@
 //! fills them. A schema's versions form an append-only list of changes. The storage layer applies
 //! the changes that a database lacks, without knowing what the columns mean.
 //! [`MappedSchema::describe`] computes the table that results from all changes.
+//!
+//! A state has at most one row in an ordinary table, and any number in a
+//! [child table](SchemaChange::AddChildTable).
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,7 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     canonical,
-    limits::{MAX_COLUMN_VALUE_BYTES, MAX_COLUMNS, MAX_IDENTIFIER_BYTES},
+    limits::{
+        MAX_CHILD_ROWS, MAX_COLUMN_VALUE_BYTES, MAX_COLUMNS, MAX_IDENTIFIER_BYTES, max_row_bytes,
+    },
     state::TransactionState,
 };
 
@@ -158,6 +163,13 @@ pub enum SchemaChange {
         /// The initial columns of the table.
         columns: Vec<Column>,
     },
+    /// Like `AddTable`, but a state can have several rows, such as the claims of an insurance policy.
+    /// [`Mapper::many`] computes them. A state gets no rows if they exceed [`MAX_CHILD_ROWS`] or
+    /// [`max_row_bytes`].
+    AddChildTable {
+        /// The initial columns of the table.
+        columns: Vec<Column>,
+    },
     /// Adds a table column. It must be nullable, because existing rows have no value for it.
     AddColumn(Column),
     /// Adds an index, which is named `<table>_<name>` in the database.
@@ -198,25 +210,30 @@ pub struct MappedSchema {
     pub versions: Vec<SchemaChange>,
     /// The state types that are mapped to the table.
     pub state_types: Vec<&'static str>,
-    /// Computes the row of a state.
+    /// Computes the rows of a state.
     pub map: Mapper,
 }
 
 /// The reason why a [`Mapper`] failed.
 pub type MapperError = Box<dyn std::error::Error + Send + Sync>;
 
-type MapperResult = Result<Option<Vec<ColumnValue>>, MapperError>;
+/// The values of a row, in the order in which the columns were added.
+pub type Row = Vec<ColumnValue>;
 
-/// A function that maps a state to a row, with values in the order in which the columns were added.
-/// It returns `None` if the state has no row.
+type MapperResult = Result<Vec<Row>, MapperError>;
+
+/// A function that maps a state to its rows in one table.
 #[derive(Clone)]
 pub struct Mapper(Arc<dyn Fn(&TransactionState) -> MapperResult + Send + Sync>);
 
 impl Mapper {
-    /// Wraps an application's mapping function.
-    pub fn new(
-        map: impl Fn(&TransactionState) -> Option<Vec<ColumnValue>> + Send + Sync + 'static,
-    ) -> Self {
+    /// Wraps a function that returns the row of a state, or `None` if it has none.
+    pub fn new(map: impl Fn(&TransactionState) -> Option<Row> + Send + Sync + 'static) -> Self {
+        Self::many(move |state| Vec::from_iter(map(state)))
+    }
+
+    /// Wraps a function that returns the rows of a state in a child table.
+    pub fn many(map: impl Fn(&TransactionState) -> Vec<Row> + Send + Sync + 'static) -> Self {
         Self::fallible(move |state| Ok(map(state)))
     }
 
@@ -228,7 +245,7 @@ impl Mapper {
         Self(Arc::new(map))
     }
 
-    /// Calls the function. Unlike [`MappedSchema::row`], this does not validate the result.
+    /// Calls the function. Unlike [`MappedSchema::rows`], this does not validate the result.
     pub fn apply(&self, state: &TransactionState) -> MapperResult {
         (self.0)(state)
     }
@@ -260,12 +277,53 @@ pub struct TableDescription {
     pub indexes: Vec<Index>,
     /// The index for coin selection, if any.
     pub selection: Option<SelectionIndex>,
+    /// Whether a state can have several rows.
+    pub is_child: bool,
 }
 
 impl TableDescription {
     /// Returns the column with the given name.
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
+    }
+
+    /// Returns the reason why the table cannot hold `rows` for `state`, if there is one.
+    fn problem_with(&self, rows: &[Row], state: &TransactionState) -> Option<String> {
+        let count = rows.len();
+        if count > 1 && !self.is_child {
+            return Some(format!("{count} rows need a table that `AddChildTable` has created"));
+        }
+        if count > MAX_CHILD_ROWS {
+            return Some(format!("{count} rows exceed the limit of {MAX_CHILD_ROWS}"));
+        }
+        if self.is_child {
+            let bytes = borsh::object_length(rows).unwrap_or(usize::MAX);
+            let limit = max_row_bytes(state.data.len());
+            if bytes > limit {
+                return Some(format!("{bytes} bytes of rows exceed this state's limit of {limit}"));
+            }
+        }
+        rows.iter().find_map(|row| self.problem_with_row(row))
+    }
+
+    fn problem_with_row(&self, row: &[ColumnValue]) -> Option<String> {
+        let values = row.len();
+        let columns = self.columns.len();
+        if values != columns {
+            return Some(format!("{values} values for {columns} columns"));
+        }
+        row.iter().zip(&self.columns).find_map(|(value, column)| {
+            let name = column.name;
+            let expected = column.kind;
+            Some(match (value.kind(), value.check()) {
+                (None, _) if !column.nullable => format!("column {name} must have a value"),
+                (Some(kind), _) if kind != expected => {
+                    format!("column {name} has type {expected:?}, but the value has type {kind:?}")
+                }
+                (_, Err(reason)) => format!("column {name}: {reason}"),
+                (_, Ok(())) => return None,
+            })
+        })
     }
 }
 
@@ -340,6 +398,7 @@ impl MappedSchema {
             columns: Vec::new(),
             indexes: Vec::new(),
             selection: None,
+            is_child: matches!(self.versions.first(), Some(SchemaChange::AddChildTable { .. })),
         };
         for (index, change) in self.versions.iter().enumerate() {
             self.apply(&mut table, index + 1, change)?;
@@ -350,19 +409,19 @@ impl MappedSchema {
         Ok(table)
     }
 
-    /// Maps a state to a row and validates the row against `table`, which must be this schema's
-    /// description. Returns `None` if the state is not mapped.
+    /// Maps a state to its rows and validates them against `table`, which must be this schema's
+    /// description. Returns no rows if the state is not mapped.
     ///
     /// # Errors
-    /// Returns an error if the mapping function fails or returns a row that does not match the
-    /// table.
-    pub fn row(
+    /// Returns an error if the mapping function fails, or returns rows that do not match the
+    /// table or exceed a limit.
+    pub fn rows(
         &self,
         table: &TableDescription,
         state: &TransactionState,
-    ) -> Result<Option<Vec<ColumnValue>>, SchemaError> {
+    ) -> Result<Vec<Row>, SchemaError> {
         if !self.state_types.contains(&state.state_type.as_str()) {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let row_error = |reason: String| SchemaError::Row {
             schema: self.name.to_owned(),
@@ -370,31 +429,13 @@ impl MappedSchema {
             reason,
         };
         // States can come from counterparties, so their content must not be able to crash the node.
-        let mapped = catch_unwind(AssertUnwindSafe(|| self.map.apply(state)))
+        let rows = catch_unwind(AssertUnwindSafe(|| self.map.apply(state)))
             .map_err(|_| row_error("the application's mapping function panicked".to_owned()))?
             .map_err(|error| row_error(error.to_string()))?;
-        let Some(row) = mapped else {
-            return Ok(None);
-        };
-        let values = row.len();
-        let columns = table.columns.len();
-        if values != columns {
-            return Err(row_error(format!("{values} values for {columns} columns")));
+        match table.problem_with(&rows, state) {
+            Some(reason) => Err(row_error(reason)),
+            None => Ok(rows),
         }
-        for (value, column) in row.iter().zip(&table.columns) {
-            let name = column.name;
-            let expected = column.kind;
-            let reason = match (value.kind(), value.check()) {
-                (None, _) if !column.nullable => format!("column {name} must have a value"),
-                (Some(kind), _) if kind != expected => {
-                    format!("column {name} has type {expected:?}, but the value has type {kind:?}")
-                }
-                (_, Err(reason)) => format!("column {name}: {reason}"),
-                (_, Ok(())) => continue,
-            };
-            return Err(row_error(reason));
-        }
-        Ok(Some(row))
     }
 
     fn check_names(&self) -> Result<(), SchemaError> {
@@ -436,13 +477,15 @@ impl MappedSchema {
     ) -> Result<(), SchemaError> {
         let error = |reason: &str| self.version_error(version, reason);
         match change {
-            SchemaChange::AddTable { columns } if version == 1 => {
+            SchemaChange::AddTable { columns } | SchemaChange::AddChildTable { columns }
+                if version == 1 =>
+            {
                 if columns.is_empty() {
                     return Err(error("a table needs at least one column"));
                 }
                 columns.iter().try_for_each(|column| self.add_column(table, version, column))
             }
-            SchemaChange::AddTable { .. } => {
+            SchemaChange::AddTable { .. } | SchemaChange::AddChildTable { .. } => {
                 Err(error("the table already exists; use a second schema for a second table"))
             }
             _ if version == 1 => Err(error("the first version must add the table")),
@@ -451,6 +494,9 @@ impl MappedSchema {
                 column.name
             ))),
             SchemaChange::AddColumn(column) => self.add_column(table, version, column),
+            SchemaChange::SetSelectionIndex(_) if table.is_child => {
+                Err(error("a child table cannot have a selection index"))
+            }
             SchemaChange::SetSelectionIndex(index) => {
                 let amount = table.column(index.amount).map(|column| column.kind);
                 if amount != Some(ColumnKind::BigInt) {
@@ -509,7 +555,9 @@ impl MappedSchema {
         column: &Column,
     ) -> Result<(), SchemaError> {
         self.check_identifier(column.name)?;
-        if NODE_COLUMNS.contains(&column.name) {
+        // The node takes a state's one ID or schedule from such columns, and numbers child rows in one.
+        let is_special = table.is_child && column.name.starts_with("quorate_");
+        if is_special || NODE_COLUMNS.contains(&column.name) {
             return Err(SchemaError::Reserved {
                 schema: self.name.to_owned(),
                 name: column.name.to_owned(),
@@ -794,6 +842,15 @@ mod tests {
         ] {
             rejects(vec![table(), change], reason);
         }
+        let columns = vec![Column::required("quantity", ColumnKind::BigInt)];
+        let child = SchemaChange::AddChildTable { columns };
+        let selection = SelectionIndex { amount: "quantity", pool: Vec::new(), subpool: None };
+        for (change, reason) in [
+            (column("quorate_linear_id"), "is reserved by the node"),
+            (SchemaChange::SetSelectionIndex(selection), "a child table cannot"),
+        ] {
+            rejects(vec![child.clone(), change], reason);
+        }
         let first = index("i", &["currency"]);
         let second = index("i", &["quantity"]);
         rejects(vec![table(), first, second], "index i already exists");
@@ -832,13 +889,11 @@ mod tests {
         };
         let schema = schema(vec![table()]);
         let table = schema.describe().unwrap();
-        assert_eq!(
-            schema.row(&table, &state(vec![7])).unwrap(),
-            Some(vec![7i64.into(), "JPY".into()])
-        );
-        assert_eq!(schema.row(&table, &state(vec![])).unwrap(), None);
+        let row: Row = vec![7i64.into(), "JPY".into()];
+        assert_eq!(schema.rows(&table, &state(vec![7])), Ok(vec![row.clone()]));
+        assert_eq!(schema.rows(&table, &state(vec![])), Ok(Vec::new()));
         let other = TransactionState { state_type: "iou.Iou".into(), ..state(vec![7]) };
-        assert_eq!(schema.row(&table, &other).unwrap(), None);
+        assert_eq!(schema.rows(&table, &other), Ok(Vec::new()));
 
         for map in [
             (|_| Some(vec![ColumnValue::Null, "JPY".into()])) as fn(&TransactionState) -> _,
@@ -848,8 +903,24 @@ mod tests {
             |state: &TransactionState| Some(vec![(state.data[9] as i64).into(), "JPY".into()]),
         ] {
             let faulty = MappedSchema { map: Mapper::new(map), ..schema.clone() };
-            let row = faulty.row(&table, &state(vec![7]));
+            let row = faulty.rows(&table, &state(vec![7]));
             assert!(matches!(row, Err(SchemaError::Row { .. })));
+        }
+
+        let child = TableDescription { is_child: true, ..table.clone() };
+        for (table, count, state_bytes, problem) in [
+            (&table, 2, 1, Some("AddChildTable")),
+            (&child, MAX_CHILD_ROWS, 8_000, None),
+            (&child, MAX_CHILD_ROWS + 1, 8_000, Some("1001 rows exceed")),
+            (&child, 100, 1, Some("limit of 2052")),
+        ] {
+            let rows = vec![row.clone(); count];
+            let many = MappedSchema { map: Mapper::many(move |_| rows.clone()), ..schema.clone() };
+            match (many.rows(table, &state(vec![7; state_bytes])), problem) {
+                (Ok(rows), None) => assert_eq!(rows.len(), count),
+                (Err(error), Some(text)) => assert!(error.to_string().contains(text), "{error}"),
+                (rows, _) => panic!("{count}: {rows:?}"),
+            }
         }
     }
 }

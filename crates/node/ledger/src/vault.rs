@@ -132,6 +132,16 @@ pub enum Criteria {
     LinearIds(Vec<UniqueId>),
     /// Matches linear states that have any of these external IDs.
     ExternalIds(Vec<String>),
+    /// Matches states with a row in a table that satisfies all of the criteria.
+    ///
+    /// Outside it, each comparison with a column of a child table may match another row.
+    HasRow {
+        /// The name of the application schema.
+        schema: String,
+        /// Comparisons of this schema's columns, combined with `and`, `or` and `not`. An empty list
+        /// matches every row.
+        criteria: Vec<Criteria>,
+    },
     /// Matches the states of these applications. The node adds it to the queries of a package.
     #[doc(hidden)]
     #[serde(skip_deserializing)]
@@ -158,6 +168,20 @@ impl Criteria {
         value: impl Into<ColumnValue>,
     ) -> Self {
         Self::Column { schema: schema.into(), column: column.into(), op, value: value.into() }
+    }
+
+    /// Creates criteria that match states with one row in `schema` that satisfies all `criteria`.
+    ///
+    /// ```
+    /// use quorate_ledger::vault::{Cmp, Criteria};
+    ///
+    /// let theft = Criteria::column("cars_claims", "cause", Cmp::Equal, "theft");
+    /// let large = Criteria::column("cars_claims", "amount", Cmp::Greater, 1_000);
+    /// let has_large_theft = Criteria::has_row("cars_claims", [theft, large]);
+    /// assert!(has_large_theft.validate().is_ok());
+    /// ```
+    pub fn has_row(schema: impl Into<String>, criteria: impl IntoIterator<Item = Self>) -> Self {
+        Self::HasRow { schema: schema.into(), criteria: criteria.into_iter().collect() }
     }
 
     /// Returns criteria that match states satisfying both `self` and `other`.
@@ -276,19 +300,39 @@ impl Criteria {
                 parts.iter().try_for_each(|part| part.check(depth, budget))
             }
             Self::Not(part) => part.check(depth, budget),
+            Self::HasRow { schema, criteria } => {
+                check_identifier(schema)?;
+                criteria.iter().try_for_each(|part| part.check(depth, budget))?;
+                match criteria.iter().all(|part| part.only_compares(schema)) {
+                    true => Ok(()),
+                    false => Err(QueryError::RowCriteria { schema: schema.clone() }),
+                }
+            }
+        }
+    }
+
+    /// Returns whether the criteria consist of comparisons with the columns of the schema `name`.
+    fn only_compares(&self, name: &str) -> bool {
+        match self {
+            Self::Column { schema, .. } => schema == name,
+            Self::And(parts) | Self::Or(parts) => parts.iter().all(|it| it.only_compares(name)),
+            Self::Not(part) => part.only_compares(name),
+            _ => false,
         }
     }
 }
 
 /// Allows only valid schema identifiers, because these names are interpolated into SQL.
 fn check_column_name(schema: &str, column: &str) -> Result<(), QueryError> {
-    for name in [schema, column] {
-        if !is_identifier(name) {
-            let name = name.chars().take(40).collect();
-            return Err(QueryError::Identifier { name });
-        }
+    check_identifier(schema)?;
+    check_identifier(column)
+}
+
+fn check_identifier(name: &str) -> Result<(), QueryError> {
+    match is_identifier(name) {
+        true => Ok(()),
+        false => Err(QueryError::Identifier { name: name.chars().take(40).collect() }),
     }
-    Ok(())
 }
 
 /// The attribute by which vault states are sorted.
@@ -537,6 +581,30 @@ pub enum QueryError {
         /// The column that the vault query names but no installed application declares.
         column: String,
     },
+    /// No installed application declares the schema.
+    #[error("no installed application has a schema {schema}")]
+    UnknownSchema {
+        /// The name of the schema.
+        schema: String,
+    },
+    /// [`Criteria::HasRow`] contains a criterion that is not about the row.
+    #[error("hasRow can only compare the columns of {schema}; move other criteria out of it")]
+    RowCriteria {
+        /// The schema that the criterion names.
+        schema: String,
+    },
+    /// A sort key or a selection needs one value for each state, but names a child table.
+    #[error(
+        "cannot sort or select states by a column of {schema}, because a state can have several \
+         rows there; store a total in an ordinary table, and use that"
+    )]
+    ChildColumn {
+        /// The schema of the child table.
+        schema: String,
+    },
+    /// The fields of an aggregate query belong to more than one child table.
+    #[error("an aggregate query can have the fields of only one child table; split the query")]
+    SeveralChildTables,
     /// An aggregate query names a field that does not exist.
     #[error("{name:?} is not a field; use stateType, notary, status, softLock or SCHEMA.COLUMN")]
     UnknownField {

@@ -167,7 +167,7 @@ impl Store {
         let schemas = self.schemas();
         let mut list = SelectList {
             schemas,
-            filter: Filter::for_query(schemas, &query.criteria)?,
+            filter: Filter::for_aggregate(schemas, query)?,
             columns: Vec::new(),
         };
         let is_paged = query.after.is_some();

@@ -15,12 +15,15 @@ use tracing::warn;
 
 use crate::error::Error;
 use crate::lease::NODE_RESOURCE;
-use crate::schemas::{Schemas, component_name};
+use crate::schemas::{RowCounts, Schemas, component_name};
 use crate::selection_index::IndexEntry;
 use crate::sql::{Connection, Value, batch, values};
 
 /// Number of vault states that are read at a time to fill an application's table with their rows.
 const PAGE_SIZE: u32 = 500;
+
+/// A page also ends when its rows have this many values, because a state can have many child rows.
+const MAX_PAGE_VALUES: usize = 50_000;
 
 const OPERATION: &str = "backfilling an application table";
 
@@ -98,13 +101,21 @@ pub(crate) struct TableScan {
     schema: usize,
     /// The key of the last vault state that the scan converted into an application table row.
     after: (Vec<u8>, i64),
+    /// The rows of that state's transaction.
+    counts: RowCounts,
     mapping_error_count: u64,
     first_mapping_error: Option<SchemaError>,
 }
 
 impl TableScan {
     pub(crate) fn new(schema: usize) -> Self {
-        Self { schema, after: (Vec::new(), -1), mapping_error_count: 0, first_mapping_error: None }
+        Self {
+            schema,
+            after: (Vec::new(), -1),
+            counts: RowCounts::default(),
+            mapping_error_count: 0,
+            first_mapping_error: None,
+        }
     }
 
     /// Reads the next page of vault states and converts them into rows of the application's table.
@@ -128,7 +139,15 @@ impl TableScan {
             last_generation: i64::MAX,
         };
         for row in &found {
-            self.after = (row.bytes(0)?, row.int(1)?);
+            if page.rows.len() >= MAX_PAGE_VALUES {
+                page.is_last = false;
+                break;
+            }
+            let tx = row.bytes(0)?;
+            if tx != self.after.0 {
+                self.counts = RowCounts::default();
+            }
+            self.after = (tx, row.int(1)?);
             let key = values![self.after.0.as_slice(), self.after.1];
             let state = TransactionState::decode(&row.bytes(2)?)
                 .map_err(|error| Error::corrupt("vault state", error))?;
@@ -139,7 +158,7 @@ impl TableScan {
             }
             // A sandboxed mapper is slow, and the caller's task also renews the lease.
             tokio::task::yield_now().await;
-            let mapped = schemas.rows(&state);
+            let mapped = schemas.rows(&state, &mut self.counts);
             if let Some(schedule) = mapped.schedule {
                 page.schedules.extend(key.iter().cloned());
                 page.schedules.extend(values![schedule.due_at.as_micros(), schedule.flow]);

@@ -4,6 +4,9 @@
 //! without a row matches neither a comparison nor its opposite, and a null column matches only
 //! comparisons with null. `Not` is the exact complement of the criterion that it wraps. Table and
 //! column names are inserted into SQL only after they have been found in the installed schemas.
+//!
+//! A child table is tested with `EXISTS`, so that a state occurs once in a result. Only an aggregate
+//! query joins one.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,9 @@ use quorate_identity::{PublicKey, SecureHash};
 use quorate_ledger::StateRef;
 use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN, is_external_id};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
-use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
+use quorate_ledger::vault::{
+    AggregateQuery, Cmp, Criteria, QueryError, SoftLockFilter, StateStatus,
+};
 
 use crate::options::Engine;
 use crate::participants::{MANY_ACCOUNTS, account_index_key, hashes_of_host};
@@ -43,6 +48,9 @@ pub(crate) struct Filter {
     joins: Vec<usize>,
     /// The joined tables in which a state must have a row.
     required: Vec<usize>,
+    /// The table whose alias stands for one row at this point of the condition: that of the enclosing
+    /// `EXISTS`, or else the joined child table.
+    current: Option<usize>,
     /// A further condition for the soft locks that count.
     locks: String,
     values: Vec<Value>,
@@ -51,20 +59,37 @@ pub(crate) struct Filter {
 impl Filter {
     pub(crate) fn new(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
         criteria.validate()?;
-        Self::from_valid(schemas, criteria)
+        Self::from_valid(schemas, criteria, None)
     }
 
     /// Like [`new`](Self::new), but leaves out consumed states unless the criteria ask for them.
     pub(crate) fn for_query(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
         criteria.validate()?;
-        Self::from_valid(schemas, &criteria.with_default_status())
+        Self::from_valid(schemas, &criteria.with_default_status(), None)
     }
 
-    fn from_valid(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
+    /// Like [`for_query`](Self::for_query), but joins the child table that the fields of the valid
+    /// `query` name, if any.
+    pub(crate) fn for_aggregate(
+        schemas: &Schemas,
+        query: &AggregateQuery,
+    ) -> Result<Self, QueryError> {
+        let is_child =
+            |name: &str| schemas.index_of(name).is_ok_and(|it| schemas.mapped[it].table.is_child);
+        let child = query.child_schema(is_child)?.map(|name| schemas.index_of(name)).transpose()?;
+        Self::from_valid(schemas, &query.criteria.with_default_status(), child)
+    }
+
+    fn from_valid(
+        schemas: &Schemas,
+        criteria: &Criteria,
+        child: Option<usize>,
+    ) -> Result<Self, QueryError> {
         let mut filter = Self {
             condition: String::new(),
-            joins: Vec::new(),
+            joins: Vec::from_iter(child),
             required: Vec::new(),
+            current: child,
             locks: String::new(),
             values: Vec::new(),
         };
@@ -112,7 +137,7 @@ impl Filter {
     }
 
     /// Returns the SQL expression for a column of an application table, and adds the table to the
-    /// joins.
+    /// joins. Fails for a child table, unless one of its rows is current.
     pub(crate) fn column(
         &mut self,
         schemas: &Schemas,
@@ -120,7 +145,10 @@ impl Filter {
         column: &str,
     ) -> Result<String, QueryError> {
         let (index, column) = schemas.column(schema, column)?;
-        if !self.joins.contains(&index) {
+        if self.current != Some(index) && !self.joins.contains(&index) {
+            if schemas.mapped[index].table.is_child {
+                return Err(QueryError::ChildColumn { schema: schema.to_owned() });
+            }
             self.joins.push(index);
         }
         Ok(format!("s{index}.\"{}\"", column.name))
@@ -209,7 +237,14 @@ impl Filter {
                 self.has_participant(schemas, keys.iter().flat_map(hashes_of_host))
             }
             Criteria::Column { schema, column, op, value } => {
-                self.compare(schemas, (schema, column), *op, value)?
+                let (index, _) = schemas.column(schema, column)?;
+                match schemas.mapped[index].table.is_child && self.current != Some(index) {
+                    true => self.has_row(schemas, index, std::slice::from_ref(criteria))?,
+                    false => self.compare(schemas, (schema, column), *op, value)?,
+                }
+            }
+            Criteria::HasRow { schema, criteria } => {
+                self.has_row(schemas, schemas.index_of(schema)?, criteria)?
             }
             Criteria::LinearIds(ids) => {
                 self.has_id(schemas, LINEAR_ID_COLUMN, ids.iter().map(ToString::to_string))
@@ -270,6 +305,28 @@ impl Filter {
         let selects: Vec<_> = tables.iter().map(|table| select(table.name)).collect();
         let union = selects.join(" UNION ALL ");
         format!("(v.tx_id, v.idx) IN (SELECT tx_id, idx FROM ({union}) ids)")
+    }
+
+    /// Builds the condition that one row of the state, in the table with this index, satisfies all
+    /// `parts`. The subquery's alias hides that of a joined table.
+    fn has_row(
+        &mut self,
+        schemas: &Schemas,
+        index: usize,
+        parts: &[Criteria],
+    ) -> Result<String, QueryError> {
+        let outer = self.current.replace(index);
+        let mut condition = join(self.translate_all(schemas, parts)?, " AND ", TRUE);
+        self.current = outer;
+        if schemas.engine == Engine::Sqlite {
+            // SQLite has no statistics, so it could search an application's index for each state.
+            condition = format!("CASE WHEN {condition} THEN 1 ELSE 0 END > 0");
+        }
+        let table = schemas.mapped[index].table.name;
+        Ok(format!(
+            "EXISTS (SELECT 1 FROM \"{table}\" s{index}
+                     WHERE s{index}.tx_id = v.tx_id AND s{index}.idx = v.idx AND {condition})"
+        ))
     }
 
     fn translate_all(

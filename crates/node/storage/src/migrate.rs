@@ -26,7 +26,7 @@ use crate::backfill::{self, TableScan};
 use crate::database::{ConnectionPurpose, quote_identifier};
 use crate::error::{Error, ErrorClass, ErrorContext, SchemaError};
 use crate::options::Engine;
-use crate::schemas::{Schemas, component_name};
+use crate::schemas::{ROW_NUMBER, Schemas, component_name};
 use crate::sql::{Connection, Value, values};
 use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
@@ -316,6 +316,15 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
                  {declared}, PRIMARY KEY (tx_id, idx));"
             );
             (format!("table {table} ({described})"), sql)
+        }
+        SchemaChange::AddChildTable { columns } => {
+            let described = columns.iter().map(describe).collect::<Vec<_>>().join(", ");
+            let declared = columns.iter().map(sql).collect::<Vec<_>>().join(", ");
+            let sql = format!(
+                "CREATE TABLE \"{table}\" (tx_id {{bytes}} NOT NULL, idx BIGINT NOT NULL, \
+                 {ROW_NUMBER} BIGINT NOT NULL, {declared}, PRIMARY KEY (tx_id, idx, {ROW_NUMBER}));"
+            );
+            (format!("child table {table} ({described})"), sql)
         }
         SchemaChange::AddColumn(column) => (
             format!("column {table}.{}", describe(column)),

@@ -16,7 +16,7 @@ use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 use tokio::sync::watch;
 
 use crate::filter::Filter;
-use crate::schemas::Schemas;
+use crate::schemas::{RowCounts, Schemas};
 use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::spends::ReplicaCommit;
 use crate::sql::Value;
@@ -30,6 +30,10 @@ use crate::unit::{
 /// thread. A sandboxed mapper has a fuel limit per state and per byte, so this bounds the delay.
 const MAX_INLINE_STATES: usize = 8;
 const MAX_INLINE_BYTES: usize = 16 * 1024;
+
+/// The size in bytes that a row in an application's table adds to its unit of work, for its key and
+/// index entries. Without it, a batch of small states could have any number of child rows.
+const ROW_BYTES: usize = 128;
 
 /// Returns whether the applications' mappers may need so long for `unit` that it must be prepared on
 /// a blocking thread.
@@ -325,7 +329,8 @@ impl PreparedUnit {
             step.checkpoint.len() + step.timeline.len() + entries + arguments + staged as usize
         });
         let recordings = self.recordings.iter().map(|recording| {
-            let outputs = recording.outputs.iter().map(|output| output.bytes.len());
+            let outputs = recording.outputs.iter();
+            let outputs = outputs.map(|output| output.bytes.len() + output.rows.len() * ROW_BYTES);
             recording.bytes.len() + outputs.sum::<usize>()
         });
         let audit = self.rpc_audit.iter();
@@ -349,13 +354,14 @@ impl PreparedRecording {
         let wire = transaction.wire();
         let mut outputs = Vec::new();
         let mut mapping_error = None;
+        let mut counts = RowCounts::default();
         if finality == Finality::Final {
             for state in wire.outputs_with_refs() {
                 let relevant = relevance.is_relevant(&state.state.participants);
                 if !relevant && states != StatesToRecord::AllVisible {
                     continue;
                 }
-                let mapped = schemas.rows(&state.state);
+                let mapped = schemas.rows(&state.state, &mut counts);
                 mapping_error = mapping_error.or(mapped.error);
                 let participants = crate::participants::encode(&state.state.participants);
                 let bytes = state.state.encode();

@@ -1,9 +1,12 @@
 //! The tables that applications declare, and the mapping of states to their rows.
 
+use std::collections::BTreeMap;
+
 use quorate_ledger::TransactionState;
 use quorate_ledger::scheduled::{FLOW_COLUMN, Schedule};
 use quorate_ledger::schema::{
-    Column, ColumnKind, ColumnValue, MappedSchema, SchemaError as MappingError, TableDescription,
+    Column, ColumnKind, ColumnValue, MappedSchema, Row, SchemaError as MappingError,
+    TableDescription,
 };
 use quorate_ledger::vault::{Criteria, QueryError};
 
@@ -16,8 +19,20 @@ use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 /// PostgreSQL's limit is 2,704 bytes including its own overhead.
 const MAX_INDEXED_BYTES: usize = 2_560;
 
-/// The values of a state's row in an application table, with the index of the table's schema.
+/// Maximum number of rows of one transaction's states in one child table. They are written in one
+/// commit, and the limit for each state alone would allow millions.
+const MAX_TRANSACTION_ROWS: usize = 20_000;
+
+/// The column of a child table that numbers the rows of a state, from 0.
+pub(crate) const ROW_NUMBER: &str = "quorate_row";
+
+/// The values of a state's row in an application table, with the index of the table's schema. In a
+/// child table, the last value is the row's number.
 type MappedRow = (usize, Vec<Value>);
+
+/// The number of rows that the states of one transaction have so far, by the index of the schema.
+#[derive(Debug, Default)]
+pub(crate) struct RowCounts(BTreeMap<usize, usize>);
 
 /// Everything that the installed schemas derive from one state.
 #[derive(Default)]
@@ -99,6 +114,12 @@ impl Schemas {
         Ok(())
     }
 
+    /// Returns the index of the named application schema.
+    pub(crate) fn index_of(&self, schema: &str) -> Result<usize, QueryError> {
+        let index = self.mapped.iter().position(|mapped| mapped.schema.name == schema);
+        index.ok_or_else(|| QueryError::UnknownSchema { schema: schema.to_owned() })
+    }
+
     /// Returns the index of the named application schema, and its column of the given name.
     pub(crate) fn column(
         &self,
@@ -135,36 +156,48 @@ impl Schemas {
         IndexRanges::new(schema, &mapped.table, amount, criteria)
     }
 
-    /// Maps a state to its row in each application table that covers it, to its entry in the
-    /// selection indexes, and to its schedule.
+    /// Maps a state to its rows in each application table that covers it, to its entry in the
+    /// selection indexes, and to its schedule. Pass the same `counts` for all states of a transaction.
     ///
     /// A row that fails to map is omitted. Counterparties create states too, and they must not be
     /// able to keep a transaction out of the vault with values that the application's mapping does
     /// not expect.
-    pub(crate) fn rows(&self, state: &TransactionState) -> MappedState {
+    pub(crate) fn rows(&self, state: &TransactionState, counts: &mut RowCounts) -> MappedState {
         let mut found = MappedState::default();
         for (index, mapped) in self.mapped.iter().enumerate() {
-            match mapped.row(state) {
-                Ok(Some(row)) => {
-                    let entry = IndexEntry::new(&mapped.table, &row, &state.notary.name);
-                    found.index_entry = found.index_entry.or(entry);
-                    match Schedule::from_row(&mapped.table, &row, state) {
-                        None if mapped.table.column(FLOW_COLUMN).is_some() => {
-                            found.error = Some(MappingError::Row {
-                                schema: mapped.schema.name.to_owned(),
-                                state_type: state.state_type.clone(),
-                                reason: "it may schedule only its own application's flows".into(),
-                            });
-                            continue;
-                        }
-                        schedule => found.schedule = found.schedule.or(schedule),
-                    }
-                    let values = row.into_iter().zip(&mapped.table.columns);
-                    let bound_values = values.map(|(value, column)| to_sql_value(value, column));
-                    found.rows.push((index, bound_values.collect()));
+            let rows = match mapped.rows(state) {
+                Ok(rows) if rows.is_empty() => continue,
+                Ok(rows) => rows,
+                Err(error) => {
+                    found.error = Some(error);
+                    continue;
                 }
-                Ok(None) => {}
-                Err(error) => found.error = Some(error),
+            };
+            if mapped.table.is_child {
+                let count = counts.0.entry(index).or_default();
+                if *count + rows.len() > MAX_TRANSACTION_ROWS {
+                    let reason =
+                        format!("its transaction exceeds the limit of {MAX_TRANSACTION_ROWS} rows");
+                    found.error = Some(mapped.error(state, reason));
+                    continue;
+                }
+                *count += rows.len();
+            }
+            for (number, row) in (0_i64..).zip(rows) {
+                let entry = IndexEntry::new(&mapped.table, &row, &state.notary.name);
+                found.index_entry = found.index_entry.or(entry);
+                match Schedule::from_row(&mapped.table, &row, state) {
+                    None if mapped.table.column(FLOW_COLUMN).is_some() => {
+                        let reason = "it may schedule only its own application's flows";
+                        found.error = Some(mapped.error(state, reason.into()));
+                        continue;
+                    }
+                    schedule => found.schedule = found.schedule.or(schedule),
+                }
+                let values = row.into_iter().zip(&mapped.table.columns);
+                let bound_values = values.map(|(value, column)| to_sql_value(value, column));
+                let number = mapped.table.is_child.then(|| Value::from(number));
+                found.rows.push((index, bound_values.chain(number).collect()));
             }
         }
         found
@@ -172,27 +205,29 @@ impl Schemas {
 }
 
 impl MappedTable {
-    fn row(&self, state: &TransactionState) -> Result<Option<Vec<ColumnValue>>, MappingError> {
-        let Some(row) = self.schema.row(&self.table, state)? else {
-            return Ok(None);
-        };
-        for index in &self.table.indexes {
-            let columns = self.table.columns.iter().zip(&row);
-            let indexed = columns.filter(|(column, _)| index.columns.contains(&column.name));
-            let bytes: usize = indexed.map(|(_, value)| indexed_bytes(value)).sum();
-            if bytes > MAX_INDEXED_BYTES {
-                return Err(MappingError::Row {
-                    schema: self.schema.name.to_owned(),
-                    state_type: state.state_type.clone(),
-                    reason: format!(
+    fn rows(&self, state: &TransactionState) -> Result<Vec<Row>, MappingError> {
+        let rows = self.schema.rows(&self.table, state)?;
+        for row in &rows {
+            for index in &self.table.indexes {
+                let columns = self.table.columns.iter().zip(row);
+                let indexed = columns.filter(|(column, _)| index.columns.contains(&column.name));
+                let bytes: usize = indexed.map(|(_, value)| indexed_bytes(value)).sum();
+                if bytes > MAX_INDEXED_BYTES {
+                    let reason = format!(
                         "{bytes} bytes in the columns of index {} exceed the limit of \
                          {MAX_INDEXED_BYTES}",
                         index.name
-                    ),
-                });
+                    );
+                    return Err(self.error(state, reason));
+                }
             }
         }
-        Ok(Some(row))
+        Ok(rows)
+    }
+
+    fn error(&self, state: &TransactionState, reason: String) -> MappingError {
+        let schema = self.schema.name.to_owned();
+        MappingError::Row { schema, state_type: state.state_type.clone(), reason }
     }
 }
 
@@ -236,9 +271,16 @@ fn insert_statement(table: &TableDescription) -> BatchStatement {
         targets.push_str(&format!(", \"{}\"", column.name));
         sources.push_str(&format!(", d.{input}"));
     }
+    let mut key = "tx_id, idx".to_owned();
+    if table.is_child {
+        columns.push(("ordinal", Kind::Int));
+        targets.push_str(&format!(", {ROW_NUMBER}"));
+        sources.push_str(", d.ordinal");
+        key.push_str(&format!(", {ROW_NUMBER}"));
+    }
     let sql = format!(
         "INSERT INTO \"{}\" (tx_id, idx{targets}) SELECT d.tx, d.number{sources} FROM {{rows}}
-         WHERE true ON CONFLICT (tx_id, idx) DO NOTHING",
+         WHERE true ON CONFLICT ({key}) DO NOTHING",
         table.name,
     );
     BatchStatement::new(&sql, 0, &columns)

@@ -158,6 +158,7 @@ mod tests {
     fn criteria_lead_to_the_narrowest_range_that_contains_the_state() {
         let text = |name| Column::required(name, ColumnKind::Text);
         let table = TableDescription {
+            is_child: false,
             name: "coin",
             columns: vec![
                 Column::required("amount", ColumnKind::BigInt),

@@ -15,6 +15,7 @@ use quorate_flow::{
 use quorate_identity::SecureHash;
 use quorate_ledger::canonical::encode;
 use quorate_ledger::contract_policy::is_valid_app_name;
+use quorate_ledger::limits::max_row_bytes;
 use quorate_ledger::schema::{MappedSchema, Mapper, SchemaError};
 use quorate_ledger::{Contract, TransactionState};
 use serde_json::Value;
@@ -34,10 +35,9 @@ const BASE_QUERY_FUEL: u64 = 2_000_000;
 const QUERY_FUEL_PER_BYTE: u64 = 500;
 /// Maximum size of the output of a call outside a flow, in bytes.
 const MAX_QUERY_OUTPUT_BYTES: usize = 1 << 20;
-/// The output for one state: a base, plus a multiple of the input. The node holds the outputs for
+/// The JSON for one state: a base, plus a multiple of the input. The node holds the outputs for
 /// thousands of states at once.
 const BASE_STATE_OUTPUT_BYTES: usize = 2 << 10;
-const ROW_BYTES_PER_BYTE: usize = 4;
 const JSON_BYTES_PER_BYTE: usize = 16;
 /// An instance with more memory than this, in bytes, is not reused.
 const MAX_IDLE_MEMORY_BYTES: usize = 4 << 20;
@@ -416,7 +416,7 @@ impl FlowModule {
             *idle() = Some(instance);
         }
         let limit = match input {
-            Input::MapState(..) => BASE_STATE_OUTPUT_BYTES + ROW_BYTES_PER_BYTE * bytes.len(),
+            Input::MapState(..) => max_row_bytes(bytes.len()),
             Input::ReadState(_) => BASE_STATE_OUTPUT_BYTES + JSON_BYTES_PER_BYTE * bytes.len(),
             _ => MAX_QUERY_OUTPUT_BYTES,
         };

@@ -402,7 +402,9 @@ fn add_named_apps(criteria: &Criteria, apps: &mut Apps) {
         Criteria::StateTypes(names) | Criteria::Contracts(names) => {
             apps.extend(names.iter().map(|name| app_of(name).to_owned()));
         }
-        Criteria::Column { schema, .. } => drop(apps.insert(app_of_schema(schema).to_owned())),
+        Criteria::Column { schema, .. } | Criteria::HasRow { schema, .. } => {
+            apps.insert(app_of_schema(schema).to_owned());
+        }
         Criteria::And(parts) | Criteria::Or(parts) => {
             parts.iter().for_each(|part| add_named_apps(part, apps));
         }

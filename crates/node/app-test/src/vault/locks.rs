@@ -106,7 +106,7 @@ impl Vault {
         let LockTarget::Sum { schema, column, .. } = target else {
             return Ok(false);
         };
-        if self.kind(schema, column)? != ColumnKind::BigInt {
+        if self.single_kind(schema, column)? != ColumnKind::BigInt {
             return Err(QueryError::Value {
                 column: column.clone(),
                 reason: "only numeric columns can be summed".to_owned(),

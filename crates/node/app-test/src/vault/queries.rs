@@ -10,7 +10,10 @@ use quorate_ledger::vault::{
     VaultQuery, VaultState, page_length,
 };
 
-use super::{Entry, Vault};
+use super::{Current, Entry, Vault};
+
+/// What an aggregate query summarises: a state, or one of its rows in a child table.
+type Item<'a> = (&'a Entry, Current<'a>);
 
 /// A state's position in a sorted result.
 struct Position {
@@ -23,7 +26,7 @@ impl Vault {
         query.validate()?;
         for sort in &query.sort {
             if let SortKey::Column { schema, column } = &sort.by {
-                self.kind(schema, column)?;
+                self.single_kind(schema, column)?;
             }
         }
         let entries = self.matching(&query.criteria.with_default_status())?;
@@ -57,14 +60,18 @@ impl Vault {
 
     pub(crate) fn aggregate(&self, query: &AggregateQuery) -> Result<Vec<Group>, QueryError> {
         self.check_aggregates(query)?;
-        let mut groups: BTreeMap<Vec<AggregateValue>, Vec<&Entry>> = BTreeMap::new();
+        let mut groups: BTreeMap<Vec<AggregateValue>, Vec<Item<'_>>> = BTreeMap::new();
         if query.group_by.is_empty() {
             groups.insert(Vec::new(), Vec::new());
         }
-        for entry in self.matching(&query.criteria.with_default_status())? {
-            if query.fields().all(|field| value(entry, field).is_some()) {
-                let key = query.group_by.iter().filter_map(|it| value(entry, it));
-                groups.entry(key.collect()).or_default().push(entry);
+        let criteria = query.criteria.with_default_status();
+        self.check_columns(&criteria)?;
+        for item in self.items(query.child_schema(|schema| self.is_child(schema))?) {
+            let (entry, current) = item;
+            let has_fields = query.fields().all(|field| value(item, field).is_some());
+            if has_fields && entry.matches(&criteria, current) {
+                let key = query.group_by.iter().filter_map(|it| value(item, it));
+                groups.entry(key.collect()).or_default().push(item);
             }
         }
         if let Some(after) = &query.after {
@@ -79,6 +86,21 @@ impl Vault {
             values: Vec::from_iter(query.aggregates.iter().map(|it| summarise(it, &entries))),
         });
         Ok(groups.collect())
+    }
+
+    /// Returns all states, or else all rows of the child table.
+    fn items<'a>(&'a self, child: Option<&'a str>) -> Vec<Item<'a>> {
+        let mut items = Vec::new();
+        for entry in self.entries.values() {
+            match child {
+                Some(schema) => {
+                    let rows = entry.rows(schema, None).iter();
+                    items.extend(rows.map(|row| (entry, Some((schema, row)))));
+                }
+                None => items.push((entry, None)),
+            }
+        }
+        items
     }
 
     fn check_aggregates(&self, query: &AggregateQuery) -> Result<(), QueryError> {
@@ -142,24 +164,26 @@ impl Position {
 }
 
 /// Returns `None` if the field belongs to a schema in which the state has no row.
-fn value(entry: &Entry, field: &Field) -> Option<AggregateValue> {
+fn value((entry, current): Item<'_>, field: &Field) -> Option<AggregateValue> {
     let text = |text: &str| AggregateValue::Text(text.to_owned());
     Some(match field {
         Field::StateType => text(&entry.state.state.state_type),
         Field::Notary => text(entry.state.state.notary.name.as_str()),
         Field::Status => text(entry.consumed.map_or("unconsumed", |_| "consumed")),
         Field::SoftLock => text(entry.locked_by().map_or("unlocked", |_| Field::LOCKED)),
-        Field::Column { schema, column } => match entry.column(schema, column)?.clone() {
-            ColumnValue::Text(text) => AggregateValue::Text(text),
-            ColumnValue::BigInt(number) => AggregateValue::Integer(number.into()),
-            ColumnValue::Bytes(bytes) => AggregateValue::Bytes(bytes),
-            ColumnValue::Null => AggregateValue::Null,
-        },
+        Field::Column { schema, column } => {
+            match entry.rows(schema, current).first()?.get(column.as_str())?.clone() {
+                ColumnValue::Text(text) => AggregateValue::Text(text),
+                ColumnValue::BigInt(number) => AggregateValue::Integer(number.into()),
+                ColumnValue::Bytes(bytes) => AggregateValue::Bytes(bytes),
+                ColumnValue::Null => AggregateValue::Null,
+            }
+        }
     })
 }
 
-fn summarise(aggregate: &Aggregate, entries: &[&Entry]) -> AggregateValue {
-    let values = entries.iter().filter_map(|it| value(it, aggregate.field()?));
+fn summarise(aggregate: &Aggregate, entries: &[Item<'_>]) -> AggregateValue {
+    let values = entries.iter().filter_map(|it| value(*it, aggregate.field()?));
     let values = Vec::from_iter(values.filter(|value| *value != AggregateValue::Null));
     let sum = values.iter().filter_map(AggregateValue::as_integer).sum();
     let result = match aggregate {

@@ -134,7 +134,8 @@ impl Aggregate {
 /// A query that divides the matching states into groups and summarises each group.
 ///
 /// If `group_by` or `aggregates` name application columns, the query covers only states that have a
-/// row in each of those tables.
+/// row in each of those tables. If one is a child table, the query summarises its rows instead of the
+/// states, and comparisons with its columns select those rows.
 ///
 /// ```
 /// use quorate_ledger::vault::{Aggregate, AggregateQuery, Field};
@@ -179,6 +180,25 @@ impl AggregateQuery {
     pub fn fields(&self) -> impl Iterator<Item = &Field> {
         let summarised = self.aggregates.iter().filter_map(Aggregate::field);
         self.group_by.iter().chain(summarised)
+    }
+
+    /// Returns the schema of the child table whose rows the query summarises, if there is one.
+    ///
+    /// # Errors
+    /// Returns an error if the fields name several schemas for which `is_child` holds.
+    pub fn child_schema(
+        &self,
+        is_child: impl Fn(&str) -> bool,
+    ) -> Result<Option<&str>, QueryError> {
+        let mut children = self.fields().filter_map(|field| match field {
+            Field::Column { schema, .. } if is_child(schema) => Some(schema.as_str()),
+            _ => None,
+        });
+        let first = children.next();
+        match children.all(|other| Some(other) == first) {
+            true => Ok(first),
+            false => Err(QueryError::SeveralChildTables),
+        }
     }
 
     /// Validates the size of the query, its names and its criteria. It does not check that the

@@ -58,7 +58,7 @@ impl App for NextCash {
 }
 
 fn with_notary(state: &TransactionState) -> Option<Vec<ColumnValue>> {
-    let mut columns = quorate_cash::CashApp.schemas().remove(0).map.apply(state).unwrap()?;
+    let mut columns = quorate_cash::CashApp.schemas().remove(0).map.apply(state).unwrap().pop()?;
     columns.push(state.notary.name.to_string().into());
     Some(columns)
 }

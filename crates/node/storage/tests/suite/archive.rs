@@ -14,7 +14,7 @@ use rstest::rstest;
 
 use crate::support::*;
 
-fn signed(transaction: SignedTransaction) -> SignedTransaction {
+pub(crate) fn signed(transaction: SignedTransaction) -> SignedTransaction {
     let by_us = transaction.sign(&key("PartyA")).unwrap();
     by_us.sign(&key("Notary")).unwrap()
 }
@@ -48,17 +48,17 @@ async fn record_foreign(
 }
 
 /// Returns a time after all earlier commits, and not after any later one.
-async fn cutoff(store: &Store) -> Timestamp {
+pub(crate) async fn cutoff(store: &Store) -> Timestamp {
     clock_tick(store).await;
     store.now().await.unwrap()
 }
 
-async fn plan(store: &Store, cutoff: Timestamp) -> ArchivePlan {
+pub(crate) async fn plan(store: &Store, cutoff: Timestamp) -> ArchivePlan {
     store.plan_archive(cutoff, |_, _, _| {}).await.unwrap()
 }
 
 /// Prunes a plan that has one batch, and returns what an archive would hold.
-async fn prune(node: &Node, mut plan: ArchivePlan) -> Import {
+pub(crate) async fn prune(node: &Node, mut plan: ArchivePlan) -> Import {
     assert_eq!(plan.batches(), 0..1);
     let batch = plan.batch(0).await.unwrap();
     let transactions = node.store.export_transactions(&batch.transactions).await;

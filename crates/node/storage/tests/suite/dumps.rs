@@ -14,14 +14,14 @@ use rstest::rstest;
 use crate::shared_leases::{claiming, join};
 use crate::support::*;
 
-const OVERWRITE: RestoreConditions<'static> = RestoreConditions {
+pub(crate) const OVERWRITE: RestoreConditions<'static> = RestoreConditions {
     owner_setting: "owner",
     owner: "us",
     lease_timeout: Duration::from_secs(600),
     overwrite: true,
 };
 
-async fn dump(store: &Store) -> Vec<u8> {
+pub(crate) async fn dump(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     store.dump(&mut bytes, |_, _| {}).await.unwrap();
     bytes
@@ -34,7 +34,7 @@ fn golden() -> Vec<u8> {
     Vec::from_iter((0..hex.len()).step_by(2).map(byte))
 }
 
-async fn restore(
+pub(crate) async fn restore(
     store: &Store,
     mut bytes: &[u8],
     conditions: RestoreConditions<'_>,
@@ -42,7 +42,7 @@ async fn restore(
     store.restore(&mut bytes, conditions, "restored").await
 }
 
-async fn rows(store: &Store, table: &str) -> Vec<String> {
+pub(crate) async fn rows(store: &Store, table: &str) -> Vec<String> {
     let sql = format!("SELECT * FROM {table}");
     let mut rows = store.ad_hoc_query(&sql, 10_000).await.unwrap();
     rows.sort();

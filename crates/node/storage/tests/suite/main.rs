@@ -9,6 +9,7 @@
 )]
 
 mod archive;
+mod child_tables;
 mod cleanup;
 mod commits;
 mod deposits;

@@ -427,7 +427,7 @@ impl Model {
             "currency" => 1,
             _ => 2,
         };
-        Some(coins().map.apply(&state.state.state).unwrap()?.swap_remove(index))
+        Some(coins().map.apply(&state.state.state).unwrap().pop()?.swap_remove(index))
     }
 
     fn satisfies(state: &VaultState, criteria: &Criteria) -> bool {
@@ -443,6 +443,10 @@ impl Model {
             }
             Criteria::ContractCodes(codes) => codes.contains(&content.contract.code),
             Criteria::LinearIds(_) | Criteria::ExternalIds(_) => false,
+            Criteria::HasRow { criteria, .. } => {
+                Self::value(state, "quantity").is_some()
+                    && criteria.iter().all(|part| Self::satisfies(state, part))
+            }
             Criteria::Notaries(names) => names.contains(&content.notary.name),
             Criteria::RecordedBetween { from, until } => {
                 from.is_none_or(|from| state.recorded_at >= from)
@@ -628,6 +632,10 @@ fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
     let equality = select(vec![Cmp::Equal, Cmp::NotEqual]);
     let leaf = prop_oneof![
         Just(Criteria::All),
+        (op.clone(), 0i64..30).prop_map(|(op, value)| {
+            let other = Criteria::Not(Box::new(column("quantity", op, value.into())));
+            Criteria::has_row("coin", [other])
+        }),
         select(statuses).prop_map(Criteria::Status),
         select(vec!["coin.Coins", "x"]).prop_map(|name| Criteria::Contracts(vec![name.into()])),
         subsequence(codes, 0..2).prop_map(Criteria::ContractCodes),
@@ -793,7 +801,8 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
     }
 }
 
-struct CoinApp;
+/// An application that only has these schemas.
+pub(crate) struct CoinApp(pub(crate) Vec<MappedSchema>);
 
 impl App for CoinApp {
     fn name(&self) -> &str {
@@ -809,7 +818,7 @@ impl App for CoinApp {
     }
 
     fn schemas(&self) -> Vec<MappedSchema> {
-        vec![coins()]
+        self.0.clone()
     }
 
     fn register_flows(&self, _: &mut FlowRegistry) {}
@@ -818,7 +827,7 @@ impl App for CoinApp {
 /// Applications rely on the test kit's vault to answer as the database does.
 #[test]
 fn mock_network_matches_reference_model() {
-    let mut net = MockNetwork::new(Arc::new(CoinApp), &["Alice"]);
+    let mut net = MockNetwork::new(Arc::new(CoinApp(vec![coins()])), &["Alice"]);
     let mut inputs = Vec::new();
     for number in 0..12 {
         let currency = ["USD", "EUR", "é🪙"][number as usize % 3];

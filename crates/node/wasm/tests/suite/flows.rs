@@ -350,11 +350,22 @@ fn work_for_one_state_is_bounded() {
     let mut state = issue("Alice").wire().outputs()[0].clone();
     state.state_type = "evil.A".to_owned();
     // Returns a row with one text of 60,000 bytes.
-    script.on_query = "(i64.store (i32.const 9000) (i64.const 0xea60000000000101))
-        (call $output (i32.const 9000) (i32.const 60010)) return";
+    script.on_query = "(i64.store (i32.const 9000) (i64.const 0x100000001))
+        (i32.store (i32.const 9009) (i32.const 60000))
+        (call $output (i32.const 9000) (i32.const 60013)) return";
     script.description.schemas = schema("evil", "evil", "evil.A");
     let schemas = script.load().unwrap().schemas();
-    assert_error(schemas[0].map.apply(&state), "output has 60010 bytes");
+    assert_error(schemas[0].map.apply(&state), "output has 60013 bytes");
+
+    // Returns two rows of a child table, with the numbers 7 and 0.
+    script.on_query = "(i64.store (i32.const 9000) (i64.const 0x100000002))
+        (i32.store (i32.const 9008) (i32.const 0x0701))
+        (i64.store (i32.const 9017) (i64.const 0x100000001))
+        (call $output (i32.const 9000) (i32.const 30)) return";
+    script.description.schemas = schema("evil", "evil", "evil.A").replace("Add", "AddChild");
+    let child = script.load().unwrap().schemas().remove(0);
+    let rows = child.rows(&child.describe().unwrap(), &state);
+    assert_eq!(rows, Ok(vec![vec![7_i64.into()], vec![0_i64.into()]]));
 
     for (count, types, is_valid) in [(64, 8, true), (9, 1, false), (65, 65, false)] {
         let schemas = (0..count).flat_map(|index| {

@@ -73,6 +73,7 @@ fn full_vault_query() -> VaultQuery {
         column(ColumnValue::BigInt(1)),
         column(ColumnValue::Bytes(vec![1, 2])),
         column(ColumnValue::Null),
+        Criteria::has_row("cash", [column(ColumnValue::Null)]),
     ]));
     let schema = "cash".into();
     let column = "amount".into();

@@ -106,6 +106,7 @@ fn reading_needs_a_grant() {
         query(Criteria::of_type(Cash::TYPE)),
         query(Criteria::Contracts(vec![Cash::CONTRACT.into()])),
         query(Criteria::All.or(Criteria::column("cash_iou", "linear_id", Cmp::Equal, "1"))),
+        query(Criteria::has_row("cash", [])),
         Call::Query(Json(sorted)),
         Call::Aggregate(Json(grouped)),
         Call::States(vec![coin().reference]),

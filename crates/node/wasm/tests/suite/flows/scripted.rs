@@ -77,7 +77,11 @@ impl Script {
               (if (i32.eqz (i32.load8_u (i32.const {input})))
                 (then (call $emit (i32.const 0)) return))
               (if (i32.gt_u (i32.load8_u (i32.const {input})) (i32.const 2))
-                (then {on_query} (call $output (i32.const {end}) (i32.const 1)) return))
+                (then {on_query}
+                  ;; No rows for MapState, and None for any other query.
+                  (call $output (i32.const {end}) (select (i32.const 4) (i32.const 1)
+                    (i32.eq (i32.load8_u (i32.const {input})) (i32.const 9))))
+                  return))
               ;; Turn Resume(Failed(error)) into a step with Finish(Err(error)).
               (if (i32.eq (i32.load16_u (i32.const {input})) (i32.const 0x0102))
                 (then
