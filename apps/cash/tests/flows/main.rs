@@ -7,6 +7,7 @@ mod backchains;
 mod currencies;
 mod escrow;
 mod guide;
+mod insurance;
 mod malicious;
 mod notaries;
 mod planted;

@@ -1,4 +1,5 @@
 //! Applications that do what Corda's samples `stockpaydividend` and `supplychain` do, with only the SDK.
+//! [`crate::insurance`] has another sample.
 
 use std::sync::Arc;
 

@@ -27,12 +27,13 @@
 //! ```
 
 pub use quorate_identity::{Party, PublicKey, X500Name};
-pub use quorate_ledger::schema::MappedSchema;
+pub use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 pub use quorate_ledger::vault::{Cmp, Criteria};
 pub use quorate_ledger::{
-    Account, AccountName, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
-    LinearState, SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow, Timestamp,
-    TransactionBuilder, TransactionState, TxId, UniqueId, contract_of,
+    Account, AccountName, Command, Contract, ContractState, ContractViolation, Creator,
+    LedgerTransaction, LinearPointer, LinearState, SchedulableState, SignedTransaction,
+    StateAndRef, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState, TxId,
+    UniqueId, contract_of,
 };
 
 pub use crate::standard::{
@@ -40,6 +41,6 @@ pub use crate::standard::{
     receive_states, send_states, sign_transaction, sign_transaction_as, sign_transaction_if,
 };
 pub use crate::{
-    App, Context, Dependency, Flow, FlowError, FlowRegistry, LogLevel, Responder, Session,
-    StateType, StatesToRecord, state_type,
+    App, Context, Dependency, Flow, FlowError, FlowRegistry, LockTarget, LogLevel, Responder,
+    Session, StateType, StatesToRecord, state_type,
 };

@@ -154,7 +154,7 @@ pub(crate) fn invalid_data(reason: impl ToString) -> io::Error {
 }
 
 /// Formats an error followed by its direct cause, if it has one.
-pub(crate) fn message_with_cause(error: &dyn std::error::Error) -> String {
+pub fn message_with_cause(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),

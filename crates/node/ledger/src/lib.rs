@@ -42,6 +42,7 @@ pub mod notary_change;
 mod notary_error;
 #[cfg(not(target_family = "wasm"))]
 pub mod notary_history;
+mod pointer;
 mod reference;
 mod rules;
 pub mod scheduled;
@@ -67,7 +68,7 @@ pub use ledger_transaction::{
     DuplicateContractError, LedgerTransaction, ResolutionError, VerificationError,
 };
 pub use limits::{MAX_MESSAGE_BYTES, PLATFORM_VERSION};
-pub use linear::{LinearChange, LinearState};
+pub use linear::{Creator, LinearChange, LinearState};
 pub use merkle::{MerkleProof, ProofError};
 #[cfg(not(target_family = "wasm"))]
 pub use notarisation::{
@@ -76,6 +77,7 @@ pub use notarisation::{
     SignedRefusal,
 };
 pub use notary_error::{ConsumingTx, NotaryError};
+pub use pointer::LinearPointer;
 pub use reference::{AttachmentId, HashedTxId, ReferenceError, StateRef, TxId, UniqueId};
 pub use rules::contract_of;
 pub use scheduled::SchedulableState;
@@ -85,6 +87,7 @@ pub use signature::{sign_batch, sign_transaction, try_sign_batch, try_sign_trans
 pub use signed_transaction::{SignaturePolicy, SignaturesError, SignedTransaction};
 pub use state::{
     ComponentError, ContractRef, ContractState, StateAndRef, StateError, TransactionState,
+    values_of,
 };
 pub use tear_off::{FilteredTransaction, TearOffError};
 pub use time::{TimeWindow, TimeWindowError, Timestamp, TimestampError};

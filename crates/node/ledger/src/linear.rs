@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_identity::PublicKey;
+
 use crate::{
     ledger_transaction::{ContractViolation, LedgerTransaction},
     reference::UniqueId,
@@ -35,6 +37,23 @@ pub trait LinearState: ContractState {
     fn external_id(&self) -> Option<&str> {
         None
     }
+
+    /// Returns the party that must sign the first state with this ID, and that no successor may change.
+    /// [`LedgerTransaction::linear_changes`] enforces both. A [`LinearPointer`](crate::LinearPointer)
+    /// points only to a state that has a creator.
+    fn creator(&self) -> Option<Creator<'_>> {
+        None
+    }
+}
+
+/// The party that has created a linear state. See [`LinearState::creator`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Creator<'a> {
+    /// The party's key.
+    pub key: &'a PublicKey,
+    /// The kind of the command that it signs to create the state. Its signature for another command,
+    /// such as a payment, does not count.
+    pub command: &'static str,
 }
 
 /// What a transaction does to the state with one linear ID.
@@ -58,7 +77,7 @@ impl LedgerTransaction {
     ///
     /// # Errors
     /// Returns an error if a state cannot be decoded, if two inputs or two outputs have the same
-    /// linear ID, or if an external ID is invalid or changes.
+    /// linear ID, if an external ID is invalid or changes, or if a creator has not signed or changes.
     pub fn linear_changes<S: LinearState>(
         &self,
     ) -> Result<Vec<LinearChange<S>>, ContractViolation> {
@@ -70,6 +89,10 @@ impl LedgerTransaction {
                 Some(after) => {
                     let is_kept = before.external_id() == after.external_id();
                     ContractViolation::require(is_kept, "an external id must not change")?;
+                    ContractViolation::require(
+                        before.creator() == after.creator(),
+                        "the creator of a linear state must not change",
+                    )?;
                     LinearChange::Updated { before, after }
                 }
             });
@@ -80,6 +103,9 @@ impl LedgerTransaction {
                     "an external id must have at most {MAX_EXTERNAL_ID_BYTES} bytes and no control \
                      characters"
                 )));
+            }
+            if let Some(Creator { key, command }) = created.creator() {
+                self.require_signer(command, key)?;
             }
             changes.push(LinearChange::Created(created));
         }

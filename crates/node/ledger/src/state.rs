@@ -210,7 +210,10 @@ pub(crate) fn check_type_name(what: &'static str, name: &str) -> Result<(), Comp
 }
 
 /// Decodes the states of type `S`, skipping states of other types.
-pub(crate) fn values_of<'a, S: ContractState>(
+///
+/// # Errors
+/// Returns an error if a state of that type cannot be decoded.
+pub fn values_of<'a, S: ContractState>(
     states: impl IntoIterator<Item = &'a TransactionState>,
 ) -> Result<Vec<S>, StateError> {
     states.into_iter().filter(|state| state.is::<S>()).map(TransactionState::read).collect()

@@ -21,7 +21,7 @@ use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{
-    AccountName, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
+    AccountName, Command, Contract, ContractState, ContractViolation, Creator, LedgerTransaction,
     LinearChange, LinearState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TxId,
     UniqueId, WireTransaction, contract_of,
 };
@@ -31,6 +31,18 @@ use serde::{Deserialize, Serialize};
 use crate::kind::{Kind, Names, Value};
 
 /// Declares a kind of non-fungible token.
+///
+/// ```
+/// use quorate_tokens::{Names, NonFungibleKind, names};
+///
+/// #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// struct House;
+///
+/// impl NonFungibleKind for House {
+///     const NAMES: Names = names!("land", "House", "land_houses");
+///     type Details = String;
+/// }
+/// ```
 pub trait NonFungibleKind: Kind {
     /// The names of the kind's contract, commands, flows and table.
     const NAMES: Names;
@@ -66,6 +78,10 @@ impl<K: NonFungibleKind> LinearState for NonFungible<K> {
     fn linear_id(&self) -> UniqueId {
         self.id
     }
+
+    fn creator(&self) -> Option<Creator<'_>> {
+        Some(Creator { key: &self.issuer.owning_key, command: K::NAMES.issue })
+    }
 }
 
 /// Returns the contract, for [`App::contracts`](quorate_flow::App::contracts).
@@ -94,12 +110,11 @@ fn verify<K: NonFungibleKind>(tx: &LedgerTransaction) -> Result<(), ContractViol
     if let Some(other) = K::NAMES.commands(tx).find(|it| !is_known(&it.kind)) {
         return Err(K::NAMES.unknown_command(&other.kind));
     }
-    let [issuers, movers, redeemers] = [issue, move_command, redeem].map(|it| tx.signers_of(it));
+    let [movers, redeemers] = [move_command, redeem].map(|it| tx.signers_of(it));
     for change in tx.linear_changes::<NonFungible<K>>()? {
         let (is_signed, rule) = match &change {
-            LinearChange::Created(token) => {
-                (issuers.contains(&token.issuer.owning_key), "the issuer must sign an issue")
-            }
+            // The issuer is the token's creator, whose signature `linear_changes` has checked.
+            LinearChange::Created(_) => continue,
             LinearChange::Updated { before, after } => {
                 let moved = NonFungible { owner: after.owner.clone(), ..before.clone() };
                 ContractViolation::require(*after == moved, "a move must change only the owner")?;

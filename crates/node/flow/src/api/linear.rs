@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
-use quorate_ledger::{LinearState, SignedTransaction, StateAndRef, UniqueId};
+use quorate_ledger::{LinearPointer, LinearState, SignedTransaction, StateAndRef, UniqueId};
 
 use super::Context;
 use crate::error::FlowError;
@@ -44,6 +44,38 @@ impl Context {
                 first.reference, second.reference
             ))),
         }
+    }
+
+    /// Returns the unconsumed vault state to which `pointer` points, and its decoded value. It ignores
+    /// the states of other creators with the same ID. To let a contract
+    /// [read the state](quorate_ledger::LedgerTransaction::follow), add it as a reference state.
+    ///
+    /// ```
+    /// # use quorate_flow::prelude::*;
+    /// # async fn example<Vehicle: LinearState>(
+    /// #     ctx: Context, builder: TransactionBuilder, pointer: LinearPointer<Vehicle>,
+    /// # ) -> Result<(), FlowError> {
+    /// let (state, vehicle) = ctx.follow(&pointer).await?;
+    /// let builder = builder.add_reference(&state);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`FlowError::Unknown`] if there is no such state. Also fails if the creator has used the
+    /// ID twice, and with the errors of [`Self::query_of`].
+    pub async fn follow<S: LinearState>(
+        &self,
+        pointer: &LinearPointer<S>,
+    ) -> Result<(StateAndRef, S), FlowError> {
+        let mut states = self.query_of::<S>(Criteria::LinearIds(vec![pointer.id])).await?;
+        states.retain(|(_, state)| pointer.points_to(state));
+        if let [(first, _), (second, _), ..] = &states[..] {
+            return Err(FlowError::internal(format!(
+                "both {} and {} are an unconsumed {pointer}; ask the creator to consume one",
+                first.reference, second.reference
+            )));
+        }
+        states.pop().ok_or_else(|| FlowError::unknown(format_args!("an unconsumed {pointer}")))
     }
 
     /// Refuses a transaction if an output of type `S` has the linear ID of an unconsumed vault
