@@ -212,9 +212,10 @@ fn insufficient_funds_change_nothing() {
         ("Alice", "10.01", "Bob", "10.01 GBP requested, 10.00 GBP"),
         ("Bob", "1", "Alice", "1.00 GBP requested, 0.00 GBP"),
     ] {
-        let error = failure(net.run(payer, parse::<Payment>(payment(amount, payee))));
+        let error = net.run(payer, parse::<Payment>(payment(amount, payee))).unwrap_err();
         let expected = format!("not enough cash in the vault: {expected} available");
-        assert_eq!(error, expected);
+        assert_eq!(error.to_string(), expected);
+        assert_eq!(error.failure().code.as_deref(), Some("quorate.NotEnoughTokens"));
     }
     // The failed flows hold no locks.
     pay(&mut net, "Alice", "10", "Bob");

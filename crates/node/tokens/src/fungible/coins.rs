@@ -457,20 +457,27 @@ impl<'a> CoinFilter<'a> {
             ),
             false => String::new(),
         };
-        FlowError::internal(if available.quantity < amount.quantity {
-            format!(
-                "not enough {noun}{qualifier} in the vault: {amount} requested, {available} \
-                 available{locks}{retired}"
-            )
-        } else {
-            format!(
+        if available.quantity >= amount.quantity {
+            return FlowError::internal(format!(
                 "cannot select {amount} of {noun}{qualifier} from the vault: {available} is \
                  available, but it is spread over more than {MAX_COINS} states; merge states \
                  first by paying smaller amounts to yourself"
-            )
-        })
+            ));
+        }
+        let error = FlowError::internal(format!(
+            "not enough {noun}{qualifier} in the vault: {amount} requested, {available} \
+             available{locks}{retired}"
+        ));
+        let error = error.with_code(NOT_ENOUGH_TOKENS);
+        match shortage.available.saturating_add(shortage.locked) >= amount.quantity {
+            true => error.retryable(),
+            false => error,
+        }
     }
 }
+
+/// The code of the error for a payer that has too few tokens.
+const NOT_ENOUGH_TOKENS: &str = "quorate.NotEnoughTokens";
 
 /// Describes the coins that other flows have locked, as the end of an error message. Returns an
 /// empty string if there is none.

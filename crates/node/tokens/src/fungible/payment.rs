@@ -27,6 +27,22 @@ const MAX_PAYMENT_ATTEMPTS: usize = 3;
 /// many states or under several versions of the contract, the flow first moves, merges or upgrades them.
 /// For an application's transaction, it also first splits off the exact amount, so that the change cannot
 /// inherit a peer's backchain. Those transactions stay final if the flow fails.
+///
+/// If the payer has too little, the error has the code `quorate.NotEnoughTokens`. It is retryable if
+/// other flows have locked the rest. Counterparties receive neither its text nor its code.
+///
+/// ```
+/// # use quorate_flow::prelude::*;
+/// # use quorate_tokens::{Amount, FungibleKind, Payment};
+/// # async fn example<Money: FungibleKind>(
+/// #     ctx: Context, builder: TransactionBuilder, price: Amount<Money::Unit>, bank: Party, seller: Party,
+/// # ) -> Result<(), FlowError> {
+/// let payment = Payment::<Money>::new(price, &ctx.me().owning_key, &seller.owning_key);
+/// let builder = payment.issued_by(&bank).add_to(&ctx, builder).await?;
+/// let signed = ctx.build_and_sign(builder).await?;
+/// finalise(&ctx, &signed, &[ctx.session(&seller.name).await?]).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Payment<K: FungibleKind> {
     unit: K::Unit,
@@ -159,8 +175,12 @@ impl<K: FungibleKind> Payment<K> {
             };
             let filter = CoinFilter { rejected_issuers: &rejected_issuers, ..filter };
             match coins.top_up(ctx, amount, filter).await {
-                Err(FlowError::Internal(_)) if rejected.is_some() => return Err(error),
-                Err(FlowError::Internal(shortfall)) => {
+                Err(FlowError::Internal(_) | FlowError::Coded { .. }) if rejected.is_some() => {
+                    return Err(error);
+                }
+                Err(
+                    FlowError::Internal(shortfall) | FlowError::Coded { message: shortfall, .. },
+                ) => {
                     return Err(FlowError::internal(format!(
                         "{error}; if the backchain has too many transactions or bytes, both nodes \
                          can also raise `backchain.maxTransactions` or `backchain.maxBytes`. \

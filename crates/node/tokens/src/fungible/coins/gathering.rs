@@ -74,11 +74,12 @@ impl<K: FungibleKind> Coins<K> {
         let describe = |(notary, sum): (&String, &i128)| {
             format!("{} {unit} under '{notary}'", Holding::format_quantity(*sum, unit.decimals()))
         };
-        Err(FlowError::internal(format!(
-            "{}; the vault has {}{remedy}",
-            explained.insufficient_error(noun, amount, &shortage),
-            Vec::from_iter(balances.iter().map(describe)).join(" and ")
-        )))
+        let balances = Vec::from_iter(balances.iter().map(describe)).join(" and ");
+        let mut error = explained.insufficient_error(noun, amount, &shortage);
+        if let FlowError::Internal(message) | FlowError::Coded { message, .. } = &mut error {
+            message.push_str(&format!("; the vault has {balances}{remedy}"));
+        }
+        Err(error)
     }
 
     /// Locks `amount` under any of `notaries`, and moves it to the notary of `filter`, or else to
