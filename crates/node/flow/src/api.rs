@@ -20,6 +20,25 @@ use crate::{Context, FlowError, Session, SignaturePolicy};
 /// The body may await only the operations of its [`Context`] and [`Session`]s, one at a time. It
 /// must otherwise be deterministic, with no direct use of clocks, randomness or I/O, because it is
 /// replayed from the start with the recorded results after a crash.
+///
+/// ```
+/// use quorate_flow::prelude::*;
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Ping {
+///     peer: X500Name,
+/// }
+///
+/// impl Flow for Ping {
+///     const NAME: &'static str = "ping.Ping";
+///     type Output = String;
+///
+///     async fn call(self, ctx: Context) -> Result<String, FlowError> {
+///         let session = ctx.session(&self.peer).await?;
+///         session.send_and_receive(&"ping").await
+///     }
+/// }
+/// ```
 pub trait Flow: Serialize + DeserializeOwned + Send + 'static {
     /// The name under which the flow is registered and started, such as `cash.Payment`.
     const NAME: &'static str;
@@ -33,6 +52,23 @@ pub trait Flow: Serialize + DeserializeOwned + Send + 'static {
 }
 
 /// A flow that the node starts when another party's flow opens a session with it.
+///
+/// ```
+/// use quorate_flow::prelude::*;
+///
+/// struct Pong;
+///
+/// impl Responder for Pong {
+///     const INITIATED_BY: &'static str = "ping.Ping";
+///
+///     async fn call(_ctx: Context, session: Session) -> Result<(), FlowError> {
+///         match session.receive::<String>().await?.as_str() {
+///             "ping" => session.send(&"pong").await,
+///             _ => Err(FlowError::failed("expected a ping")),
+///         }
+///     }
+/// }
+/// ```
 pub trait Responder: 'static {
     /// The [`Flow::NAME`] of the initiating flow that this responder handles.
     const INITIATED_BY: &'static str;

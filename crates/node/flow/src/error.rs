@@ -1,6 +1,7 @@
 //! Flow errors, as values that can be stored for a flow's replay and displayed.
 
 use quorate_identity::X500Name;
+use quorate_ledger::canonical::message_with_cause;
 #[cfg(not(target_family = "wasm"))]
 use quorate_ledger::verifier::{InvalidTransaction, Rejection};
 use quorate_ledger::{BuildError, DecodeError, NotaryError, SignaturesError, StateError, TxId};
@@ -287,10 +288,7 @@ macro_rules! internal_from {
     ($($source:ty),*) => {$(
         impl From<$source> for FlowError {
             fn from(error: $source) -> Self {
-                Self::Internal(match std::error::Error::source(&error) {
-                    Some(cause) => format!("{error}: {cause}"),
-                    None => error.to_string(),
-                })
+                Self::Internal(message_with_cause(&error))
             }
         }
     )*};

@@ -38,6 +38,51 @@ pub trait SideEffect: Send + Sync {
 
 /// An application that a node can install, consisting of contracts, schemas, flows and side
 /// effects. Pass it to [`export_app!`](crate::export_app) to build a package.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use quorate_flow::prelude::*;
+/// # #[derive(serde::Serialize, serde::Deserialize, borsh::BorshSerialize, borsh::BorshDeserialize)]
+/// # struct Note(PublicKey);
+/// # impl ContractState for Note {
+/// #     const TYPE: &'static str = "notes.Note.State";
+/// #     const CONTRACT: &'static str = "notes.Note";
+/// #     fn participants(&self) -> Vec<PublicKey> { vec![self.0.clone()] }
+/// # }
+/// # fn verify(_: &LedgerTransaction) -> Result<(), ContractViolation> { Ok(()) }
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct Write;
+/// # impl Flow for Write {
+/// #     const NAME: &'static str = "notes.Write";
+/// #     type Output = ();
+/// #     async fn call(self, _: Context) -> Result<(), FlowError> { Ok(()) }
+/// # }
+///
+/// struct Notes;
+///
+/// impl App for Notes {
+///     fn name(&self) -> &str {
+///         "notes"
+///     }
+///
+///     fn version(&self) -> u32 {
+///         1
+///     }
+///
+///     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+///         vec![contract_of::<Note>(verify)]
+///     }
+///
+///     fn states(&self) -> Vec<StateType> {
+///         vec![state_type!(Note, "notes")]
+///     }
+///
+///     fn register_flows(&self, registry: &mut FlowRegistry) {
+///         registry.flow::<Write>();
+///     }
+/// }
+/// ```
 pub trait App: Send + Sync {
     /// Returns the name of the application, such as `cash`.
     ///

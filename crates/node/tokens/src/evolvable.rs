@@ -29,6 +29,26 @@ use crate::unit::Unit;
 const ISSUER_KEY: &str = "issuer_key";
 
 /// Declares a kind of evolvable token type.
+///
+/// ```
+/// use quorate_flow::prelude::*;
+/// use quorate_tokens::{EvolvableKind, Names, Symbol, evolvable, names};
+///
+/// #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// struct Share;
+///
+/// impl EvolvableKind for Share {
+///     const NAMES: Names = names!("stock", "Dividend", "stock_dividends");
+///     type Unit = Symbol;
+///     /// The dividend for one share, in pence.
+///     type Terms = i64;
+/// }
+///
+/// async fn dividend(ctx: &Context, company: &Party, unit: Symbol) -> Result<i64, FlowError> {
+///     let (_state, current) = evolvable::fetch::<Share>(ctx, company, unit).await?;
+///     Ok(current.terms)
+/// }
+/// ```
 pub trait EvolvableKind: Kind {
     /// The names of the kind's contract, command, flows and table. They must differ from the tokens'.
     const NAMES: Names;

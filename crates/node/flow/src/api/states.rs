@@ -52,6 +52,20 @@ impl Context {
     /// Builds a transaction with this node as its [submitter](TransactionBuilder::submitter) and with
     /// the current network parameters, whatever `builder` names, and signs it with the identity key.
     ///
+    /// ```
+    /// # use quorate_flow::prelude::*;
+    /// # async fn example(ctx: Context, loan: impl ContractState + Sync, lender: Party) -> Result<(), FlowError> {
+    /// let notary = ctx.default_notary().await?;
+    /// let builder = TransactionBuilder::new(notary.clone())
+    ///     .add_output(ctx.new_state(&loan, &notary).await?)
+    ///     .add_command(Command::new("loan.Agree", loan.participants()));
+    /// let signed = ctx.build_and_sign(builder).await?;
+    /// let sessions = [ctx.session(&lender.name).await?];
+    /// let signed = collect_signatures(&ctx, &signed, &sessions).await?;
+    /// finalise(&ctx, &signed, &sessions).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Fails if the transaction breaks a structural rule. Contracts run later, in
     /// [`finalise`](crate::standard::finalise) or [`Self::verify`].
@@ -117,6 +131,16 @@ impl Context {
     /// Returns all vault states of type `S` that match `criteria`, each with its decoded value.
     /// They are unconsumed unless the criteria ask for consumed states, as [`Criteria::All`] does.
     /// Large states take several queries, between which other flows can change the vault.
+    ///
+    /// ```
+    /// # use quorate_flow::prelude::*;
+    /// # async fn example<Loan: ContractState>(ctx: Context) -> Result<(), FlowError> {
+    /// let large = Criteria::column("loan", "amount", Cmp::Greater, 1_000);
+    /// for (state, loan) in ctx.query_of::<Loan>(large).await? {
+    ///     ctx.log(LogLevel::Info, format!("{} is a large loan", state.reference));
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Fails if more than 1,000 states or 8 MiB match. [`Self::query`] reads any number, in pages.

@@ -4,7 +4,9 @@ use std::future::ready;
 use std::ops::Deref;
 
 use quorate_identity::PublicKey;
-use quorate_ledger::{ContractState, SignedTransaction, StateAndRef, StateError, StateRef};
+use quorate_ledger::{
+    ContractState, SignedTransaction, StateAndRef, StateError, StateRef, values_of,
+};
 
 use super::sign_offer;
 use crate::context::{Context, Session};
@@ -49,12 +51,12 @@ impl ResolvedTransaction {
     /// # Errors
     /// Returns an error if a state of that type cannot be decoded.
     pub fn inputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
-        values_of(self.inputs())
+        values_of(self.inputs().iter().map(|it| &it.state))
     }
 
     /// Like [`Self::inputs_of`], for the reference states.
     pub fn references_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
-        values_of(self.references())
+        values_of(self.references().iter().map(|it| &it.state))
     }
 
     /// Like [`Self::inputs_of`], for the outputs.
@@ -71,10 +73,6 @@ impl Deref for ResolvedTransaction {
     }
 }
 
-fn values_of<S: ContractState>(states: &[StateAndRef]) -> Result<Vec<S>, StateError> {
-    states.iter().filter(|it| it.state.is::<S>()).map(StateAndRef::read).collect()
-}
-
 /// The counterpart of [`collect_signatures`](super::collect_signatures). Receives and verifies a
 /// transaction, and signs it with this node's identity key if `check` accepts it.
 ///
@@ -82,6 +80,14 @@ fn values_of<S: ContractState>(states: &[StateAndRef]) -> Result<Vec<S>, StateEr
 /// [`receive_finality`](super::receive_finality). It is recorded as in flight, so that the node finds
 /// out if the initiator has it notarised and disappears. If this node is the notary, it adds no
 /// signature at this stage.
+///
+/// ```
+/// # use quorate_flow::prelude::*;
+/// # async fn example(ctx: Context, session: Session, offer: StateRef) -> Result<(), FlowError> {
+/// let signed = sign_transaction(&ctx, &session, |tx| tx.require_input(offer)).await?;
+/// receive_finality(&ctx, &session, Some(signed.id()), StatesToRecord::OnlyRelevant).await?;
+/// # Ok(()) }
+/// ```
 ///
 /// # Errors
 /// Fails if the transaction is invalid, if `check` fails, or if the inputs and reference states
