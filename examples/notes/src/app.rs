@@ -3,13 +3,8 @@
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::standard::finalise;
-use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, StateType, state_type};
-use quorate_identity::{Party, PublicKey, SecureHash};
-use quorate_ledger::{
-    Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
-    TransactionBuilder, TransactionState, TxId,
-};
+use quorate_flow::prelude::*;
+use quorate_identity::SecureHash;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -73,21 +68,11 @@ impl Flow for Write {
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let note = Note { author: ctx.me(), text: self.text };
-        let notaries = ctx.notaries().await?;
-        let notary = notaries
-            .first()
-            .map(|notary| notary.identity.clone())
-            .ok_or_else(|| FlowError::failed("this network has no notary"))?;
-        let code = ctx.contract(Note::CONTRACT).await?.code;
-        let wire = TransactionBuilder::new(notary.clone())
-            .add_output(TransactionState::new(&note, code, notary))
-            .add_command(Command::new(WRITE, note.participants()))
-            .submitter(ctx.me().owning_key)
-            .build(ctx.entropy().await?)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
-        let signatures = ctx.sign(&wire, note.participants()).await?;
-        let signed = SignedTransaction::new(wire, signatures)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+        let notary = ctx.default_notary().await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(ctx.new_state(&note, &notary).await?)
+            .add_command(Command::new(WRITE, note.participants()));
+        let signed = ctx.build_and_sign(builder).await?;
         Ok(finalise(&ctx, &signed, &[]).await?.id())
     }
 }

@@ -4,20 +4,8 @@
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::standard::{
-    collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction,
-};
-use quorate_flow::{
-    App, Context, Flow, FlowError, FlowRegistry, LockTarget, Responder, Session, StateType,
-    StatesToRecord, state_type,
-};
-use quorate_identity::{Party, PublicKey, X500Name};
-use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
-use quorate_ledger::vault::{Cmp, Criteria};
-use quorate_ledger::{
-    Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
-    TransactionBuilder, TransactionState, TxId, UniqueId,
-};
+use quorate_flow::prelude::*;
+use quorate_ledger::schema::ColumnValue;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -125,24 +113,14 @@ impl Flow for Make {
     async fn call(self, ctx: Context) -> Result<Made, FlowError> {
         let maker = ctx.me();
         let receiver = ctx.party(&self.receiver).await?;
-        let promise =
-            Promise { id: ctx.unique_id().await?, maker: maker.clone(), receiver, text: self.text };
+        let promise = Promise { id: ctx.unique_id().await?, maker, receiver, text: self.text };
 
-        let notaries = ctx.notaries().await?;
-        let notary =
-            notaries.first().ok_or_else(|| FlowError::failed("this network has no notary"))?;
-        let notary = notary.identity.clone();
-        let code = ctx.contract(Promise::CONTRACT).await?.code;
-        let wire = TransactionBuilder::new(notary.clone())
-            .add_output(TransactionState::new(&promise, code, notary))
-            .add_command(Command::new(MAKE, promise.participants()))
-            .submitter(ctx.me().owning_key)
-            .build(ctx.entropy().await?)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+        let notary = ctx.default_notary().await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(ctx.new_state(&promise, &notary).await?)
+            .add_command(Command::new(MAKE, promise.participants()));
+        let signed = ctx.build_and_sign(builder).await?;
 
-        let mine = ctx.sign(&wire, vec![maker.owning_key]).await?;
-        let signed = SignedTransaction::new(wire, mine)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
         let sessions = [ctx.session(&self.receiver).await?];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
@@ -160,9 +138,8 @@ impl Responder for Agree {
         let me = ctx.me();
         let maker = ctx.party(session.counterparty()).await?;
         let signed = sign_transaction(&ctx, &session, |transaction| {
-            let promises = transaction.wire().outputs_of::<Promise>();
-            match promises.as_deref() {
-                Ok([promise]) if promise.maker == maker && promise.receiver == me => Ok(()),
+            match &transaction.outputs_of::<Promise>()?[..] {
+                [promise] if promise.maker == maker && promise.receiver == me => Ok(()),
                 _ => Err(FlowError::failed("expected one promise from the initiator to this node")),
             }
         })
@@ -188,18 +165,12 @@ impl Flow for Keep {
         let this = Criteria::column("promise", "linear_id", Cmp::Equal, self.id.to_string());
         let criteria = Criteria::unconsumed().and(this);
         let states = ctx.lock_states(criteria, LockTarget::Count(1), 1).await?;
-        let promise: Promise =
-            states[0].read().map_err(|error| FlowError::failed(error.to_string()))?;
+        let promise: Promise = states[0].read()?;
 
-        let me = ctx.me().owning_key;
-        let wire = TransactionBuilder::new(states[0].state.notary.clone())
+        let builder = TransactionBuilder::new(states[0].state.notary.clone())
             .add_input(&states[0])
-            .add_command(Command::new(KEEP, [me.clone()]))
-            .submitter(ctx.me().owning_key)
-            .build(ctx.entropy().await?)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
-        let signed = SignedTransaction::new(wire.clone(), ctx.sign(&wire, vec![me]).await?)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+            .add_command(Command::new(KEEP, [ctx.me().owning_key]));
+        let signed = ctx.build_and_sign(builder).await?;
         let maker = ctx.session(&promise.maker.name).await?;
         let signed = finalise(&ctx, &signed, &[maker]).await?;
         Ok(signed.id())
