@@ -1,8 +1,11 @@
 //! Computes aggregates of vault states in SQL.
 
+use quorate_identity::PublicKey;
 use quorate_ledger::limits::{GROUPS_PER_PAGE, MAX_AGGREGATE_VALUE_LENGTH, MAX_GROUPS};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
-use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field, Group, QueryError};
+use quorate_ledger::vault::{
+    Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Field, Group, QueryError,
+};
 
 use crate::Store;
 use crate::columns::wide_sum_columns;
@@ -11,7 +14,8 @@ use crate::filter::Filter;
 use crate::options::Engine;
 use crate::order::Order;
 use crate::schemas::Schemas;
-use crate::sql::{Connection, Row};
+use crate::selection_index::conjuncts;
+use crate::sql::{Connection, Row, Value};
 
 const OPERATION: &str = "aggregating vault states";
 
@@ -125,6 +129,47 @@ fn grouping(
     Ok(format!("AND {follows} {page}"))
 }
 
+/// Returns whether the criteria require a column to equal an account's key. Unlike another value,
+/// such as a currency or the node's own key, that matches only a small part of the vault's history.
+fn names_account(criteria: &Criteria) -> bool {
+    conjuncts(criteria).into_iter().any(|term| {
+        matches!(term, Criteria::Column { op: Cmp::Equal, value: ColumnValue::Text(text), .. }
+            if text.parse::<PublicKey>().is_ok_and(|key| key.account().is_some()))
+    })
+}
+
+/// The SQL of an aggregate query, and how its rows are read.
+pub(crate) struct Statement<'a> {
+    pub(crate) sql: String,
+    pub(crate) values: Vec<Value>,
+    keys: Vec<Output<'a>>,
+    aggregates: Vec<Output<'a>>,
+}
+
+impl<'a> Statement<'a> {
+    pub(crate) fn new(schemas: &Schemas, query: &'a AggregateQuery) -> Result<Self, QueryError> {
+        let mut filter = Filter::for_aggregate(schemas, query)?;
+        filter.is_selective = names_account(&query.criteria);
+        let mut list = SelectList { schemas, filter, columns: Vec::new() };
+        let is_paged = query.after.is_some();
+        let mut group_by = Vec::new();
+        let mut keys = Vec::new();
+        let mut aggregates = Vec::new();
+        for field in &query.group_by {
+            let (sql, kind) = list.field(field)?;
+            keys.push(list.value(&sql, kind, field));
+            // The next page starts after a returned key, so those keys must be distinct.
+            group_by.push((if is_paged { truncated(&sql, kind) } else { sql }, kind));
+        }
+        for aggregate in &query.aggregates {
+            aggregates.push(list.aggregate(aggregate)?);
+        }
+        let rest = grouping(query, &Order::of_groups(group_by), &mut list.filter)?;
+        let (sql, values) = list.filter.select(schemas, &list.columns.join(", "), &rest);
+        Ok(Self { sql, values, keys, aggregates })
+    }
+}
+
 impl Output<'_> {
     fn read(&self, row: &Row, is_paged: bool) -> Result<AggregateValue, Error> {
         let fits = |length: usize| is_paged || length <= MAX_AGGREGATE_VALUE_LENGTH;
@@ -164,27 +209,8 @@ impl Store {
     /// Returns [`Error::Query`] if the query is invalid, or if an unpaged result exceeds a limit.
     pub async fn vault_aggregate(&self, query: &AggregateQuery) -> Result<Vec<Group>, Error> {
         query.validate()?;
-        let schemas = self.schemas();
-        let mut list = SelectList {
-            schemas,
-            filter: Filter::for_aggregate(schemas, query)?,
-            columns: Vec::new(),
-        };
+        let Statement { sql, values, keys, aggregates } = Statement::new(self.schemas(), query)?;
         let is_paged = query.after.is_some();
-        let mut group_by = Vec::new();
-        let mut keys = Vec::new();
-        let mut aggregates = Vec::new();
-        for field in &query.group_by {
-            let (sql, kind) = list.field(field)?;
-            keys.push(list.value(&sql, kind, field));
-            // The next page starts after a returned key, so those keys must be distinct.
-            group_by.push((if is_paged { truncated(&sql, kind) } else { sql }, kind));
-        }
-        for aggregate in &query.aggregates {
-            aggregates.push(list.aggregate(aggregate)?);
-        }
-        let rest = grouping(query, &Order::of_groups(group_by), &mut list.filter)?;
-        let (sql, values) = list.filter.select(schemas, &list.columns.join(", "), &rest);
         let rows = self.snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;
             set_cache(connection, LARGE_CACHE).await?;

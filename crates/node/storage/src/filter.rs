@@ -51,6 +51,8 @@ pub(crate) struct Filter {
     /// The table whose alias stands for one row at this point of the condition: that of the enclosing
     /// `EXISTS`, or else the joined child table.
     current: Option<usize>,
+    /// Whether SQLite may start a query with an index of a required table.
+    pub(crate) is_selective: bool,
     /// A further condition for the soft locks that count.
     locks: String,
     values: Vec<Value>,
@@ -90,6 +92,7 @@ impl Filter {
             joins: Vec::from_iter(child),
             required: Vec::new(),
             current: child,
+            is_selective: false,
             locks: String::new(),
             values: Vec::new(),
         };
@@ -396,6 +399,7 @@ impl Filter {
             let join = match (self.required.contains(index), schemas.engine) {
                 (false, _) => "LEFT JOIN",
                 (true, Engine::Postgres) => "JOIN",
+                (true, Engine::Sqlite) if self.is_selective => "JOIN",
                 // This fixes the join order. SQLite has no statistics, so it would start with any
                 // index of the application, which also covers consumed states.
                 (true, Engine::Sqlite) => "CROSS JOIN",

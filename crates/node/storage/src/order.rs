@@ -4,11 +4,12 @@
 //! sorted columns. Those columns end with a unique key, so each state has its own position.
 
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
-use quorate_ledger::vault::{QueryError, Sort, SortKey};
+use quorate_ledger::vault::{Criteria, QueryError, Sort, SortKey, VaultQuery};
 
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::schemas::Schemas;
+use crate::selection_index::conjuncts;
 use crate::sql::{Row, Value};
 
 /// A column of an `ORDER BY` clause. Nulls sort last in both directions.
@@ -27,9 +28,10 @@ impl Order {
     pub(crate) fn new(
         filter: &mut Filter,
         schemas: &Schemas,
-        sorts: &[Sort],
+        query: &VaultQuery,
     ) -> Result<Self, QueryError> {
         use ColumnKind::{BigInt, Bytes, Text};
+        let sorts = &query.sort;
         let mut keys: Vec<Key> = Vec::new();
         let mut add = |column: &str, kind, nullable, descending| {
             if keys.iter().all(|key| key.column != column) {
@@ -54,8 +56,10 @@ impl Order {
                 }
                 SortKey::Column { schema, column } => {
                     let kind = schemas.column(schema, column)?.1.kind;
+                    // No index serves an order that puts nulls last.
+                    let nullable = !excludes_null(&query.criteria, (schema, column));
                     let column = filter.column(schemas, schema, column)?;
-                    add(&column, kind, true, *descending);
+                    add(&column, kind, nullable, *descending);
                 }
             }
         }
@@ -134,4 +138,12 @@ impl Order {
         }
         Ok(on_tie)
     }
+}
+
+/// Returns whether the criteria match only states that have a value in a column of a schema.
+fn excludes_null(criteria: &Criteria, sorted: (&str, &str)) -> bool {
+    conjuncts(criteria).into_iter().any(|term| {
+        matches!(term, Criteria::Column { schema, column, value, .. }
+            if (schema.as_str(), column.as_str()) == sorted && *value != ColumnValue::Null)
+    })
 }

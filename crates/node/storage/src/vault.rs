@@ -26,13 +26,13 @@ const MAX_INLINE_BYTES: usize = 16 * 1024;
 const SIZE_COLUMN: usize = 8;
 
 /// Returns the order of a query, and the SQL and parameters that select its page.
-fn page_statement(
+pub(crate) fn page_statement(
     mut filter: Filter,
     schemas: &Schemas,
     query: &VaultQuery,
 ) -> Result<(Order, String, Vec<Value>), QueryError> {
     let page = &query.page;
-    let order = Order::new(&mut filter, schemas, &query.sort)?;
+    let order = Order::new(&mut filter, schemas, query)?;
     let mut rest = match query.position()? {
         Some(position) => format!("AND {} ", order.after(&mut filter, position)?),
         None => String::new(),
@@ -54,7 +54,10 @@ fn page_statement(
 }
 
 /// Sets PostgreSQL's planner options for a page query, until the end of the transaction.
-async fn configure_planner(connection: &mut Connection, query: &VaultQuery) -> Result<(), Error> {
+pub(crate) async fn configure_planner(
+    connection: &mut Connection,
+    query: &VaultQuery,
+) -> Result<(), Error> {
     let operation = "planning a vault query";
     connection.enable_custom_plans(operation).await?;
     let is_unconsumed = matches!(
