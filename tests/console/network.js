@@ -72,6 +72,12 @@ async function runFlow(party, flow, args, state = "completed") {
 const issue = (party, amount, currency = "GBP") => runFlow(party, "cash.Issue", { amount, currency });
 const pay = (party, recipient, amount, state) =>
   runFlow(party, "cash.Payment", { amount, currency: "GBP", recipient }, state);
+async function openAccount(account, amounts) {
+  await runFlow("PartyB", "quorate.CreateAccount", { name: account });
+  for (const [currency, amount] of Object.entries(amounts)) {
+    await runFlow("PartyB", "cash.Issue", { amount, currency, account });
+  }
+}
 // A retry of this flow succeeds once `directory` exists.
 const hospitalise = (directory) => runFlow("PartyB", "invoices.Export", { directory }, "hospitalised");
 
@@ -95,5 +101,5 @@ async function leadingOrderer() {
 
 module.exports = {
   PARTY_A, PARTY_B, TIMEOUT_MS, adminCertificate, settings,
-  api, control, hospitalise, instanceWithRole, issue, leadingOrderer, pay, runFlow, until,
+  api, control, hospitalise, instanceWithRole, issue, leadingOrderer, openAccount, pay, runFlow, until,
 };

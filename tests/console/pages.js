@@ -19,6 +19,7 @@ async function visitEach(tab, prefix, pages, visit) {
 }
 
 // `payment` and `hospitalised` are statuses of flows of PartyB. `invoice` is a transaction id.
+// PartyB must have the account `alice`.
 async function visitNodePages({ payment, hospitalised, invoice }, visit) {
   await withTab(settings.balancer, async (tab) => {
     await tab.open("login");
@@ -38,6 +39,7 @@ async function visitNodePages({ payment, hospitalised, invoice }, visit) {
       "start": ["start"],
       "start-payment": ["start?flow=cash.Payment"],
       "ledger": ["ledger"],
+      "ledger-account": ["ledger?account=alice&prefix=a"],
       "vault": ["vault"],
       "transaction": [`transaction?id=${payment.result.tx}`],
       "transaction-invoice": [`transaction?id=${invoice}`],

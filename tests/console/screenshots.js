@@ -5,7 +5,7 @@ const fs = require("node:fs");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { DESKTOP, main, withTab } = require("./browser");
-const { PARTY_A, PARTY_B, control, hospitalise, issue, leadingOrderer, pay, runFlow, settings } = require("./network");
+const { PARTY_A, PARTY_B, control, hospitalise, issue, leadingOrderer, openAccount, pay, runFlow, settings } = require("./network");
 const { visitNodePages, visitOrdererPages } = require("./pages");
 
 // The time between faults, which spreads them over the timeline. It exceeds the lease's duration.
@@ -19,6 +19,8 @@ let isPaying = true;
 async function createLedger() {
   await issue("PartyB", 180000, "EUR");
   await issue("PartyB", 92500, "USD");
+  await openAccount("alice", { GBP: "1250.45", JPY: 90000 });
+  await openAccount("bob", { EUR: 310 });
   // The last payment needs cash from three sources, so its backchain has branches.
   await issue("PartyB", 2000);
   await issue("PartyA", 250000);

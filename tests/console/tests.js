@@ -9,7 +9,7 @@ const http = require("node:http");
 const { PHONE, asAdministrator, main, withTab } = require("./browser");
 const {
   PARTY_A, PARTY_B, settings,
-  api, control, hospitalise, instanceWithRole, issue, leadingOrderer, pay, runFlow, until,
+  api, control, hospitalise, instanceWithRole, issue, leadingOrderer, openAccount, pay, runFlow, until,
 } = require("./network");
 const { visitNodePages, visitOrdererPages } = require("./pages");
 
@@ -27,6 +27,8 @@ const nodeStep = (name, run) => step(name, (data) => withTab(settings.balancer, 
 async function createData() {
   await issue("PartyB", 1000);
   await issue("PartyC", 1000);
+  await openAccount("alice", { GBP: "1250.45", JPY: 90000 });
+  await openAccount("W".repeat(64), { GBP: "90000000000000000" });
   const { tx } = (await pay("PartyC", PARTY_B, 500)).result;
   // The notary's page lists this conflict.
   await runFlow("PartyC", "thief.SpendAgain", { tx }, "failed");

@@ -262,14 +262,14 @@ class Holding(TypedDict):
     issuer: NotRequired[Key | None]
 
 class Balance(TypedDict):
-    """The sum of the node's unconsumed states of one type, unit and issuer, including soft-locked
+    """The sum of an owner's unconsumed states of one type, unit and issuer, including soft-locked
     ones."""
     stateType: str
     total: Holding
     states: int
 
 class Balances(TypedDict):
-    """The fungible assets that a node owns."""
+    """The fungible assets that a node or some accounts own."""
     balances: list[Balance]
     incomplete: bool
 
@@ -1166,10 +1166,11 @@ class Operations:
         route = Route("vaultAggregate", "POST", "/api/v1/vault/aggregate", "json", True)
         return cast("list[Group]", self._transport.call(route, {"after": after, "aggregates": aggregates, "criteria": criteria, "groupBy": group_by}))
 
-    def vault_balances(self) -> Balances:
-        """Show the node's balances by unit and issuer. Permission: InvokeRpc.vaultBalances."""
-        route = Route("vaultBalances", "GET", "/api/v1/vault/balances", "url", True)
-        return cast("Balances", self._transport.call(route, {}))
+    def vault_balances(self, *, accounts: list[Key] | None = None) -> Balances:
+        """Show the balances of the node or of accounts, by unit and issuer. Permission:
+        InvokeRpc.vaultBalances."""
+        route = Route("vaultBalances", "POST", "/api/v1/vault/balances", "json", True)
+        return cast("Balances", self._transport.call(route, {"accounts": accounts}))
 
     def vault_query(self, *, criteria: Criteria | None = None, page: PageRequest | None = None, sort: list[Sort] | None = None) -> VaultPage:
         """Query states in the vault. Permission: InvokeRpc.vaultQuery."""

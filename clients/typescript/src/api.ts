@@ -109,7 +109,7 @@ export interface AttachmentQuery {
   uploader?: string | null;
 }
 
-/** The sum of the node's unconsumed states of one type, unit and issuer, including soft-locked
+/** The sum of an owner's unconsumed states of one type, unit and issuer, including soft-locked
 ones. */
 export interface Balance {
   stateType: string;
@@ -117,7 +117,7 @@ export interface Balance {
   states: Int64;
 }
 
-/** The fungible assets that a node owns. */
+/** The fungible assets that a node or some accounts own. */
 export interface Balances {
   balances: Array<Balance>;
   incomplete: boolean;
@@ -1280,9 +1280,10 @@ export class Operations {
     return this.transport.call(["vaultAggregate", "POST", "/api/v1/vault/aggregate", "json", true], request);
   }
 
-  /** Show the node's balances by unit and issuer. Permission: InvokeRpc.vaultBalances. */
-  vaultBalances(): Promise<Balances> {
-    return this.transport.call(["vaultBalances", "GET", "/api/v1/vault/balances", "url", true], {});
+  /** Show the balances of the node or of accounts, by unit and issuer. Permission:
+  InvokeRpc.vaultBalances. */
+  vaultBalances(request: { accounts?: Array<Key> } = {}): Promise<Balances> {
+    return this.transport.call(["vaultBalances", "POST", "/api/v1/vault/balances", "json", true], request);
   }
 
   /** Query states in the vault. Permission: InvokeRpc.vaultQuery. */

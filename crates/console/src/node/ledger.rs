@@ -1,5 +1,6 @@
 //! The ledger pages: balances and search here, and the vault and transactions in their own modules.
 
+mod accounts;
 mod graph;
 mod transaction;
 mod vault;
@@ -11,7 +12,7 @@ use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use quorate_ledger::StateRef;
-use quorate_ledger::vault::{AggregateQuery, AggregateValue, Field};
+use quorate_ledger::vault::{AggregateQuery, AggregateValue, Criteria, Field};
 use quorate_rpc::{ErrorCode, RpcError, RpcResult, api, methods};
 use serde::Deserialize;
 
@@ -34,16 +35,30 @@ pub(super) fn routes() -> Router {
 #[template(path = "ledger/balances.html")]
 struct BalancesPage {
     names: Names,
+    filter: accounts::Filter,
+    /// The balances of the selected account, or else of the node.
     balances: RpcResult<api::Balances>,
     /// Each state type with the number of its unconsumed states.
     types: RpcResult<Vec<(String, i128)>>,
+    /// `None` if the node has no accounts.
+    accounts: Option<RpcResult<accounts::List>>,
     recent: RpcResult<Vec<Summary>>,
 }
 
-async fn balances(session: Session) -> Result<Page, PageError> {
-    let query = AggregateQuery { group_by: vec![Field::StateType], ..AggregateQuery::default() };
+async fn balances(
+    session: Session,
+    Query(filter): Query<accounts::Filter>,
+) -> Result<Page, PageError> {
+    let names = Names::load(&session).await;
+    let host = names.key_of(session.legal_name());
+    let mut query =
+        AggregateQuery { group_by: vec![Field::StateType], ..AggregateQuery::default() };
+    let selected = Vec::from_iter(filter.selected(&session, host).await?);
+    if !selected.is_empty() {
+        query.criteria = Criteria::Participants(selected.clone());
+    }
     let (balances, types, recent) = tokio::join!(
-        session.call(methods::VaultBalances {}),
+        session.call(methods::VaultBalances { accounts: selected }),
         session.call(methods::VaultAggregate { query }),
         session.call(methods::RecentTransactions {}),
     );
@@ -57,9 +72,9 @@ async fn balances(session: Session) -> Result<Page, PageError> {
         });
         counts.collect()
     });
-    let names = Names::load(&session).await;
+    let accounts = filter.list(&session, host).await?;
     let recent = recent.map(|all| all.iter().map(|it| Summary::new(it, &names)).collect());
-    let content = BalancesPage { names, balances, types, recent };
+    let content = BalancesPage { names, filter, balances, types, accounts, recent };
     Page::new(SECTION, "Ledger", &content)
 }
 

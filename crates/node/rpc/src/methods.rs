@@ -27,7 +27,7 @@ mod signature;
 mod spec;
 
 use futures::future::BoxFuture;
-use quorate_identity::{Party, SecureHash, X500Name};
+use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::{AttachmentId, Timestamp, TxId, vault};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -437,15 +437,20 @@ methods! {
         for_limited_users: true,
     }
 
-    /// Returns the fungible assets that the node owns, by state type, unit and issuer.
+    /// Returns the fungible assets that the node or some accounts own, by state type, unit, issuer
+    /// and owner.
     VaultBalances {
-        call: fn vault_balances() -> api::Balances,
+        call: fn vault_balances(
+            /// The keys of at most 50 accounts. Without any, the owner is the node itself.
+            #[serde(default)] accounts: Vec<PublicKey>,
+        ) -> api::Balances,
         name: "vaultBalances",
-        help: "Show the node's balances by unit and issuer",
+        help: "Show the balances of the node or of accounts, by unit and issuer",
         read_only: true,
-        http: Get "/vault/balances",
-        grpc: { VaultBalances(Empty {}) -> Balances },
+        http: Post "/vault/balances",
+        grpc: { VaultBalances(VaultBalancesRequest { accounts }) -> Balances },
         policy: default,
+        usage: "accounts?: [<key>, …]",
     }
 
     /// Lists the flows that unconsumed states have scheduled and that have not started, earliest

@@ -40,6 +40,8 @@
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
 //! [`WriterService`] for how commits work, and the SQL migrations for the tables.
 
+#[cfg(test)]
+mod account_plans;
 mod acknowledgements;
 mod adhoc_query;
 mod aggregate;

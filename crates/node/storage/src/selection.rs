@@ -10,7 +10,7 @@
 //! Only the writer grants locks, so nothing here affects their exclusivity, and nothing here is
 //! durable. After a restart, a flow repeats its request and its timeout starts again.
 
-mod search;
+pub(crate) mod search;
 mod supply;
 mod waiters;
 

@@ -54,8 +54,16 @@ impl Names {
         self.parties.iter()
     }
 
-    /// Returns the organisation that owns `key`, or its legal name if that would be ambiguous.
+    pub(super) fn key_of(&self, name: &X500Name) -> Option<&PublicKey> {
+        self.parties().find(|(_, known)| *known == name).map(|(key, _)| key)
+    }
+
+    /// Returns the organisation that owns `key`, or its legal name if that would be ambiguous. An
+    /// account is shown with its host.
     pub(super) fn of(&self, key: &PublicKey) -> String {
+        if let Some(id) = key.account() {
+            return format!("account {} at {}", format::short_id(id), self.of(key.host()));
+        }
         match self.parties.get(key) {
             Some(name) if self.organisations[name.organisation()] > 1 => name.to_string(),
             Some(name) => name.organisation().to_owned(),
@@ -105,6 +113,10 @@ impl Names {
 
     fn value(&self, value: &Value) -> String {
         if let Some(text) = value.as_str() {
+            let key = text.parse::<PublicKey>().ok();
+            if let Some(key) = key.filter(|key| self.parties.contains_key(key.host())) {
+                return self.of(&key);
+            }
             let text = format::truncate(text, MAX_VALUE_CHARS);
             return if is_amount(&text) { format::number(text) } else { text };
         }

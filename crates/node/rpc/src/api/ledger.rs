@@ -22,7 +22,7 @@ pub struct Holding {
     pub issuer: Option<PublicKey>,
 }
 
-/// The sum of the node's unconsumed states of one type, unit and issuer, including soft-locked ones.
+/// The sum of an owner's unconsumed states of one type, unit and issuer, including soft-locked ones.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Balance {
@@ -34,7 +34,7 @@ pub struct Balance {
     pub states: u64,
 }
 
-/// The fungible assets that a node owns.
+/// The fungible assets that a node or some accounts own.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Balances {

@@ -470,8 +470,12 @@ impl Operations<Caller> for Queries {
         flows::scheduled(&self.store).await.map_err(store_error)
     }
 
-    async fn vault_balances(&self, _: &Caller) -> RpcResult<api::Balances> {
-        ledger::balances(self).await
+    async fn vault_balances(
+        &self,
+        _: &Caller,
+        accounts: Vec<PublicKey>,
+    ) -> RpcResult<api::Balances> {
+        ledger::balances(self, accounts).await
     }
 
     async fn transaction_details(

@@ -3,13 +3,18 @@
 
 use std::collections::BTreeMap;
 
+use quorate_identity::PublicKey;
+use quorate_ledger::schema::ColumnKind;
+use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{SignedTransaction, Timestamp, TransactionState, TxId};
 
 use super::{MAX_ROWS, WEIGH_TRANSACTIONS};
 use crate::Store;
 use crate::columns::{id_rows, wide_sum_columns};
 use crate::error::Error;
-use crate::sql::values;
+use crate::filter::Filter;
+use crate::schemas::{MappedTable, Schemas};
+use crate::sql::{Value, values};
 
 /// Maximum size of the state that represents a pool, in bytes.
 const MAX_SAMPLE_BYTES: usize = 16 * 1024;
@@ -39,36 +44,76 @@ pub struct TransactionEntry {
     pub transaction: Option<SignedTransaction>,
 }
 
-impl Store {
-    /// Returns the totals of the `limit` pools or subpools that have the most states.
-    ///
-    /// This reads a selection index in order, without the join and the sort of
-    /// [`Store::vault_aggregate`]. The index's keys are 64-bit hashes, and a collision would merge
-    /// two totals, so use the result only for display.
-    pub async fn pool_totals(&self, limit: u32) -> Result<Vec<PoolTotal>, Error> {
-        let mut ranges = BTreeMap::new();
-        let tables = self.schemas().mapped.iter();
-        for index in tables.filter_map(|mapped| mapped.table.selection.as_ref()) {
-            match index.subpool {
-                Some(_) => ranges.insert("subpool_key", ""),
-                None => ranges.insert("pool_key", "AND subpool_key IS NULL"),
+/// Returns the queries for [`Store::pool_totals`].
+pub(crate) fn totals_statements(
+    schemas: &Schemas,
+    owner: &PublicKey,
+    limit: u32,
+) -> Result<Vec<(String, Vec<Value>)>, Error> {
+    let [upper, lower] = wide_sum_columns("v.quantity");
+    let mut statements = Vec::new();
+    for MappedTable { schema, table, .. } in &schemas.mapped {
+        let Some(index) = &table.selection else {
+            continue;
+        };
+        let (key, condition) = match index.subpool {
+            Some(_) => ("subpool_key", ""),
+            None => ("pool_key", "AND v.subpool_key IS NULL"),
+        };
+        let sums = format!("v.{key} AS pool, {upper} AS high, {lower} AS low, COUNT(*) AS states");
+        let grouping = format!("AND v.{key} IS NOT NULL {condition} GROUP BY v.{key}");
+        let sample = format!(
+            "FROM vault_states WHERE status < 1 AND {key} = t.pool ORDER BY quantity LIMIT 1"
+        );
+        let (pools, values) = if owner.account().is_some() {
+            let column = index.pool.first().and_then(|name| table.column(name));
+            let Some(column) = column.filter(|it| it.kind == ColumnKind::Text) else {
+                continue;
             };
+            let owned = Criteria::column(schema.name, column.name, Cmp::Equal, owner.to_string());
+            Filter::for_query(schemas, &owned)?.select(schemas, &sums, &grouping)
+        } else {
+            // The index of the owner's column would also cover the node's whole history.
+            let filter = Filter::new(schemas, &Criteria::Participants(vec![owner.clone()]))?;
+            let owned = filter.scan(schemas, "1", &format!("(SELECT * {sample})"), "1 = 1");
+            let all = format!("SELECT {sums} FROM vault_states v WHERE v.status < 1 {grouping}");
+            (format!("SELECT * FROM ({all}) t WHERE EXISTS ({owned})"), filter.into_values())
+        };
+        let sql = format!(
+            "SELECT t.high, t.low, t.states,
+                (SELECT CASE WHEN LENGTH(state) <= {MAX_SAMPLE_BYTES} THEN state END {sample})
+             FROM ({pools} ORDER BY states DESC, pool LIMIT {limit}) t"
+        );
+        let statement = (sql, values);
+        if !statements.contains(&statement) {
+            statements.push(statement);
         }
-        let [upper, lower] = wide_sum_columns("quantity");
+    }
+    Ok(statements)
+}
+
+impl Store {
+    /// Returns the totals of the `limit` pools or subpools of `owner` that have the most states.
+    ///
+    /// For an account, this reads the rows that have its key in the first column of a pool. For any
+    /// other key, it reads a selection index in order, and one state of each pool. The index's keys
+    /// are 64-bit hashes, and a collision would merge two totals, so use the result only for display.
+    pub async fn pool_totals(
+        &self,
+        owner: &PublicKey,
+        limit: u32,
+    ) -> Result<Vec<PoolTotal>, Error> {
+        let operation = "reading balances";
+        let is_account = owner.account().is_some();
         let mut totals = Vec::new();
         let _permit = self.database().scan_permit().await?;
-        for (key, condition) in ranges {
-            let sql = format!(
-                "SELECT t.high, t.low, t.states,
-                    (SELECT CASE WHEN LENGTH(state) <= {MAX_SAMPLE_BYTES} THEN state END
-                     FROM vault_states WHERE status < 1 AND {key} = t.pool
-                     ORDER BY quantity LIMIT 1)
-                 FROM (SELECT {key} AS pool, {upper} AS high, {lower} AS low, COUNT(*) AS states
-                       FROM vault_states WHERE status < 1 AND {key} IS NOT NULL {condition}
-                       GROUP BY {key} ORDER BY states DESC, pool LIMIT $1) t"
-            );
-            let mut reader = self.reader().await?;
-            let rows = reader.fetch_dynamic("reading balances", sql, values![limit.min(MAX_ROWS)]);
+        for (sql, values) in totals_statements(self.schemas(), owner, limit.min(MAX_ROWS))? {
+            let rows = self.snapshot(async move |connection| {
+                if is_account {
+                    connection.enable_custom_plans(operation).await?;
+                }
+                connection.fetch_dynamic(operation, sql, values).await
+            });
             for row in rows.await? {
                 let sample = row.opt_bytes(3)?.map(|it| TransactionState::decode(&it));
                 let sample = sample.transpose();
@@ -78,9 +123,9 @@ impl Store {
                     sample: sample.map_err(|error| Error::corrupt("vault state", error))?,
                 });
             }
+            totals.sort_by_key(|total| std::cmp::Reverse(total.states));
+            totals.truncate(limit as usize);
         }
-        totals.sort_by_key(|total| std::cmp::Reverse(total.states));
-        totals.truncate(limit as usize);
         Ok(totals)
     }
 

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::filter::Filter;
 use crate::schemas::Schemas;
 use crate::selection_index::IndexRanges;
-use crate::sql::{Connection, Row, int, values};
+use crate::sql::{Connection, Row, Value, int, values};
 
 const OPERATION: &str = "searching for states to lock";
 
@@ -116,16 +116,10 @@ impl Search {
         };
         let mut rows = Vec::new();
         for key in &ranges.keys {
-            let mut filter = filter.clone();
-            let column = ranges.column;
-            let key = filter.bind(*key);
-            let mut sql = filter.scan(schemas, columns, "vault_states", "l.flow_id IS NULL");
-            // Unlike `status = 0`, this condition lets the planner use only a selection index.
-            sql += &format!(" AND v.status < 1 AND v.{column} = {key}");
-            if let Some(limit) = &limit {
-                sql += &format!(" ORDER BY v.quantity DESC LIMIT {limit}");
-            }
-            let found = connection.fetch_dynamic(OPERATION, sql, filter.into_values());
+            let range = (ranges.column, *key);
+            let (sql, values) =
+                range_statement(filter.clone(), schemas, columns, range, limit.as_deref());
+            let found = connection.fetch_dynamic(OPERATION, sql, values);
             rows.extend(found.await?);
         }
         Ok(rows)
@@ -169,6 +163,25 @@ impl Search {
     }
 }
 
+/// Returns the query for the unlocked states that have `key` in the `column` of a selection index.
+/// `limit` is an SQL expression.
+pub(crate) fn range_statement(
+    mut filter: Filter,
+    schemas: &Schemas,
+    columns: &str,
+    (column, key): (&str, i64),
+    limit: Option<&str>,
+) -> (String, Vec<Value>) {
+    let key = filter.bind(key);
+    let mut sql = filter.scan(schemas, columns, "vault_states", "l.flow_id IS NULL");
+    // Unlike `status = 0`, this condition lets the planner use only a selection index.
+    sql += &format!(" AND v.status < 1 AND v.{column} = {key}");
+    if let Some(limit) = limit {
+        sql += &format!(" ORDER BY v.quantity DESC LIMIT {limit}");
+    }
+    (sql, filter.into_values())
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_identity::SecureHash;
@@ -180,7 +193,6 @@ mod tests {
     use crate::database::{ConnectionPurpose, Database};
     use crate::migrate::core_sql;
     use crate::options::Engine;
-    use crate::sql::Value;
 
     /// Returns the queries for locked amounts, for the oldest states, and for named states.
     fn queries() -> [(String, Vec<Value>); 3] {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{FlowId, PartitionSet, Selected, Selection, SelectionRequest, Shortage};
+use quorate_identity::AccountId;
 use quorate_ledger::schema::{MappedSchema, SchemaChange, SelectionIndex};
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -51,11 +52,15 @@ async fn browsing_reads_totals_and_recent_transactions(#[values(Sqlite, Postgres
     let db = database(engine).await;
     let node = start_writer(indexed_store(&db).await, "a").await;
     let dollars = node.issue("USD", &[1, 3, i64::MAX, i64::MAX, 2, 2]).await;
+    // The largest pool belongs to an account, and must not displace one of the node's.
+    let mut account = us();
+    account.owning_key = account.owning_key.for_account(AccountId([1; 16]));
+    node.record(&transaction(&[], vec![coin(1, "GBP", &account); 4])).await;
     let euros = node.issue("EUR", &[5]).await;
     let exit = transaction(&[output(&dollars, 0)], []);
     node.record(&exit).await;
 
-    let totals = node.store.pool_totals(2).await.unwrap().into_iter();
+    let totals = node.store.pool_totals(&us().owning_key, 2).await.unwrap().into_iter();
     let totals = totals.map(|it| (it.quantity, it.states, amount(&it.sample.unwrap())));
     assert_eq!(Vec::from_iter(totals), [((1 << 64) + 1, 3, 3), (4, 2, 2)]);
 

@@ -184,7 +184,7 @@ async fn interrupted_payments_happen_once(project: &Project) -> Result<()> {
 
     wait_until_idle(&network).await?;
     check_ledgers(&network).await?;
-    let received = network.client("PartyA")?.vault_balances().await?;
+    let received = network.client("PartyA")?.vault_balances(Vec::new()).await?;
     assert_eq!(received.balances[0].total.amount, "5.00");
     network.finish().await
 }

@@ -51,7 +51,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
     }
     let texts = ["1,250.00 USD</td>", "<td>PartyA</td>", "0.05 USD to PartyB"];
     shows(&console, "ledger", &texts).await?;
-    assert_eq!(client.vault_balances().await?.balances[0].total.amount, "1250.00");
+    assert_eq!(client.vault_balances(Vec::new()).await?.balances[0].total.amount, "1250.00");
     let texts = ["<dd>1,250.45 USD", "<td>Notary<br>", "Consumed by", "has 1 ancestor."];
     shows(&console, &format!("transaction?id={}", paid[0]), &texts).await?;
     let texts = ["nearest 7 ancestors", "1 parent not shown"];
@@ -109,6 +109,82 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
     }
     shows(&console, "search?q=%3Cb%3E", &["No match", "&#60;b&#62;"]).await?;
     flow.result(TIMEOUT).await?;
+    network.finish().await
+}
+
+/// Returns the text of the accounts' table, with one space between cells.
+async fn account_table(console: &ConsoleClient, page: &str) -> Result<String> {
+    let html = console.page(page).await?;
+    let (_, card) = html.split_once("account-balances").context("no accounts")?;
+    let (card, _) = card.split_once("</section>").context("no end")?;
+    let rows = card.split_once("</thead>").map_or("", |(_, rows)| rows);
+    let texts = rows.split('<').filter_map(|tag| Some(tag.split_once('>')?.1));
+    Ok(Vec::from_iter(texts.flat_map(str::split_whitespace)).join(" "))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn balances_are_shown_by_account_and_token() -> Result<()> {
+    let nodes = ["Notary", "PartyA", "PartyB"].map(NodeSpec::single);
+    let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
+    let a = network.node("PartyA").client().await?;
+    let b = network.node("PartyB").client().await?;
+    let name_of_a = network.node("PartyA").name.clone();
+    let name_of_b = network.node("PartyB").name.clone();
+    let console = log_in(network.node("PartyA").ports.web).await?;
+    assert!(!console.page("ledger").await?.contains("account-balances"));
+
+    let complete = async |client: &Client, flow: &str, arguments: Value| {
+        anyhow::Ok(client.start_flow(flow, arguments).await?.result(TIMEOUT).await?)
+    };
+    let customers = (0..21).map(|number| format!("c{number:02}"));
+    for name in customers.chain(["ann", "anna", "d"].map(String::from)) {
+        complete(&a, "quorate.CreateAccount", json!({ "name": name })).await?;
+    }
+    complete(&a, "quorate.ShareAccount", json!({ "name": "ann", "with": name_of_b })).await?;
+    // Another host's account is not listed.
+    complete(&b, "quorate.CreateAccount", json!({ "name": "andy" })).await?;
+    complete(&b, "quorate.ShareAccount", json!({ "name": "andy", "with": name_of_a })).await?;
+    for (amount, currency, account) in [
+        ("7", "USD", None),
+        ("1250.45", "USD", Some("ann")),
+        ("0.05", "USD", Some("ann")),
+        ("3000", "JPY", Some("ann")),
+        ("9", "GBP", Some("c20")),
+    ] {
+        let issue = json!({ "amount": amount, "currency": currency, "account": account });
+        run(&a, "cash.Issue", &issue).await?;
+    }
+    let exit = json!({ "amount": 1000, "currency": "JPY", "account": "ann" });
+    run(&a, "cash.Exit", &exit).await?;
+    let gift = json!({
+        "amount": 2, "currency": "EUR", "recipient": name_of_a, "recipientAccount": "ann",
+    });
+    complete(&b, "cash.IssueAndPay", gift).await?;
+
+    let expected = "ann 2.00 EUR PartyB cash.Cash.State 1 2,000 JPY PartyA cash.Cash.State 1 \
+                    1,250.50 USD PartyA cash.Cash.State 2 anna No balances";
+    within(TIMEOUT, "the accounts have their cash", async || {
+        let table = account_table(&console, "ledger?prefix=an").await?;
+        ensure!(table == expected, "{table}");
+        anyhow::Ok(())
+    })
+    .await?;
+    let first = shows(&console, "ledger", &["7.00 USD</td>", "20 accounts on this page"]).await?;
+    assert!(first.contains("EUR to account ") && first.contains("ledger?after=c17"), "{first}");
+    assert_eq!(
+        account_table(&console, "ledger?prefix=c&after=c19").await?,
+        "c20 9.00 GBP PartyA cash.Cash.State 1 1 account on this page First page"
+    );
+    let texts = ["Balances of ann<", "1,250.50 USD", r#"State</td><td class="number">4<"#];
+    let of_ann = shows(&console, "ledger?account=ann&prefix=z", &texts).await?;
+    assert!(of_ann.contains("No matching accounts") && !of_ann.contains("7.00 USD</td>"));
+    for (query, status) in
+        [("account=andy", 404), ("account=%3C", 400), ("prefix=%00", 400), ("after=%00", 400)]
+    {
+        assert_eq!(console.get(&format!("ledger?{query}")).await?.status, status, "{query}");
+    }
+    let own_key = a.vault_balances(Vec::new()).await?.balances.remove(0).total.owner;
+    assert!(a.vault_balances(vec![own_key]).await.is_err());
     network.finish().await
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::Holding;
+use quorate_identity::PublicKey;
 use quorate_ledger::{StateRef, Timestamp, TxId, WireTransaction};
 use quorate_node_api::store_error;
 use quorate_rpc::api::{TransactionStatus, TransactionSummary};
@@ -21,6 +22,7 @@ const MAX_POOLS: u32 = 1_000;
 const MAX_UNIT_CHARS: usize = 64;
 
 // The documentation of the RPC methods and their types states the following limits.
+const MAX_ACCOUNTS: usize = 50;
 const MAX_IN_FLIGHT: u32 = 5;
 const MAX_RECENT: u32 = 15;
 const MAX_BACKCHAIN_TRANSACTIONS: usize = 30;
@@ -29,15 +31,26 @@ const MAX_OUTLINE_COMMANDS: usize = 3;
 const MAX_OUTLINE_OUTPUTS: usize = 2;
 const MAX_OUTLINE_PARENTS: usize = 5;
 
-pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
-    let pools = node.store.pool_totals(MAX_POOLS + 1).await;
-    let pools = pools.map_err(store_error)?;
-    let incomplete = pools.len() > MAX_POOLS as usize || pools.iter().any(|it| it.sample.is_none());
-    let network = node.network.borrow().clone();
-    let is_own = |holding: &Holding| {
-        let mut identities = network.own().identities.iter();
-        identities.any(|identity| identity.party().owning_key == holding.owner)
-    };
+pub(super) async fn balances(node: &Queries, accounts: Vec<PublicKey>) -> RpcResult<api::Balances> {
+    if accounts.len() > MAX_ACCOUNTS || accounts.iter().any(|key| key.account().is_none()) {
+        let message = format!("accounts must be a list of at most {MAX_ACCOUNTS} account keys");
+        let remedy = "take the keys from the flow quorate.ListAccounts, or pass none for the node";
+        return Err(RpcError::invalid(message).with_remedy(remedy));
+    }
+    let mut owners = BTreeSet::from_iter(accounts);
+    if owners.is_empty() {
+        let network = node.network.borrow();
+        owners.extend(network.own().identities.iter().map(|it| it.party().owning_key.clone()));
+    }
+    // An issuer that sends one owner many units must not hide the balances of another.
+    let limit = MAX_POOLS / owners.len().max(1) as u32;
+    let mut pools = Vec::new();
+    let mut incomplete = false;
+    for owner in &owners {
+        let found = node.store.pool_totals(owner, limit + 1).await.map_err(store_error)?;
+        incomplete |= found.len() > limit as usize || found.iter().any(|it| it.sample.is_none());
+        pools.extend(found);
+    }
     let pools = node.with_apps(|node| {
         let read = |state: &_| node.applications.read_holding(state);
         Vec::from_iter(pools.into_iter().map(|it| (it.sample.as_ref().and_then(read), it)))
@@ -46,7 +59,7 @@ pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
     let mut sums = BTreeMap::new();
     for (holding, pool) in pools.await? {
         if let Some(state) = pool.sample
-            && let Some(holding) = holding.filter(is_own)
+            && let Some(holding) = holding.filter(|it| owners.contains(&it.owner))
         {
             let Holding { unit, decimals, issuer, owner, .. } = holding.clone();
             let key = (unit, state.state_type, issuer, owner, decimals);
