@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::standard::{
-    collect_signatures, finalise, receive_finality, receive_finality_if, receive_transaction,
-    send_transaction, sign_transaction,
+    ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
+    receive_transaction, send_transaction, sign_transaction_as,
 };
 use quorate_flow::{
     App, Consent, Context, Finality, Flow, FlowError, FlowId, FlowRegistry, HostError, LockTarget,
@@ -17,10 +17,11 @@ use quorate_flow::{
 };
 use quorate_identity::{PublicKey, SecureHash, X500Name};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
-use quorate_ledger::vault::{Criteria, VaultQuery};
+use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
-    SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId,
+    AccountName, AttachmentId, Command, Contract, ContractState, ContractViolation,
+    LedgerTransaction, SignedTransaction, StateAndRef, StateRef, TransactionBuilder,
+    TransactionState, TxId,
 };
 use quorate_runtime::tasks::lock;
 use serde::{Deserialize, Serialize};
@@ -92,7 +93,7 @@ fn coin(state: &StateAndRef) -> Result<Coin, FlowError> {
     state.read().map_err(failed)
 }
 
-fn total_amount(states: &[StateAndRef]) -> Result<i64, FlowError> {
+pub(crate) fn total_amount(states: &[StateAndRef]) -> Result<i64, FlowError> {
     states.iter().try_fold(0, |sum, state| Ok(sum + coin(state)?.amount))
 }
 
@@ -103,16 +104,36 @@ pub(crate) enum Submitter {
     Any,
 }
 
-/// Builds a transaction and signs it with our key.
-async fn build_and_sign(
+/// A node, or one of its accounts.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Holder {
+    pub(crate) node: X500Name,
+    pub(crate) account: Option<AccountName>,
+}
+
+impl Holder {
+    pub(crate) async fn key(&self, ctx: &Context) -> Result<PublicKey, FlowError> {
+        ctx.owner_key(&self.node, self.account.as_ref()).await
+    }
+}
+
+/// Each key with the transactions for which a flow has decided to use it.
+static ORDERS: Mutex<BTreeSet<(PublicKey, TxId)>> = Mutex::new(BTreeSet::new());
+
+pub(crate) fn has_ordered(key: &PublicKey, id: TxId) -> bool {
+    lock(&ORDERS).contains(&(key.clone(), id))
+}
+
+/// Builds a transaction and signs it with `me`, the key of this node or of one of its accounts.
+pub(crate) async fn build_and_sign(
     ctx: &Context,
+    me: &PublicKey,
     inputs: &[StateAndRef],
     outputs: &[(PublicKey, i64)],
     submitter: Submitter,
 ) -> Result<SignedTransaction, FlowError> {
     let code = ctx.contract(Coin::CONTRACT).await?.code;
     let notary = ctx.notaries().await?.remove(0).identity;
-    let me = ctx.me().owning_key;
     let mut signers: BTreeSet<PublicKey> = BTreeSet::from([me.clone()]);
     let mut builder = TransactionBuilder::new(notary.clone());
     for input in inputs {
@@ -138,23 +159,35 @@ async fn build_and_sign(
         command.data.resize(132 * 1024, 0);
     }
     if submitter == Submitter::Initiator {
-        builder = builder.submitter(me.clone());
+        builder = builder.submitter(ctx.me().owning_key);
     }
     let wire = builder.add_command(command).build(ctx.entropy().await?).map_err(failed)?;
     let unsigned = SignedTransaction::unsigned(wire);
-    let signatures = ctx.sign(unsigned.wire(), vec![me]).await?;
+    lock(&ORDERS).insert((me.clone(), unsigned.id()));
+    let signatures = ctx.sign(unsigned.wire(), vec![me.clone()]).await?;
     unsigned.with_signatures(signatures).map_err(failed)
 }
 
-/// Returns the flow that built a transaction.
-pub(crate) fn flow_of(transaction: &SignedTransaction) -> FlowId {
-    FlowId::from_bytes(*transaction.wire().commands()[0].data.first_chunk().unwrap())
+/// Returns the flow that built a transaction of coins.
+pub(crate) fn flow_of(transaction: &SignedTransaction) -> Option<FlowId> {
+    let command = &transaction.wire().commands()[0];
+    let has_coins = [ISSUE, MOVE].contains(&command.kind.as_str());
+    has_coins.then(|| FlowId::from_bytes(*command.data.first_chunk().unwrap()))
 }
 
-async fn lock_coins(ctx: &Context, at_least: i64) -> Result<Vec<StateAndRef>, FlowError> {
+fn coins_of(owner: &PublicKey) -> Criteria {
+    let owned = Criteria::column("coins", "owner_key", Cmp::Equal, owner.to_string());
+    Criteria::of_type(Coin::TYPE).and(owned)
+}
+
+pub(crate) async fn lock_coins(
+    ctx: &Context,
+    owner: &PublicKey,
+    at_least: i64,
+) -> Result<Vec<StateAndRef>, FlowError> {
     let target =
         LockTarget::Sum { schema: "coins".to_owned(), column: "amount".to_owned(), at_least };
-    ctx.lock_states(Criteria::of_type(Coin::TYPE), target, 50).await
+    ctx.lock_states(coins_of(owner), target, 50).await
 }
 
 fn with_change(
@@ -168,9 +201,10 @@ fn with_change(
     outputs
 }
 
-/// Issues a coin to this node.
+/// Issues a coin to this node or to one of its accounts.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Issue {
+    pub(crate) account: Option<AccountName>,
     pub(crate) amount: i64,
 }
 
@@ -179,8 +213,9 @@ impl Flow for Issue {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let me = ctx.me().owning_key;
-        let tx = build_and_sign(&ctx, &[], &[(me, self.amount)], Submitter::Initiator).await?;
+        let me = ctx.own_key(self.account.as_ref()).await?;
+        let outputs = [(me.clone(), self.amount)];
+        let tx = build_and_sign(&ctx, &me, &[], &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
         // The step that records the coin also locks it.
         let target = LockTarget::References(vec![StateRef::new(id, 0)]);
@@ -195,6 +230,7 @@ impl Flow for Issue {
 /// Replaces coins with a single one, in a transaction that has no counterparty.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Merge {
+    pub(crate) account: Option<AccountName>,
     pub(crate) at_least: i64,
 }
 
@@ -203,9 +239,10 @@ impl Flow for Merge {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let coins = lock_coins(&ctx, self.at_least).await?;
-        let outputs = [(ctx.me().owning_key, total_amount(&coins)?)];
-        let tx = build_and_sign(&ctx, &coins, &outputs, Submitter::Initiator).await?;
+        let me = ctx.own_key(self.account.as_ref()).await?;
+        let coins = lock_coins(&ctx, &me, self.at_least).await?;
+        let outputs = [(me.clone(), total_amount(&coins)?)];
+        let tx = build_and_sign(&ctx, &me, &coins, &outputs, Submitter::Initiator).await?;
         Ok(finalise(&ctx, &tx, &[]).await?.id())
     }
 }
@@ -213,7 +250,8 @@ impl Flow for Merge {
 /// Pays the same amount to each of several parties.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Pay {
-    pub(crate) to: Vec<X500Name>,
+    pub(crate) account: Option<AccountName>,
+    pub(crate) to: Vec<Holder>,
     /// A member that receives the transaction before notarisation, but none of its outputs.
     pub(crate) observer: Option<X500Name>,
     pub(crate) amount: i64,
@@ -238,9 +276,10 @@ pub(crate) type Proposal = (SignedTransaction, Vec<Session>);
 impl Pay {
     pub(crate) async fn propose(&self, ctx: &Context) -> Result<Proposal, FlowError> {
         ctx.progress("taking coins");
+        let me = ctx.own_key(self.account.as_ref()).await?;
         let total = self.amount * self.to.len() as i64;
         let coins = if self.skip_locking {
-            let requested = Criteria::unconsumed().and(Criteria::of_type(Coin::TYPE));
+            let requested = Criteria::unconsumed().and(coins_of(&me));
             let page = ctx.query(VaultQuery::new(requested)).await?;
             let mut coins = Vec::new();
             for found in page.states {
@@ -254,20 +293,20 @@ impl Pay {
             }
             coins
         } else {
-            lock_coins(ctx, total).await?
+            lock_coins(ctx, &me, total).await?
         };
         ctx.progress("paying");
         let mut outputs = Vec::new();
         let mut sessions = Vec::new();
-        for name in &self.to {
-            outputs.push((ctx.party(name).await?.owning_key, self.amount));
-            sessions.push(ctx.session(name).await?);
+        for payee in &self.to {
+            outputs.push((payee.key(ctx).await?, self.amount));
+            sessions.push(ctx.session(&payee.node).await?);
         }
         if let Some(observer) = &self.observer {
             sessions.push(ctx.session(observer).await?);
         }
-        let outputs = with_change(outputs, ctx.me().owning_key, total_amount(&coins)? - total);
-        Ok((build_and_sign(ctx, &coins, &outputs, self.submitter).await?, sessions))
+        let outputs = with_change(outputs, me.clone(), total_amount(&coins)? - total);
+        Ok((build_and_sign(ctx, &me, &coins, &outputs, self.submitter).await?, sessions))
     }
 }
 
@@ -315,7 +354,8 @@ impl Responder for PayResponder {
 /// Pays each of several parties and is paid by each, in one transaction that all of them sign.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Swap {
-    pub(crate) with: Vec<X500Name>,
+    pub(crate) account: Option<AccountName>,
+    pub(crate) with: Vec<Holder>,
     pub(crate) give: i64,
     pub(crate) take: i64,
 }
@@ -336,38 +376,49 @@ impl Swap {
         ctx: &Context,
         submitter: Submitter,
     ) -> Result<Proposal, FlowError> {
-        let me = ctx.me().owning_key;
+        let me = ctx.own_key(self.account.as_ref()).await?;
         let total = self.give * self.with.len() as i64;
-        let mut inputs = lock_coins(ctx, total).await?;
+        let mut inputs = lock_coins(ctx, &me, total).await?;
         let mut outputs = with_change(Vec::new(), me.clone(), total_amount(&inputs)? - total);
         let mut sessions = Vec::new();
-        for name in &self.with {
-            let session = ctx.session(name).await?;
-            let theirs: Vec<StateAndRef> = session.send_and_receive(&self.take).await?;
-            let producers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
-            for _ in producers {
-                let received = receive_transaction(ctx, &session, SignaturePolicy::All).await?;
-                let transactions = vec![received.transaction];
-                ctx.record(transactions, StatesToRecord::None, Finality::Final).await?;
-            }
-            let them = ctx.party(name).await?.owning_key;
+        for holder in &self.with {
+            let them = holder.key(ctx).await?;
+            let (session, theirs) = request_coins(ctx, holder, self.take).await?;
             outputs.extend([(them.clone(), self.give), (me.clone(), self.take)]);
             outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);
             inputs.extend(theirs);
             sessions.push(session);
         }
-        let tx = build_and_sign(ctx, &inputs, &outputs, submitter).await?;
+        let tx = build_and_sign(ctx, &me, &inputs, &outputs, submitter).await?;
         Ok((collect_signatures(ctx, &tx, &sessions).await?, sessions))
     }
 }
 
+/// Starts the responder of a swap, and receives the coins that it offers.
+pub(crate) async fn request_coins(
+    ctx: &Context,
+    holder: &Holder,
+    amount: i64,
+) -> Result<(Session, Vec<StateAndRef>), FlowError> {
+    let session = ctx.session_for(&holder.node, Swap::NAME).await?;
+    let coins: Vec<StateAndRef> = session.send_and_receive(&(&holder.account, amount)).await?;
+    let producers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
+    for _ in producers {
+        let received = receive_transaction(ctx, &session, SignaturePolicy::All).await?;
+        ctx.record(vec![received.transaction], StatesToRecord::None, Finality::Final).await?;
+    }
+    Ok((session, coins))
+}
+
 /// Locks the coins for the responder's side of a swap, and sends them with their transactions.
+/// Returns them with their owner.
 pub(crate) async fn offer_coins(
     ctx: &Context,
     session: &Session,
-) -> Result<Vec<StateAndRef>, FlowError> {
-    let requested: i64 = session.receive().await?;
-    let coins = match lock_coins(ctx, requested).await {
+) -> Result<(PublicKey, Vec<StateAndRef>), FlowError> {
+    let (account, requested): (Option<AccountName>, i64) = session.receive().await?;
+    let owner = ctx.own_key(account.as_ref()).await?;
+    let coins = match lock_coins(ctx, &owner, requested).await {
         // Converts the error, because `Insufficient` is not disclosed to the counterparty.
         Err(FlowError::Insufficient { .. }) => return Err(failed("not enough")),
         taken => taken?,
@@ -377,7 +428,7 @@ pub(crate) async fn offer_coins(
     for tx in ctx.transactions(producers.into_iter().collect()).await? {
         send_transaction(ctx, session, &tx).await?;
     }
-    Ok(coins)
+    Ok((owner, coins))
 }
 
 struct SwapResponder;
@@ -386,16 +437,15 @@ impl Responder for SwapResponder {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let coins = offer_coins(&ctx, &session).await?;
-        let tx = sign_transaction(&ctx, &session, |tx| {
-            let inputs = tx.wire().inputs();
-            if coins.iter().all(|coin| inputs.contains(&coin.reference)) {
-                Ok(())
-            } else {
-                Err(failed("these are not the coins we offered"))
-            }
-        })
-        .await?;
+        let (owner, coins) = offer_coins(&ctx, &session).await?;
+        // It ignores the other inputs, so only the choice of the key protects this node's others.
+        let check = |tx: ResolvedTransaction| {
+            let has_coins = coins.iter().all(|coin| tx.wire().inputs().contains(&coin.reference));
+            lock(&ORDERS).extend(has_coins.then(|| (owner.clone(), tx.id())));
+            let refusal = || failed("these are not the coins we offered");
+            std::future::ready(has_coins.then_some(()).ok_or_else(refusal))
+        };
+        let tx = sign_transaction_as(&ctx, &session, vec![owner.clone()], check).await?;
         let states = StatesToRecord::OnlyRelevant;
         note_verdict(&ctx, tx.id(), receive_finality(&ctx, &session, Some(tx.id()), states).await)
     }
@@ -415,17 +465,20 @@ impl Responder for Relay {
 
 /// Tries to spend the same coins twice, which the notary must detect.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Cheat {}
+pub(crate) struct Cheat {
+    pub(crate) account: Option<AccountName>,
+}
 
 impl Flow for Cheat {
     const NAME: &'static str = "sim.Cheat";
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let coins = lock_coins(&ctx, 1).await?;
-        let outputs = [(ctx.me().owning_key, total_amount(&coins)?)];
-        let first = build_and_sign(&ctx, &coins, &outputs, Submitter::Initiator).await?;
-        let second = build_and_sign(&ctx, &coins, &outputs, Submitter::Initiator).await?;
+        let me = ctx.own_key(self.account.as_ref()).await?;
+        let coins = lock_coins(&ctx, &me, 1).await?;
+        let outputs = [(me.clone(), total_amount(&coins)?)];
+        let first = build_and_sign(&ctx, &me, &coins, &outputs, Submitter::Initiator).await?;
+        let second = build_and_sign(&ctx, &me, &coins, &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &first, &[]).await?.id();
         match finalise(&ctx, &second, &[]).await {
             Err(FlowError::Notary { .. }) => Ok(id),
@@ -713,13 +766,17 @@ impl App for SimulatedApp {
     }
 
     fn schemas(&self) -> Vec<MappedSchema> {
-        let columns = vec![Column::required("amount", ColumnKind::BigInt)];
+        let columns = vec![
+            Column::required("amount", ColumnKind::BigInt),
+            Column::required("owner_key", ColumnKind::Text),
+        ];
         vec![MappedSchema {
             name: "coins",
             table: "coins",
             versions: vec![SchemaChange::AddTable { columns }],
             map: Mapper::new(|state: &TransactionState| {
-                Some(vec![state.read::<Coin>().ok()?.amount.into()])
+                let Coin { owner, amount } = state.read().ok()?;
+                Some(vec![amount.into(), owner.to_string().into()])
             }),
             state_types: vec![Coin::TYPE],
         }]

@@ -1,11 +1,13 @@
 //! The application of a member that follows the protocols selectively. At each step, it chooses at
 //! random whether to continue, reject, stall, lie, submit or replay.
 
+pub(crate) mod accounts;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::{
-    finalise, notarise, receive_finality_if, send_transaction, sign_transaction_if,
+    finalise, notarise, receive_finality_if, send_transaction, sign_transaction_as,
 };
 use quorate_flow::{
     App, Context, Finality, Flow, FlowError, FlowRegistry, Responder, Session, SideEffect,
@@ -153,9 +155,10 @@ impl Responder for HostileSwap {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        offer_coins(&ctx, &session).await?;
+        let (owner, _) = offer_coins(&ctx, &session).await?;
         let check = |transaction| respond(&ctx, &session, transaction);
-        sign_transaction_if(&ctx, &session, |it| check(SignedTransaction::clone(&it))).await?;
+        sign_transaction_as(&ctx, &session, vec![owner], |it| check(SignedTransaction::clone(&it)))
+            .await?;
         receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await.map(drop)
     }
 }
@@ -172,9 +175,10 @@ impl Flow for Submit {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let mut transaction = self.transaction;
-        let me = ctx.me().owning_key;
-        if transaction.missing_signers().contains(&me) {
-            let signatures = ctx.sign(transaction.wire(), vec![me]).await?;
+        let mut own = Vec::from_iter(transaction.missing_signers());
+        own.retain(|key| ctx.is_host_of(key));
+        if !own.is_empty() {
+            let signatures = ctx.sign(transaction.wire(), own).await?;
             transaction = transaction.with_signatures(signatures).unwrap();
         }
         submit(&ctx, &transaction).await
@@ -208,6 +212,7 @@ impl App for HostileApp {
         registry
             .flow::<Issue>()
             .flow::<Submit>()
+            .flow::<accounts::Attack>()
             .flow::<HostilePay>()
             .responder::<HostilePay>()
             .flow::<HostileSwap>()

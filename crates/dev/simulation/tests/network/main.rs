@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `runner` | Runs each seed in a process of its own |
 //! | `scenario` | The phases of a run |
-//! | `oracle` | Checks the ledgers when the network is idle |
+//! | `oracle` | Checks the ledgers, and the books of each key, when the network is idle |
 //! | `faults`, `workload`, `operator` | What happens to the network: faults, clients and recoveries |
 //! | `nodes`, `template` | The nodes and their instances; their keys and configuration |
 //! | `app`, `hostile_app` | The application of the honest members, and that of a hostile one |
@@ -46,7 +46,7 @@ fn network_keeps_its_guarantees() {
     // The runs prove nothing unless flows completed and faults occurred.
     assert!(totals.get("result completed") > 4 * count, "{totals}");
     if count >= 100 {
-        for counter in faults::COUNTERS {
+        for counter in faults::COUNTERS.into_iter().chain(workload::COUNTERS) {
             assert!(totals.get(counter) > 0, "no run had a {counter}");
         }
     }

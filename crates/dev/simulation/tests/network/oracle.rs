@@ -5,16 +5,19 @@
 //! the other parties' signatures. Such a transaction is exempt until the member has fetched it from
 //! a validating notary. A non-validating notary cannot supply it.
 
+mod books;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::standard::KEEP_COPY;
 use quorate_flow::{Flow as _, FlowError, FlowId};
 use quorate_identity::SecureHash;
-use quorate_ledger::{NotaryError, SignedTransaction, StateRef, TxId};
+use quorate_ledger::{Account, NotaryError, SignedTransaction, StateRef, TxId};
 use quorate_runtime::Clock;
 use quorate_storage::Spends;
 use rusqlite::Row;
 
+use self::books::Books;
 use crate::app::{
     Ask, Chat, ChatMode, Cheat, Chores, EffectRecord, Merge, Pay, Swap, flow_of, verdicts_of,
 };
@@ -62,12 +65,20 @@ pub(crate) fn check_ledgers(world: &World, workload: &Workload) -> Result<(), Pe
     }
     let history = world.history.read();
     let ledger = Ledger::read(world, &history)?;
+    let books = Books::new(world, &history, &ledger);
+    books.check_orders();
     for node in world.members().iter().filter(|node| !node.is_hostile) {
-        check_vault(world, &history, &ledger, node)?;
+        let exempt = check_vault(world, &history, &ledger, node)?;
+        if let Some(pending) = books.find_missing_account(workload, node) {
+            return Err(pending);
+        }
+        books.check_balances(node, &exempt);
         check_responders(&history, &ledger, node);
     }
     for request in workload.requests.borrow().iter().filter(|it| !it.node.is_hostile) {
-        check_effects(&history, &ledger, request);
+        if let Some(id) = check_effects(&history, &ledger, request) {
+            books.check_transfer(request, id);
+        }
     }
     Ok(())
 }
@@ -113,14 +124,23 @@ fn stored_transactions(node: &Node) -> BTreeMap<TxId, bool> {
     node.database.query(sql, |row| (tx_id(row, 0), row.get_unwrap(1))).into_iter().collect()
 }
 
+fn history_pages(node: &Node) -> Vec<Spends> {
+    let decode = |row: &Row<'_>| borsh::from_slice(&row.get_unwrap::<_, Vec<u8>>(0)).unwrap();
+    node.database.query("SELECT spends FROM notary_history", decode)
+}
+
+fn notarised_transactions(node: &Node) -> Vec<TxId> {
+    let mut ids = node.database.query("SELECT tx_id FROM notary_transactions", |row| tx_id(row, 0));
+    ids.extend(history_pages(node).into_iter().flat_map(|page| page.transactions).map(|it| it.tx));
+    ids
+}
+
 /// Reads the table of a database notary, or the history of a cluster's worker.
 fn spent_states(node: &Node) -> BTreeMap<StateRef, TxId> {
     let sql = "SELECT tx_id, idx, consumed_by FROM notary_states";
     let mut spent =
         BTreeMap::from_iter(node.database.query(sql, |row| (state_ref(row), tx_id(row, 2))));
-    let decode = |row: &Row<'_>| borsh::from_slice(&row.get_unwrap::<_, Vec<u8>>(0)).unwrap();
-    let pages: Vec<Spends> = node.database.query("SELECT spends FROM notary_history", decode);
-    for (state, consumer) in pages.into_iter().flat_map(|page| page.states) {
+    for (state, consumer) in history_pages(node).into_iter().flat_map(|page| page.states) {
         assert_eq!(spent.insert(state, consumer), None, "{state} is spent twice in the history");
     }
     spent
@@ -133,6 +153,12 @@ impl<'a> Ledger<'a> {
         let spent = replicas.next().unwrap();
         expect!(replicas.all(|other| other == spent), "the notary's workers disagree");
         let mut effective = BTreeSet::from_iter(spent.values().copied());
+        // An issuance that an account signs is notarised, although it spends nothing.
+        let has_no_inputs = |id: &TxId| {
+            history.transactions.get(id).is_some_and(|it| it.wire().inputs().is_empty())
+        };
+        let notarised = notarised_transactions(&world.notary_nodes()[0]);
+        effective.extend(notarised.into_iter().filter(has_no_inputs));
         for member in world.members() {
             let stored = stored_transactions(member).into_iter();
             let finals = stored.filter_map(|(id, is_final)| is_final.then_some(id));
@@ -154,12 +180,13 @@ impl<'a> Ledger<'a> {
     }
 }
 
+/// Returns the transactions that a hostile member may have withheld from the node.
 fn check_vault(
     world: &World,
     history: &Record,
     ledger: &Ledger<'_>,
     node: &Node,
-) -> Result<(), Pending> {
+) -> Result<BTreeSet<TxId>, Pending> {
     let name = node.name;
     let record = history.node(name);
     let stored = stored_transactions(node);
@@ -182,9 +209,10 @@ fn check_vault(
         }
         for output in wire.outputs_with_refs() {
             let state = output.reference;
-            let is_own = output.state.participants[0] == own_key;
+            let is_own = *output.state.participants[0].host() == own_key;
             expect!(vault.contains_key(&state) || !is_own, "{name} lacks its state {state}");
-            assert!(!vault.contains_key(&state) || is_own, "{name} has another's state {state}");
+            let may_have = is_own || output.state.is::<Account>();
+            assert!(!vault.contains_key(&state) || may_have, "{name} has another's state {state}");
         }
     }
     for (id, is_final) in &stored {
@@ -201,7 +229,7 @@ fn check_vault(
             ),
         }
     }
-    Ok(())
+    Ok(exempt)
 }
 
 /// Checks that what a responder has learnt about a transaction agrees with the notary.
@@ -214,14 +242,15 @@ fn check_responders(history: &Record, ledger: &Ledger<'_>, node: &Node) {
     }
 }
 
-/// Checks that a request has taken effect at most once, and as its client was told.
-fn check_effects(history: &Record, ledger: &Ledger<'_>, request: &Request) {
+/// Checks that a request has taken effect at most once, and as its client was told. Returns its
+/// transaction of coins.
+fn check_effects(history: &Record, ledger: &Ledger<'_>, request: &Request) -> Option<TxId> {
     let client_id = &request.client_id;
     let flows = &history.node(request.node.name).flows;
     let is_ours = |flow: &FlowId| {
         flows.get(flow).is_some_and(|(row, _)| row.client_id.as_ref() == Some(client_id))
     };
-    let by_flow = ledger.transactions.iter().map(|(id, it)| (flow_of(it), *id));
+    let by_flow = ledger.transactions.iter().filter_map(|(id, it)| Some((flow_of(it)?, *id)));
     let effects = Vec::from_iter(by_flow.filter(|(flow, _)| is_ours(flow)));
     assert!(effects.len() <= 1, "{client_id} has taken effect twice: {effects:?}");
     for outcome in request.outcomes.borrow().iter() {
@@ -235,6 +264,7 @@ fn check_effects(history: &Record, ledger: &Ledger<'_>, request: &Request) {
         };
         assert!(is_true, "the ledger has {effect:?}, but {client_id} got {row:?}");
     }
+    effects.first().map(|(_, id)| *id)
 }
 
 /// Checks the results that do not concern the ledger. A flow may fail only as its code anticipates,

@@ -1,32 +1,49 @@
 //! The clients. Each starts one flow under a client id, and retries until it has an outcome.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_flow::standard::{CreateAccount, ShareAccount};
 use quorate_flow::{Flow, FlowId};
-use quorate_ledger::SignedTransaction;
+use quorate_ledger::{AccountName, SignedTransaction};
 use quorate_rpc::{ErrorCode, RpcError, api};
 use serde_json::Value;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use crate::app::{Ask, Chat, ChatMode, Cheat, Chores, Issue, Merge, Pay, Submitter, Swap};
+use crate::app::{Ask, Chat, ChatMode, Cheat, Chores, Holder, Issue, Merge, Pay, Submitter, Swap};
 use crate::history::changes::FlowRow;
 use crate::hostile_app::Submit;
+use crate::hostile_app::accounts::{Attack, KINDS};
 use crate::nodes::{Instance, Node, POLL_INTERVAL, Role, World};
 use crate::random;
 use crate::template::legal_name;
-use crate::trace::event;
+use crate::trace::{self, event};
 
 /// The time for which one call waits for a flow to finish.
 const WAIT: api::WaitMillis = api::WaitMillis(1_000);
+
+/// The counters that a hundred runs must increment.
+pub(crate) const COUNTERS: [&str; 2] = [ACCOUNT_PAYMENT, "refused attack"];
+const ACCOUNT_PAYMENT: &str = "payment with an account";
+
+/// The accounts that a member may have. All use the same names, which must not be confused.
+const ACCOUNTS: [&str; 2] = ["ann", "ben"];
+
+/// The requests that must have an outcome before a client sends another.
+type Prerequisites = Vec<Rc<Request>>;
+
+/// A host, the name of its account, and a member that knows the account.
+type KnownAccount = (&'static str, AccountName, &'static str);
 
 pub(crate) struct Request {
     pub(crate) node: Rc<Node>,
     pub(crate) client_id: String,
     pub(crate) class: &'static str,
     pub(crate) arguments: Value,
+    prerequisites: Prerequisites,
     /// What the client has learnt, in order. A restore can make it ask again.
     pub(crate) outcomes: RefCell<Vec<Outcome>>,
     /// The number of its clients that have no outcome yet.
@@ -46,19 +63,29 @@ pub(crate) struct Workload {
     pub(crate) requests: RefCell<Vec<Rc<Request>>>,
     /// Whether some payments take no soft locks, so that they may conflict.
     pub(crate) skips_locking: bool,
+    /// The thousandths of the payers and payees that are accounts.
+    account_chance: u64,
+    /// The requests that create an account and make it known.
+    introductions: RefCell<BTreeMap<KnownAccount, Prerequisites>>,
 }
 
 impl Workload {
     pub(crate) fn new(world: &Rc<World>) -> Self {
         let skips_locking = world.hostile_member().is_none() && random::chance(200);
-        Self { world: world.clone(), requests: RefCell::default(), skips_locking }
+        Self {
+            world: world.clone(),
+            requests: RefCell::default(),
+            skips_locking,
+            account_chance: random::pick(&[0, 500, 800]),
+            introductions: RefCell::default(),
+        }
     }
 
     /// Schedules the requests of the next `period`.
     pub(crate) fn schedule(&self, period: Duration) {
         for node in self.world.members() {
             for _ in 0..2 {
-                let issue = Issue { amount: random::between(80..=300) as i64 };
+                let issue = Issue { account: None, amount: random::between(80..=300) as i64 };
                 self.request(node, &issue, random::millis(0..=300));
             }
         }
@@ -70,6 +97,62 @@ impl Workload {
             }
             self.request_any(delay + random::millis(0..=20));
         }
+        if let Some(hostile) = self.world.hostile_member().filter(|_| self.account_chance > 0) {
+            for _ in 0..4 {
+                self.request_attack(hostile, random::millis(300..=period.as_millis() as u64));
+            }
+        }
+    }
+
+    /// Returns the requests after which `user` knows an account of `host`. The first call schedules
+    /// them, at any time before `delay`, so that a backup or a replica may lack the account.
+    fn introduce(
+        &self,
+        (host, name): (&Rc<Node>, &AccountName),
+        user: &Rc<Node>,
+        delay: Duration,
+    ) -> Prerequisites {
+        let key = (host.name, name.clone(), user.name);
+        if let Some(known) = self.introductions.borrow().get(&key) {
+            return known.clone();
+        }
+        let earlier = random::millis(0..=delay.as_millis() as u64);
+        let requests = if host.name == user.name {
+            // Two clients may create it at once, on different instances.
+            let create = CreateAccount { name: name.clone() };
+            let clients = 0..random::pick(&[1, 1, 2]);
+            let created =
+                Vec::from_iter(clients.map(|_| self.request_after(&[], host, &create, earlier)));
+            let issue =
+                Issue { account: Some(name.clone()), amount: random::between(80..=300) as i64 };
+            vec![self.request_after(&created, host, &issue, earlier)]
+        } else {
+            let created = self.introduce((host, name), host, earlier);
+            let share = ShareAccount { name: name.clone(), with: legal_name(user.name) };
+            vec![self.request_after(&created, host, &share, earlier)]
+        };
+        self.introductions.borrow_mut().insert(key, requests.clone());
+        requests
+    }
+
+    fn request_attack(&self, hostile: &Rc<Node>, delay: Duration) {
+        let mut honest = Vec::from_iter(self.world.members().iter().filter(|it| !it.is_hostile));
+        honest.rotate_left(random::pick(&[0, 1]));
+        let victim = honest[0];
+        let [account, other]: [AccountName; 2] = ACCOUNTS.map(|name| name.parse().unwrap());
+        let mut after = self.introduce((victim, &account), hostile, delay);
+        let other = random::chance(500).then_some(other);
+        if let Some(other) = &other {
+            after.extend(self.introduce((victim, other), victim, delay));
+        }
+        let node = legal_name(victim.name);
+        let attack = Attack {
+            kind: random::pick(&KINDS),
+            victim: Holder { node: node.clone(), account: Some(account) },
+            neighbour: Holder { node, account: other },
+            bystander: legal_name(honest[1].name),
+        };
+        self.request_after(&after, hostile, &attack, delay);
     }
 
     fn request_any(&self, delay: Duration) {
@@ -82,25 +165,51 @@ impl Workload {
         others.truncate(random::pick(&[1, 1, 2]));
         let observer = (others.len() == 1 && left_out.is_hostile && random::chance(400))
             .then(|| legal_name(left_out.name));
-        let mut peers = Vec::from_iter(others.iter().map(|it| legal_name(it.name)));
+        let after = RefCell::new(Prerequisites::new());
+        let holder_on = |host: &Rc<Node>| {
+            let account = random::chance(self.account_chance).then(|| {
+                let name: AccountName = random::pick(&ACCOUNTS).parse().unwrap();
+                after.borrow_mut().extend(self.introduce((host, &name), &node, delay));
+                name
+            });
+            Holder { node: legal_name(host.name), account }
+        };
+        let account = || holder_on(&node).account;
         let honest = Vec::from_iter(members.iter().filter(|it| !it.is_hostile));
         let with = legal_name(random::pick(&honest).name);
         match random::between(0..=if node.is_hostile { 8 } else { 19 }) {
             0..6 => {
                 if !node.is_hostile && random::chance(100) {
-                    peers = vec![legal_name(node.name)];
+                    others = vec![&node];
                 }
-                let skip_locking = self.skips_locking && random::chance(500);
-                let submitter = random::pick(&[Submitter::Initiator, Submitter::Any]);
-                let pay = Pay { to: peers, observer, amount: amount(), skip_locking, submitter };
-                self.request(&node, &pay, delay);
+                let pay = Pay {
+                    account: account(),
+                    to: others.into_iter().map(holder_on).collect(),
+                    observer,
+                    amount: amount(),
+                    skip_locking: self.skips_locking && random::chance(500),
+                    submitter: random::pick(&[Submitter::Initiator, Submitter::Any]),
+                };
+                self.request_after(&after.take(), &node, &pay, delay);
             }
             6..9 => {
-                self.request(&node, &Swap { with: peers, give: amount(), take: amount() }, delay)
+                let with = others.into_iter().map(holder_on).collect();
+                let swap = Swap { account: account(), with, give: amount(), take: amount() };
+                self.request_after(&after.take(), &node, &swap, delay);
             }
-            9 => self.request(&node, &Merge { at_least: random::between(100..=300) as i64 }, delay),
-            10 => self.request(&node, &Cheat {}, delay),
-            11 => self.request(&node, &Issue { amount: amount() }, delay),
+            9 => {
+                let merge =
+                    Merge { account: account(), at_least: random::between(100..=300) as i64 };
+                self.request_after(&after.take(), &node, &merge, delay);
+            }
+            10 => {
+                let cheat = Cheat { account: account() };
+                self.request_after(&after.take(), &node, &cheat, delay);
+            }
+            11 => {
+                let issue = Issue { account: account(), amount: amount() };
+                self.request_after(&after.take(), &node, &issue, delay);
+            }
             12 => {
                 let sleeps_ms = (0..random::between(0..=3)).map(|_| random::between(0..=800));
                 let clock_reads = if random::chance(20) { 2_100 } else { 2 };
@@ -146,12 +255,23 @@ impl Workload {
     }
 
     fn request<F: Flow>(&self, node: &Rc<Node>, flow: &F, delay: Duration) {
+        self.request_after(&[], node, flow, delay);
+    }
+
+    fn request_after<F: Flow>(
+        &self,
+        prerequisites: &[Rc<Request>],
+        node: &Rc<Node>,
+        flow: &F,
+        delay: Duration,
+    ) -> Rc<Request> {
         let mut requests = self.requests.borrow_mut();
         let request = Rc::new(Request {
             node: node.clone(),
             client_id: format!("request {}", requests.len()),
             class: F::NAME,
             arguments: serde_json::to_value(flow).unwrap(),
+            prerequisites: prerequisites.to_vec(),
             outcomes: RefCell::default(),
             waiting_clients: Cell::default(),
         });
@@ -161,6 +281,7 @@ impl Workload {
         if random::chance(200) {
             self.start_client(&request, delay);
         }
+        request
     }
 
     fn start_client(&self, request: &Rc<Request>, delay: Duration) {
@@ -169,6 +290,9 @@ impl Workload {
         request.waiting_clients.update(|count| count + 1);
         spawn_local(async move {
             sleep(delay).await;
+            while request.prerequisites.iter().any(|it| it.outcomes.borrow().is_empty()) {
+                sleep(POLL_INTERVAL).await;
+            }
             event!("{} to {}: {}", request.client_id, request.node.name, request.class);
             request.send(&world).await;
             request.waiting_clients.update(|count| count - 1);
@@ -212,6 +336,10 @@ impl Request {
             Outcome::Unknown => "result unknown".to_owned(),
         };
         event!(&name => "{} of {}", self.client_id, self.node.name);
+        let is_payment = [Pay::NAME, Swap::NAME].contains(&self.class);
+        if is_payment && !self.prerequisites.is_empty() && name == "result completed" {
+            trace::count(ACCOUNT_PAYMENT, 1);
+        }
         self.outcomes.borrow_mut().push(outcome);
     }
 
