@@ -451,6 +451,7 @@ methods! {
         grpc: { VaultBalances(VaultBalancesRequest { accounts }) -> Balances },
         policy: default,
         usage: "accounts?: [<key>, …]",
+        for_limited_users: true,
     }
 
     /// Lists the flows that unconsumed states have scheduled and that have not started, earliest

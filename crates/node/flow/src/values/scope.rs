@@ -21,6 +21,11 @@ impl FromIterator<PublicKey> for AccountScope {
 }
 
 impl AccountScope {
+    /// Returns the accounts' keys.
+    pub fn keys(&self) -> &[PublicKey] {
+        &self.0
+    }
+
     /// Returns whether one of the accounts is a participant of `state`.
     pub fn includes(&self, state: &TransactionState) -> bool {
         state.participants.iter().any(|key| self.0.contains(key))

@@ -472,10 +472,11 @@ impl Operations<Caller> for Queries {
 
     async fn vault_balances(
         &self,
-        _: &Caller,
+        caller: &Caller,
         accounts: Vec<PublicKey>,
     ) -> RpcResult<api::Balances> {
-        ledger::balances(self, accounts).await
+        let balances = ledger::balances(self, accounts, self.scope_of(caller));
+        self.limited_reads.run(caller, balances).await
     }
 
     async fn transaction_details(

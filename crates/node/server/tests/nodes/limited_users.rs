@@ -128,6 +128,10 @@ async fn user_pays_and_sees_only_for_its_accounts(#[values(false, true)] on_post
     let count = json!({ "criteria": everything, "aggregates": ["count"] });
     let count: AggregateQuery = serde_json::from_value(count).unwrap();
     assert_eq!(ann.vault_aggregate(count).await.unwrap()[0].values[0].as_integer(), Some(2));
+    let ben = serde_json::from_value(create(&admin, "ben").await["key"].clone()).unwrap();
+    assert_eq!(ann.vault_balances(vec![ben]).await.unwrap().balances, []);
+    let balances = ann.vault_balances(Vec::new()).await.unwrap().balances;
+    assert_eq!(json!(Vec::from_iter(balances.iter().map(|it| &it.total.owner))), json!([key]));
     let issued = updates.next().await.unwrap();
     assert_eq!(issued.produced, [page.states[0].state.clone()]);
     let paid = updates.next().await.unwrap();

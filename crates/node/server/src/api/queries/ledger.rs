@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::Holding;
+use quorate_flow::{AccountScope, Holding};
 use quorate_identity::PublicKey;
 use quorate_ledger::{StateRef, Timestamp, TxId, WireTransaction};
 use quorate_node_api::store_error;
@@ -31,14 +31,21 @@ const MAX_OUTLINE_COMMANDS: usize = 3;
 const MAX_OUTLINE_OUTPUTS: usize = 2;
 const MAX_OUTLINE_PARENTS: usize = 5;
 
-pub(super) async fn balances(node: &Queries, accounts: Vec<PublicKey>) -> RpcResult<api::Balances> {
+pub(super) async fn balances(
+    node: &Queries,
+    accounts: Vec<PublicKey>,
+    scope: Option<AccountScope>,
+) -> RpcResult<api::Balances> {
     if accounts.len() > MAX_ACCOUNTS || accounts.iter().any(|key| key.account().is_none()) {
         let message = format!("accounts must be a list of at most {MAX_ACCOUNTS} account keys");
         let remedy = "take the keys from the flow quorate.ListAccounts, or pass none for the node";
         return Err(RpcError::invalid(message).with_remedy(remedy));
     }
     let mut owners = BTreeSet::from_iter(accounts);
-    if owners.is_empty() {
+    if let Some(scope) = scope {
+        let is_named = |key: &&PublicKey| owners.is_empty() || owners.contains(key);
+        owners = scope.keys().iter().filter(is_named).cloned().collect();
+    } else if owners.is_empty() {
         let network = node.network.borrow();
         owners.extend(network.own().identities.iter().map(|it| it.party().owning_key.clone()));
     }
