@@ -4,6 +4,7 @@
 //! line fails, or prompts interactively at a terminal.
 
 mod arguments;
+mod attachments;
 mod commands;
 mod error;
 mod interactive;

@@ -33,6 +33,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         id: AttachmentId::of(b"terms"),
         uploader: "user".to_owned(),
         stored_at: time,
+        size: 5,
+        offset: 0,
         content: b"terms".to_vec(),
     };
     let transaction = ArchivedTransaction {

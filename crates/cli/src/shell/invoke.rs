@@ -258,19 +258,12 @@ pub(super) async fn invoke(
         }
         Method::UploadAttachment => {
             let path: PathBuf = args.single("file")?;
-            let bytes = std::fs::read(&path)
-                .map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))?;
-            to_result(client.upload_attachment(&bytes).await?)
+            to_result(super::attachments::upload(client, &path).await?)
         }
         Method::OpenAttachment => {
             let path: PathBuf = args.required("file")?;
-            let bytes = client.open_attachment(args.single("id")?).await?;
-            // Never overwrite an existing file.
-            let mut options = std::fs::OpenOptions::new();
-            let file = options.write(true).create_new(true).open(&path);
-            file.and_then(|mut file| std::io::Write::write_all(&mut file, &bytes))
-                .map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))?;
-            to_result(json!({ "file": path, "bytes": bytes.len() }))
+            let bytes = super::attachments::save(client, args.single("id")?, &path).await?;
+            to_result(json!({ "file": path, "bytes": bytes }))
         }
         Method::NetworkMapSnapshot if operation == PARTIES_BY_TEXT => {
             let exact: bool = args.required("exactMatch")?;

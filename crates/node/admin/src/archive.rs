@@ -17,14 +17,14 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 
-use quorate_flow::FlowId;
 use quorate_flow::standard::dependencies_of;
+use quorate_flow::{FlowId, pieces};
 use quorate_identity::SecureHash;
 use quorate_ledger::{Timestamp, TxId};
 pub use quorate_storage::ArchiveSummary;
 use quorate_storage::{
-    ArchivePlan, ArchivedAttachment, ArchivedTransaction, CommitError, DatabaseUrl, Import,
-    MAX_ROWS, Pruning, Store, UnitOfWork, Writer, migrate,
+    ArchivePlan, ArchivedAttachment, ArchivedTransaction, CommitError, DatabaseUrl, Draft, Import,
+    MAX_ROWS, Pruning, Store, UnitOfWork, Writer, delete_outdated_drafts, migrate,
 };
 
 use quorate_node::restore::with_lease;
@@ -211,12 +211,15 @@ async fn export(
         progress("Writing the archive", done, total);
         let batch = plan.batch(number).await?;
         for id in batch.attachments {
-            if let Some(stored) = store.attachment(&id).await? {
+            let Some(stored) = store.attachment(&id).await? else { continue };
+            for range in pieces(stored.handle.size) {
                 let record = Record::Attachment(ArchivedAttachment {
                     id,
-                    uploader: stored.uploader,
+                    uploader: stored.uploader.clone(),
                     stored_at: stored.stored_at,
-                    content: stored.bytes,
+                    size: stored.handle.size,
+                    offset: range.start,
+                    content: store.read_attachment(stored.handle.content, range).await?,
                 });
                 encoder.append(&record).map_err(&failed)?;
             }
@@ -269,7 +272,7 @@ async fn prune(
         done += writer.commit(unit).await?.removed_rows;
         fail::fail_point!("archive::after_pruning");
     }
-    Ok(())
+    delete_outdated_drafts(store, writer).await
 }
 
 /// Checks an archive's checksums, the ids of its transactions and attachments, and that each
@@ -288,7 +291,7 @@ pub async fn verify(path: &Path, progress: OnProgress<'_>) -> Result<VerifiedArc
             progress("Verifying the archive (bytes)", decoder.position(), size);
             match decoder.next_record()? {
                 Record::End => break,
-                Record::Attachment(_) => attachments += 1,
+                Record::Attachment(piece) => attachments += u64::from(piece.offset == 0),
                 Record::Transaction(_, archived) => {
                     // As in ledger recovery, a signature that is not required proves nothing.
                     let required = archived.transaction.without_unrequired_signatures();
@@ -380,6 +383,7 @@ async fn import_file(
     }
     let (mut decoder, _, _) = open(path).map_err(file_error(path))?;
     let mut imported = 0;
+    let mut draft = None;
     for checksum in checksums {
         progress("Importing (bytes)", decoder.position(), size);
         let (batch, _) = read_batch(&mut decoder).map_err(file_error(path))?;
@@ -387,7 +391,10 @@ async fn import_file(
             return Err(file_error(path)(FileError::Changed));
         }
         check_parents(store, &batch.transactions).await?;
-        let mut unit = UnitOfWork::import(batch);
+        for piece in batch.attachments {
+            import_piece(store, writer, &mut draft, piece).await?;
+        }
+        let mut unit = UnitOfWork::import(Import { transactions: batch.transactions });
         // The archive may hold forgeries of a notary that has retired since.
         let now = store.recording_time().await?;
         unit.settings.push((TRIGGER_SETTING.to_owned(), Some(now.to_string())));
@@ -401,9 +408,40 @@ async fn import_file(
     Ok(imported)
 }
 
-/// Reads the records for one commit. Also returns whether they are the last ones.
-fn read_batch(decoder: &mut FileDecoder) -> std::result::Result<(Import, bool), FileError> {
-    let mut batch = Import::default();
+/// Adds a piece to `draft`, and stores the attachment with its last piece. Skips a stored attachment.
+async fn import_piece(
+    store: &Store,
+    writer: &Writer,
+    draft: &mut Option<Draft>,
+    piece: ArchivedAttachment,
+) -> Result<()> {
+    if piece.offset == 0 {
+        *draft = store.attachment(&piece.id).await?.is_none().then(Draft::default);
+    }
+    if let Some(draft) = draft {
+        draft.append(writer, &piece.content).await?;
+    }
+    let is_last = piece.offset + piece.content.len() as u64 == piece.size;
+    if let Some(draft) = draft.take_if(|_| is_last) {
+        let mut unit = draft.finish(piece.uploader);
+        for attachment in &mut unit.attachments {
+            attachment.stored_at = Some(piece.stored_at);
+        }
+        writer.commit(unit).await?;
+    }
+    Ok(())
+}
+
+/// The records that an import holds in memory at one time.
+#[derive(Default)]
+struct Batch {
+    transactions: Vec<ArchivedTransaction>,
+    attachments: Vec<ArchivedAttachment>,
+}
+
+/// Reads the next batch. Also returns whether it is the last one.
+fn read_batch(decoder: &mut FileDecoder) -> std::result::Result<(Batch, bool), FileError> {
+    let mut batch = Batch::default();
     let start = decoder.position();
     while batch.transactions.len() + batch.attachments.len() < MAX_IMPORT_RECORDS
         && decoder.position() - start < MAX_IMPORT_BYTES

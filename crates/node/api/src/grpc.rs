@@ -20,7 +20,9 @@ use prost::Message;
 use prost::bytes::Bytes;
 use quorate_rpc::methods::{self, GrpcCall, Visitor};
 use quorate_rpc::wire::{self, BytesCodec, Wire, proto};
-use quorate_rpc::{API_VERSION, ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, api};
+use quorate_rpc::{
+    API_VERSION, AttachmentContent, ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, api,
+};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
 use tonic::codec::Codec;
@@ -371,10 +373,14 @@ async fn open_attachment(
     request: proto::AttachmentRequest,
 ) -> Reply<Feed<proto::AttachmentChunk>> {
     let id = Wire::from_proto("id", request.id)?;
-    let bytes = server.call(&caller, methods::OpenAttachment { id }).await?;
-    let parts = bytes.chunks(api::ATTACHMENT_CHUNK_BYTES).map(<[u8]>::to_vec);
-    let chunks = Vec::from_iter(parts.map(|data| Ok(proto::AttachmentChunk { data })));
-    Ok(stream::iter(chunks).boxed())
+    let content = server.call(&caller, methods::OpenAttachment { id }).await?;
+    let mut size = content.size;
+    let chunks = content.into_chunks().map_ok(move |piece| {
+        let parts = piece.chunks(api::ATTACHMENT_CHUNK_BYTES).map(<[u8]>::to_vec);
+        let chunks = parts.map(|data| Ok(proto::AttachmentChunk { data, size: size.take() }));
+        stream::iter(Vec::<Result<_, RpcError>>::from_iter(chunks))
+    });
+    Ok(chunks.try_flatten().boxed())
 }
 
 async fn upload_attachment(
@@ -395,12 +401,13 @@ async fn receive_attachment(
 ) -> Reply<Response<proto::AttachmentIdReply>> {
     let method = Method::UploadAttachment;
     server.dispatcher.admit_body(&caller, method, None).await?;
-    let mut bytes = Vec::new();
-    while let Some(chunk) = chunks.message().await? {
-        methods::check_attachment_size(bytes.len() + chunk.data.len().max(1))?;
-        bytes.extend_from_slice(&chunk.data);
-    }
-    let id = server.call(&caller, methods::UploadAttachment { bytes }).await?;
+    let first = chunks.message().await?;
+    let size = first.as_ref().and_then(|chunk| chunk.size);
+    let failed =
+        |status: Status| RpcError::invalid(format!("the upload failed: {}", status.message()));
+    let data = stream::iter(first.map(Ok)).chain(chunks).map_ok(|chunk| chunk.data).map_err(failed);
+    let content = AttachmentContent::upload(size, data);
+    let id = server.call(&caller, methods::UploadAttachment { content }).await?;
     Ok(Response::new(id.into_proto()))
 }
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, FromRequestParts, RawPathParams, Request, State};
 use axum::http::header::{
-    ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HOST, ORIGIN, WWW_AUTHENTICATE,
+    ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HOST, ORIGIN,
+    WWW_AUTHENTICATE,
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
@@ -27,7 +28,9 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use quorate_rpc::methods::{self, Call, HttpVerb, Visitor};
-use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, api, wire};
+use quorate_rpc::{
+    AttachmentContent, ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, wire,
+};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
 use serde_json::Value;
@@ -462,9 +465,12 @@ async fn upload_attachment(
 ) -> Reply {
     let method = Method::UploadAttachment;
     web.dispatcher.admit_body(&caller, method, None).await?;
-    let bytes = body(request.into_body(), api::MAX_ATTACHMENT_BYTES).await?;
-    let request = methods::UploadAttachment { bytes: bytes.into() };
-    let id = web.call(&caller, request).await?;
+    let body = request.into_body();
+    let size = body.size_hint().exact();
+    let truncated = |_| RpcError::invalid("the request body is truncated");
+    let chunks = body.into_data_stream().map(move |chunk| chunk.map(Vec::from).map_err(truncated));
+    let content = AttachmentContent::upload(size, chunks);
+    let id = web.call(&caller, methods::UploadAttachment { content }).await?;
     Ok((StatusCode::CREATED, Json(UploadedAttachment { id })).into_response())
 }
 
@@ -473,7 +479,8 @@ async fn open_attachment(
     Authenticated(caller): Authenticated,
     Arguments(request): Arguments<methods::OpenAttachment>,
 ) -> Reply {
-    let bytes = web.call(&caller, request).await?;
+    let content = web.call(&caller, request).await?;
+    let length = content.size.map(|size| [(CONTENT_LENGTH, HeaderValue::from(size))]);
     let kind = HeaderValue::from_static("application/octet-stream");
-    Ok(([(CONTENT_TYPE, kind)], bytes).into_response())
+    Ok(([(CONTENT_TYPE, kind)], length, Body::from_stream(content.into_chunks())).into_response())
 }

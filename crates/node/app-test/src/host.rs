@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use quorate_flow::standard::{CONTRACT_UPGRADE, NODE_INFOS, NodeInfoRequest, UpgradeRequest};
 use quorate_flow::{
-    App, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, Reply, Selection,
+    App, AttachmentHandle, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, Reply,
+    Selection,
 };
 use quorate_identity::{DepositKey, KeyPair, PublicKey, SigningKey};
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::verifier::{Request, Source, verify_in_memory};
-use quorate_ledger::{
-    Account, Attachment, SignedTransaction, StateRef, Timestamp, TxId, try_sign_transaction,
-};
+use quorate_ledger::{Account, SignedTransaction, StateRef, Timestamp, TxId, try_sign_transaction};
 use serde_json::{Value, json};
 
 use crate::contracts::Contracts;
@@ -73,10 +72,14 @@ impl Host<'_> {
                     source: Source::of_flow(sender.as_ref()),
                     dependencies: &dependencies,
                     verified: &recorded,
-                    attachments: &attachments,
                 };
                 let rules = self.contracts.rules(self.parameters);
-                verify_in_memory(request, rules, store, &[self.key.public().clone()])?;
+                verify_in_memory(
+                    request,
+                    rules,
+                    &store.with_drafts(&attachments),
+                    &[self.key.public().clone()],
+                )?;
                 Reply::Done
             }
             HostRequest::MissingTransactions { mut ids } => {
@@ -151,12 +154,18 @@ impl Host<'_> {
                 Reply::Attachments(ids)
             }
             HostRequest::Attachment { id } => match store.attachments.get(&id) {
-                Some(attachment) => Reply::Payload(attachment.content().to_vec()),
+                Some(handle) => Reply::Attachment(*handle),
                 None => return Err(FlowError::unknown(format_args!("attachment {id}")).into()),
             },
+            HostRequest::ReadAttachment { content, range } => {
+                let range = range.start as usize..range.end as usize;
+                Reply::Payload(store.contents[&content][range].to_vec())
+            }
+            HostRequest::DigestDraft { content, .. } => {
+                Reply::Attachment(AttachmentHandle::of(content, &store.contents[&content]))
+            }
             HostRequest::StoreAttachment { data } => {
-                let attachment = Attachment::new(data).map_err(internal)?;
-                store.attachments.insert(attachment.id(), attachment);
+                store.store_attachment(data);
                 Reply::Done
             }
             HostRequest::SideEffect { name, arguments } => {

@@ -37,7 +37,7 @@ pub struct TestLedger {
 #[derive(Clone, Default)]
 struct History {
     transactions: BTreeMap<TxId, SignedTransaction>,
-    attachments: BTreeMap<AttachmentId, Attachment>,
+    attachments: BTreeMap<AttachmentId, Vec<u8>>,
 }
 
 impl MemoryStore for History {
@@ -49,8 +49,8 @@ impl MemoryStore for History {
         false
     }
 
-    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment> {
-        self.attachments.get(id)
+    fn attachment(&self, id: &AttachmentId) -> Option<&[u8]> {
+        self.attachments.get(id).map(Vec::as_slice)
     }
 }
 
@@ -165,7 +165,6 @@ impl TestLedger {
             source: Source::Local,
             dependencies: &[],
             verified: &[],
-            attachments: &[],
         };
         let rules = self.contracts.rules(&self.parameters);
         verify_in_memory(request, rules, &self.history, &signers).map_err(|it| it.reason_text())?;
@@ -218,7 +217,7 @@ impl TestTransaction<'_> {
     pub fn attachment(mut self, content: &[u8]) -> Self {
         let attachment = Attachment::new(content).unwrap_or_else(|error| panic!("{error}"));
         self.builder = self.builder.add_attachment(attachment.id());
-        self.ledger.history.attachments.insert(attachment.id(), attachment);
+        self.ledger.history.attachments.insert(attachment.id(), content.to_vec());
         self
     }
 

@@ -156,10 +156,8 @@ impl MockNetwork {
     /// Stores an attachment on a node. Panics if it is too large.
     #[track_caller]
     pub fn upload_attachment(&mut self, node: &str, content: &[u8]) -> AttachmentId {
-        let attachment = Attachment::new(content).unwrap_or_else(|error| panic!("{error}"));
-        let id = attachment.id();
-        self.parts(node).0.store.attachments.insert(id, attachment);
-        id
+        Attachment::new(content).unwrap_or_else(|error| panic!("{error}"));
+        self.parts(node).0.store.store_attachment(content.to_vec())
     }
 
     /// Records a transaction on a node as final, without verifying it. Use it to prepare a long

@@ -15,8 +15,8 @@ use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{AggregateQuery, Group, Page, QueryError, VaultQuery};
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractState, MAX_MESSAGE_BYTES, SignedTransaction, StateAndRef,
-    StateRef, Timestamp, TxId,
+    AttachmentId, ContractState, MAX_MESSAGE_BYTES, SignedTransaction, StateAndRef, StateRef,
+    Timestamp, TxId,
 };
 use serde_json::Value;
 
@@ -168,7 +168,7 @@ impl MockNode {
 
     /// Returns the content of a stored attachment.
     pub fn attachment(&self, id: AttachmentId) -> Option<&[u8]> {
-        self.store.attachments.get(&id).map(Attachment::content)
+        self.store.attachments.get(&id).map(|it| self.store.contents[&it.content].as_slice())
     }
 
     /// Returns the finished flows, including responders and scheduled flows, in order of finishing.

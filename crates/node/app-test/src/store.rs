@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::standard::dependencies_of;
 use quorate_flow::{
-    Checkpoint, Envelope, Finality, FlowError, FlowId, FlowOutcome, InboxId, Origin, Recording,
-    ScheduledAttempt, ScheduledRetry, StatesToRecord, StepCommit,
+    AttachmentHandle, Checkpoint, ContentId, Envelope, Finality, FlowError, FlowId, FlowOutcome,
+    InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StatesToRecord, StepCommit,
 };
 use quorate_identity::PublicKey;
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::verifier::MemoryStore;
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
+use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
 use serde_json::Value;
 
 use crate::deliveries::Deliveries;
@@ -52,7 +52,9 @@ pub(crate) struct Store {
     pub(crate) in_flight: BTreeMap<TxId, (SignedTransaction, Timestamp)>,
     /// The outputs to keep of each in-flight transaction.
     pub(crate) accepted: BTreeMap<TxId, StatesToRecord>,
-    pub(crate) attachments: BTreeMap<AttachmentId, Attachment>,
+    pub(crate) attachments: BTreeMap<AttachmentId, AttachmentHandle>,
+    /// The content of the attachments and drafts.
+    pub(crate) contents: BTreeMap<ContentId, Vec<u8>>,
     pub(crate) staging: StagingArea,
     pub(crate) deliveries: Deliveries,
     pub(crate) flows: BTreeMap<FlowId, Checkpoint>,
@@ -108,8 +110,11 @@ impl Store {
         statistics.staged_transfers = self.staging.started;
 
         self.inbox.retain(|id, _| !step.consumed.contains(id));
-        for attachment in step.attachments {
-            self.attachments.insert(attachment.id(), attachment);
+        if let Some(piece) = step.piece {
+            self.contents.entry(piece.content).or_default().extend(piece.bytes);
+        }
+        for draft in step.attachments {
+            self.attachments.entry(draft.id).or_insert(draft);
         }
         for recording in step.recordings {
             self.record(recording, me, now);
@@ -121,6 +126,19 @@ impl Store {
             self.finish(step.flow, outcome);
         }
         step.outgoing
+    }
+
+    pub(crate) fn store_attachment(&mut self, bytes: Vec<u8>) -> AttachmentId {
+        let id = AttachmentId::of(&bytes);
+        let content = ContentId(std::array::from_fn(|index| id.as_bytes()[index]));
+        self.attachments.entry(id).or_insert_with(|| AttachmentHandle::of(content, &bytes));
+        self.contents.insert(content, bytes);
+        id
+    }
+
+    /// Returns what the verifier sees for a flow that holds `drafts`.
+    pub(crate) fn with_drafts<'a>(&'a self, drafts: &'a [AttachmentHandle]) -> impl MemoryStore {
+        FlowStore { store: self, drafts }
     }
 
     fn finish(&mut self, id: FlowId, outcome: FlowOutcome) {
@@ -232,16 +250,24 @@ impl Store {
     }
 }
 
-impl MemoryStore for Store {
+/// The store together with the drafts of one flow.
+struct FlowStore<'a> {
+    store: &'a Store,
+    drafts: &'a [AttachmentHandle],
+}
+
+impl MemoryStore for FlowStore<'_> {
     fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction> {
-        self.transactions.get(id)
+        self.store.transactions.get(id)
     }
 
     fn is_in_flight(&self, id: &TxId) -> bool {
-        self.in_flight.contains_key(id)
+        self.store.in_flight.contains_key(id)
     }
 
-    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment> {
-        self.attachments.get(id)
+    fn attachment(&self, id: &AttachmentId) -> Option<&[u8]> {
+        let draft = self.drafts.iter().find(|it| it.id == *id);
+        let handle = draft.or_else(|| self.store.attachments.get(id))?;
+        Some(&self.store.contents[&handle.content])
     }
 }

@@ -50,7 +50,7 @@ impl Contract for Coins {
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        ContractViolation::require(tx.attachments()[0].content() == TERMS, "wrong terms")
+        ContractViolation::require(tx.attachments()[0].content()? == TERMS, "wrong terms")
     }
 }
 

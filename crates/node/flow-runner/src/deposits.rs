@@ -12,12 +12,13 @@ mod witnesses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use prometheus::IntGauge;
-use quorate_flow::Deposit;
+use quorate_flow::{AttachmentHandle, ContentId, Deposit, PIECE_BYTES, pieces};
 use quorate_identity::{DepositKey, SecureHash, X500Name};
-use quorate_ledger::{Attachment, AttachmentId};
+use quorate_ledger::AttachmentId;
 use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::PeerClient;
@@ -25,8 +26,9 @@ use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::{Store, Writer};
 use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::Instant;
 
-use self::parcel::{Item, Packer};
+use self::parcel::{Item, Packer, attachment_cost};
 pub use self::sender::DepositFailures;
 use self::sender::SenderHandle;
 pub use self::witnesses::CheckedWorkers;
@@ -34,8 +36,14 @@ pub use self::witnesses::CheckedWorkers;
 /// The number of attachments whose deposit is remembered. Any other is deposited again.
 const MAX_KNOWN_ATTACHMENTS: usize = 10_000;
 
-/// The maximum number of attachments that are in memory for deposits.
-const MAX_CONCURRENT_ATTACHMENTS: usize = 4;
+/// The maximum number of pieces of attachments that are in memory for deposits.
+const MAX_CONCURRENT_PIECES: usize = 4;
+
+/// How long after its last piece the deposit of an attachment can be continued.
+const RESUME_PERIOD: Duration = Duration::from_secs(3600);
+
+/// The duration above which a deposit checks whether a repair has overtaken it.
+const LONG_DEPOSIT: Duration = Duration::from_secs(1);
 
 /// The number of detached deposits whose result is remembered. Any other is deposited again.
 const MAX_DETACHED: usize = 65_536;
@@ -61,6 +69,24 @@ pub(crate) enum DepositError {
          for deposits; the notary's operator can raise notary.maxDepositSize"
     )]
     ShareUsed(String),
+    #[error(
+        "this node cannot accept an attachment that needs {0} bytes of its quota for deposits, \
+         which is more than the sender's share; the notary's operator can raise \
+         notary.maxDepositSize"
+    )]
+    AttachmentTooLarge(u64),
+}
+
+fn unavailable(error: impl std::error::Error) -> DepositError {
+    DepositError::Unavailable(error_chain(&error))
+}
+
+/// How far the deposit of an attachment has come.
+#[derive(Clone, Copy)]
+struct Progress {
+    pieces: usize,
+    began_at: Instant,
+    updated_at: Instant,
 }
 
 /// Who has caused a deposit, which decides how much of the quota it may use.
@@ -99,7 +125,8 @@ pub struct Depositor {
     senders: Mutex<BTreeMap<X500Name, SenderHandle>>,
     /// Stored attachments that are deposited. If the deposit has expired, every backup has them.
     known_attachments: Mutex<BTreeSet<AttachmentId>>,
-    attachment_permits: Semaphore,
+    progress: Mutex<BTreeMap<ContentId, Progress>>,
+    piece_permits: Semaphore,
     /// Whether each detached deposit was stored, by the hash of its whole content.
     detached: Mutex<BTreeMap<SecureHash, oneshot::Receiver<bool>>>,
 }
@@ -113,7 +140,8 @@ impl Depositor {
             failing_notaries,
             senders: Mutex::default(),
             known_attachments: Mutex::default(),
-            attachment_permits: Semaphore::new(MAX_CONCURRENT_ATTACHMENTS),
+            progress: Mutex::default(),
+            piece_permits: Semaphore::new(MAX_CONCURRENT_PIECES),
             detached: Mutex::default(),
         }
     }
@@ -159,7 +187,7 @@ impl Depositor {
         &self,
         notary: Option<&X500Name>,
         deposits: Vec<Deposit>,
-        held: &[Attachment],
+        held: &[AttachmentHandle],
         cause: Cause<'_>,
     ) -> Result<(), DepositError> {
         let Some(sender) = self.sender(notary) else {
@@ -179,29 +207,76 @@ impl Depositor {
             attachments.extend(deposit.transaction.wire().attachments());
             packer.add_item(&Item::Transaction(deposit));
         }
+        if attachments.is_empty() {
+            return send(&sender, packer, cause).await;
+        }
+        Box::pin(self.deposit_with_attachments(&sender, packer, attachments, held, cause)).await
+    }
+
+    async fn deposit_with_attachments(
+        &self,
+        sender: &SenderHandle,
+        transactions: Packer,
+        attachments: BTreeSet<AttachmentId>,
+        held: &[AttachmentHandle],
+        cause: Cause<'_>,
+    ) -> Result<(), DepositError> {
+        let mut began_at = Instant::now();
         for id in attachments {
             if lock(&self.known_attachments).contains(&id) {
                 continue;
             }
-            let _permit = self.attachment_permits.acquire().await;
-            let held = held.iter().find(|it| it.id() == id);
-            let content = match held {
-                Some(held) => held.content().to_vec(),
-                None => match self.context.store.attachment(&id).await {
-                    Ok(Some(stored)) => stored.bytes,
-                    // The flow has deposited it earlier in its current step.
-                    Ok(None) => continue,
-                    Err(error) => return Err(DepositError::Unavailable(error_chain(&error))),
-                },
-            };
-            let mut pieces = Packer::default();
-            pieces.add_item(&Item::Attachment(content));
-            send(&sender, pieces, cause).await?;
-            if held.is_none() {
+            let stored = self.context.store.attachment(&id).await.map_err(unavailable)?;
+            let draft = held.iter().find(|it| it.id == id).copied();
+            let Some(handle) = draft.or(stored.as_ref().map(|it| it.handle)) else { continue };
+            began_at = began_at.min(self.deposit_attachment(sender, handle, cause).await?);
+            if stored.is_some() {
                 remember(&mut lock(&self.known_attachments), id);
             }
         }
-        send(&sender, packer, cause).await
+        send(sender, transactions, cause).await?;
+        if began_at.elapsed() > LONG_DEPOSIT {
+            let noted = repair::note_missed_during(&self.context, began_at.elapsed());
+            noted.await.map_err(unavailable)?;
+        }
+        Ok(())
+    }
+
+    /// Deposits the pieces that earlier attempts have not. Returns when the first piece was sent.
+    async fn deposit_attachment(
+        &self,
+        sender: &SenderHandle,
+        handle: AttachmentHandle,
+        cause: Cause<'_>,
+    ) -> Result<Instant, DepositError> {
+        let is_large = handle.size > PIECE_BYTES as u64;
+        let _turn = match is_large {
+            true => Some(sender.large_attachment.lock().await),
+            false => None,
+        };
+        let earlier = lock(&self.progress).get(&handle.content).copied();
+        let earlier = earlier.filter(|it| it.updated_at.elapsed() < RESUME_PERIOD);
+        let began_at = earlier.map_or_else(Instant::now, |it| it.began_at);
+        let done = earlier.map_or(0, |it| it.pieces);
+        for (index, range) in pieces(handle.size).enumerate().skip(done) {
+            if is_large && index == done {
+                // Obtain a new receipt.
+                sender.send(Vec::new()).await?;
+                sender.shares.check_fits(cause, attachment_cost(handle.size - range.start)).await?;
+            }
+            let _permit = self.piece_permits.acquire().await;
+            let item = Item::read_piece(&self.context.store, handle, range).await;
+            let mut packer = Packer::default();
+            packer.add_item(&item.map_err(unavailable)?);
+            send(sender, packer, cause).await?;
+            let mut progress = lock(&self.progress);
+            if progress.len() >= MAX_KNOWN_ATTACHMENTS {
+                progress.clear();
+            }
+            let reached = Progress { pieces: index + 1, began_at, updated_at: Instant::now() };
+            progress.insert(handle.content, reached);
+        }
+        Ok(began_at)
     }
 
     /// Sends an empty request, so that health reports an outage of the notary. Cancellation-safe.

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use quorate_flow::standard::CONTRACT_UPGRADE;
 use quorate_flow::{
-    Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX, HostError, HostRequest, LockQuery, Recording,
-    Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy, StatesToRecord,
+    AttachmentDigest, AttachmentHandle, ContentId, Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX,
+    HostError, HostRequest, LockQuery, Recording, Reply, Selection, SelectionRequest, SideEffect,
+    SignaturePolicy, StatesToRecord, pieces,
 };
 use quorate_identity::{HmacKey, Party, PublicKey, SigningError, SigningKey, X500Name};
 use quorate_ledger::limits::MAX_LOAD_BYTES;
@@ -32,8 +33,8 @@ use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::NotaryHandle as Notary;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{
-    CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, SelectionError,
-    Selector, Store, UnitOfWork, Writer,
+    CommitError, InFlightTransaction, LockError, LockRequest, SelectionError, Selector, Store,
+    UnitOfWork, Writer,
 };
 use tokio::sync::{SemaphorePermit, watch};
 
@@ -229,12 +230,15 @@ impl FlowHost {
         self.transactions.cache(recorded.map(|recording| &recording.transaction));
     }
 
-    /// Returns whether a request may wait for other flows, a peer or an audit. A node that is
+    /// Returns whether a request may wait for other flows, a peer, an audit or a long read. A node that is
     /// stopping abandons it.
     pub(crate) fn may_wait(request: &HostRequest) -> bool {
         matches!(
             request,
-            HostRequest::Select(_) | HostRequest::Deposit { .. } | HostRequest::Verify { .. }
+            HostRequest::Select(_)
+                | HostRequest::Deposit { .. }
+                | HostRequest::Verify { .. }
+                | HostRequest::DigestDraft { .. }
         )
     }
 
@@ -315,9 +319,8 @@ impl FlowHost {
                     source: Source::of_flow(sender.as_ref()),
                     dependencies: &dependencies,
                     verified: &recorded,
-                    attachments: &attachments,
                 };
-                self.verify(request).await?;
+                self.verify(request, &attachments).await?;
                 // `finalise` commits an issuance after this check, and before its deposit.
                 if self.refuses_states
                     && sender.is_none()
@@ -427,19 +430,24 @@ impl FlowHost {
             }
             HostRequest::Attachment { id } => {
                 match self.store.attachment(&id).await.map_err(store_error)? {
-                    Some(stored) => Ok(Reply::Payload(stored.bytes)),
+                    Some(stored) => Ok(Reply::Attachment(stored.handle)),
                     None => Err(FlowError::unknown(format_args!("attachment {id}")).into()),
                 }
             }
+            HostRequest::ReadAttachment { content, range } => {
+                let bytes = self.store.read_attachment(content, range).await;
+                Ok(Reply::Payload(bytes.map_err(store_error)?))
+            }
+            HostRequest::DigestDraft { content, size } => {
+                Ok(Reply::Attachment(Box::pin(self.digest(content, size)).await?))
+            }
             HostRequest::StoreAttachment { data } => {
-                let attachment =
-                    Attachment::new(data).map_err(|e| FlowError::internal(e.to_string()))?;
-                let unit = UnitOfWork::attachment(NewAttachment {
-                    id: attachment.id(),
-                    bytes: attachment.content().into(),
-                    uploader: format!("flow {flow}"),
-                });
-                self.writer.commit(unit).await.map_err(commit_error)?;
+                // A duplicate would be written as a draft, only to be deleted.
+                let id = AttachmentId::of(&data);
+                if self.store.attachment(&id).await.map_err(store_error)?.is_none() {
+                    let unit = UnitOfWork::attachment(&data, format!("flow {flow}"));
+                    self.writer.commit(unit).await.map_err(commit_error)?;
+                }
                 Ok(Reply::Done)
             }
             HostRequest::SideEffect { name, arguments } => {
@@ -663,13 +671,26 @@ impl FlowHost {
         Ok(Reply::States(states))
     }
 
-    async fn verify(&self, request: Request<'_>) -> Result<(), HostError> {
+    async fn digest(&self, content: ContentId, size: u64) -> Result<AttachmentHandle, HostError> {
+        let mut digest = AttachmentDigest::default();
+        for range in pieces(size) {
+            digest.update(&self.store.read_attachment(content, range).await.map_err(store_error)?);
+        }
+        Ok(digest.handle(content))
+    }
+
+    async fn verify(
+        &self,
+        request: Request<'_>,
+        drafts: &[AttachmentHandle],
+    ) -> Result<(), HostError> {
         if *request.signatures != SignaturePolicy::All {
             self.warn_on_parameter_mismatch(request.transaction);
         }
         let network = Arc::clone(&self.network.borrow());
         let verified =
-            verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self)).await;
+            verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self, drafts))
+                .await;
         if verified.is_err() && request.source == Source::Local {
             // The next payment must not select a forged coin that is not marked yet.
             for input in request.transaction.wire().inputs() {
@@ -718,8 +739,8 @@ impl FlowHost {
     }
 }
 
-/// The I/O with which the verifier serves a flow.
-struct VerifierHost<'a>(&'a FlowHost);
+/// The I/O with which the verifier serves a flow, which holds these drafts.
+struct VerifierHost<'a>(&'a FlowHost, &'a [AttachmentHandle]);
 
 impl<'a> verifier::Host for VerifierHost<'a> {
     type Error = HostError;
@@ -733,7 +754,9 @@ impl<'a> verifier::Host for VerifierHost<'a> {
         &self,
         ids: &[AttachmentId],
     ) -> Result<BTreeMap<AttachmentId, u64>, HostError> {
-        self.0.store.attachment_sizes(ids).await.map_err(store_error)
+        let mut sizes = self.0.store.attachment_sizes(ids).await.map_err(store_error)?;
+        sizes.extend(self.1.iter().map(|draft| (draft.id, draft.size)));
+        Ok(sizes)
     }
 
     async fn reserve(&self, bytes: u64) -> Self::Reservation {
@@ -748,8 +771,14 @@ impl<'a> verifier::Host for VerifierHost<'a> {
     }
 
     async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, HostError> {
-        let stored = self.0.store.attachment(&id).await.map_err(store_error)?;
-        Ok(stored.and_then(|stored| Attachment::new(stored.bytes).ok()))
+        let store = &self.0.store;
+        let handle = match self.1.iter().find(|draft| draft.id == id) {
+            Some(draft) => Some(*draft),
+            None => store.attachment(&id).await.map_err(store_error)?.map(|it| it.handle),
+        };
+        let Some(handle) = handle else { return Ok(None) };
+        let bytes = Box::pin(store.read_attachment(handle.content, 0..handle.size)).await;
+        Ok(Attachment::new(bytes.map_err(store_error)?).ok())
     }
 
     async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, HostError> {

@@ -6,9 +6,10 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::scheduled::Schedule;
-use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
+use quorate_ledger::{SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
+use crate::attachment::{AttachmentHandle, DraftPiece};
 use crate::ids::{ClientId, ClientTag, FlowId, ScopedClientId, StreamId};
 use crate::in_doubt::UnknownOutcome;
 use crate::message::Envelope;
@@ -407,8 +408,10 @@ pub struct StepCommit {
     pub distributions: Vec<Distribution>,
     /// The deliveries that the node owes from now on, unless their transactions become void.
     pub deliveries: Vec<Delivery>,
-    /// The attachments that peers have sent and that the recorded transactions reference.
-    pub attachments: Vec<Attachment>,
+    /// The flow's drafts that the recorded transactions reference, which become attachments.
+    pub attachments: Vec<AttachmentHandle>,
+    /// The piece of an attachment that the flow received in this step.
+    pub piece: Option<DraftPiece>,
     /// The data that the flow staged for a backchain transfer in this step.
     pub staged: Option<StagedWrites>,
     /// The flow's outcome. Present only in the last commit, which also deletes the flow's journal

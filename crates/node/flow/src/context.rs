@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::account::{Account, AccountLookup, AccountName};
+use quorate_ledger::limits::MAX_READABLE_ATTACHMENT_BYTES;
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRef, FilteredTransaction, NotarisationMessage,
-    NotarisationRequest, NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef,
-    StateRef, Timestamp, TransactionSignature, TxId, WireTransaction,
+    AttachmentId, ContractRef, FilteredTransaction, NotarisationMessage, NotarisationRequest,
+    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
+    TransactionSignature, TxId, WireTransaction,
 };
 
 use crate::availability::Backoff;
@@ -305,11 +306,7 @@ impl Context {
         self.settle_stages(&transactions, finality);
         let attachments = match finality {
             Finality::Void => Vec::new(),
-            Finality::InFlight | Finality::Final => transactions
-                .iter()
-                .flat_map(|transaction| transaction.wire().attachments())
-                .filter_map(|id| self.state.lock().received_attachments().remove(id))
-                .collect(),
+            Finality::InFlight | Finality::Final => self.held_attachments(transactions.iter()),
         };
         let recordings =
             transactions.iter().map(|it| Recording::new(it, states, finality)).collect();
@@ -527,28 +524,22 @@ impl Context {
         Ok(ids)
     }
 
-    /// Holds an attachment received from a peer for the lifetime of this flow.
+    /// Returns the content of an attachment that is stored, or that this flow has received.
     ///
-    /// The attachment is stored only when a transaction that references it is recorded, so a peer
-    /// cannot fill the store by sending transactions that are never recorded.
-    pub(crate) fn hold_attachment(&self, attachment: Attachment) {
-        let id = attachment.id();
-        let mut state = self.state.lock();
-        state.received_attachments().insert(id, attachment);
-    }
-
-    /// Returns the content of an attachment.
+    /// # Errors
+    /// Fails if it exceeds [`MAX_READABLE_ATTACHMENT_BYTES`]. Only RPC clients can read a larger one.
     pub async fn attachment(&self, id: AttachmentId) -> Result<Vec<u8>, FlowError> {
-        let held = self.state.lock().received_attachments().get(&id).cloned();
-        if let Some(attachment) = held {
-            return Ok(attachment.content().to_vec());
-        }
-        let reply = self.host_request(HostRequest::Attachment { id }).await?;
-        expect_reply!(reply, Reply::Payload, "an attachment")
+        let handle = self.find_attachment(id).await?;
+        check_attachment_size(handle.size)?;
+        self.read_attachment(handle.content, 0..handle.size).await
     }
 
     /// Stores an attachment permanently, whether or not a transaction references it.
+    ///
+    /// # Errors
+    /// Fails if it exceeds [`MAX_READABLE_ATTACHMENT_BYTES`]. Only RPC clients can store a larger one.
     pub async fn store_attachment(&self, data: Vec<u8>) -> Result<(), FlowError> {
+        check_attachment_size(data.len() as u64)?;
         self.perform(Request::Host(HostRequest::StoreAttachment { data })).await
     }
 
@@ -767,6 +758,16 @@ impl Session {
     pub async fn close(&self) -> Result<(), FlowError> {
         self.ctx.perform(Request::Close(self.id)).await
     }
+}
+
+fn check_attachment_size(size: u64) -> Result<(), FlowError> {
+    if size <= MAX_READABLE_ATTACHMENT_BYTES as u64 {
+        return Ok(());
+    }
+    Err(FlowError::internal(format!(
+        "an attachment of {size} bytes exceeds the limit of {MAX_READABLE_ATTACHMENT_BYTES} bytes \
+         that a flow can read or store; let an RPC client download or upload it"
+    )))
 }
 
 /// Builds the error for a flow operation's reply of the wrong type. The replay check has already

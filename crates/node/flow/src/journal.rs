@@ -9,6 +9,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -18,13 +19,14 @@ use quorate_ledger::canonical::{self, base64_bytes};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest,
-    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
-    TransactionSignature, TxId,
+    AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest, NotarisationResponse,
+    RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionSignature,
+    TxId,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::attachment::{AttachmentHandle, ContentId};
 use crate::availability::Backoff;
 use crate::commit::{Deposit, Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
@@ -90,9 +92,8 @@ pub enum HostRequest {
         transaction: SignedTransaction,
         /// The backchain transactions that are not in the store, in topological order.
         dependencies: Vec<SignedTransaction>,
-        /// The attachments that the transaction and its dependencies reference and that are not in
-        /// the store.
-        attachments: Vec<Attachment>,
+        /// The flow's drafts that the transaction and its dependencies reference.
+        attachments: Vec<AttachmentHandle>,
         /// The transactions that the flow has recorded as final but not committed yet, or has
         /// verified and staged. They count as stored, so they are not verified again, and they are
         /// not part of the fingerprint.
@@ -141,8 +142,8 @@ pub enum HostRequest {
         peer: Option<X500Name>,
         /// The transactions. Without any, the host only checks its earlier deposits for a rollback.
         deposits: Vec<Deposit>,
-        /// Those of their attachments that may not be in the store yet.
-        attachments: Vec<Attachment>,
+        /// The flow's drafts that they reference.
+        attachments: Vec<AttachmentHandle>,
         /// The request fails if one of these notaries is closed.
         must_be_open: Vec<X500Name>,
         /// Whether the flow's step must be committed first.
@@ -212,10 +213,24 @@ pub enum HostRequest {
         /// The IDs of the attachments to look for.
         ids: Vec<AttachmentId>,
     },
-    /// Loads the content of an attachment. The reply is [`Reply::Payload`].
+    /// Looks up a stored attachment, which must exist. The reply is [`Reply::Attachment`].
     Attachment {
-        /// The ID of the attachment to load.
+        /// The ID of the attachment.
         id: AttachmentId,
+    },
+    /// Reads a part of an attachment or a draft. The reply is [`Reply::Payload`].
+    ReadAttachment {
+        /// The ID of its content.
+        content: ContentId,
+        /// The bytes to read, all of which must exist.
+        range: Range<u64>,
+    },
+    /// Hashes a draft that the flow has received. The reply is [`Reply::Attachment`].
+    DigestDraft {
+        /// The ID of the draft.
+        content: ContentId,
+        /// Its size in bytes.
+        size: u64,
     },
     /// Stores an attachment. The reply is [`Reply::Done`].
     StoreAttachment {
@@ -259,6 +274,8 @@ impl HostRequest {
             Self::AvoidStates { .. } => "avoid-states",
             Self::MissingAttachments { .. } => "missing-attachments",
             Self::Attachment { .. } => "attachment",
+            Self::ReadAttachment { .. } => "read-attachment",
+            Self::DigestDraft { .. } => "digest-draft",
             Self::StoreAttachment { .. } => "store-attachment",
             Self::SideEffect { .. } => "side-effect",
         }
@@ -356,6 +373,8 @@ pub enum Reply {
     Pending,
     /// An account, if there is one.
     Account(Option<Account>),
+    /// A stored attachment or a complete draft.
+    Attachment(AttachmentHandle),
 }
 
 impl Reply {
@@ -390,6 +409,7 @@ impl Reply {
             Self::Pending => "a pending result",
             Self::Selection(_) => "a selection",
             Self::Account(_) => "an account",
+            Self::Attachment(_) => "an attachment",
         }
     }
 }
@@ -430,8 +450,8 @@ pub(crate) enum Request {
     EnterSubFlow(&'static str),
     Record {
         recordings: Vec<Recording>,
-        /// The attachments that peers have sent and that the recorded transactions reference.
-        attachments: Vec<Attachment>,
+        /// The flow's drafts that the recorded transactions reference.
+        attachments: Vec<AttachmentHandle>,
     },
     Party(X500Name),
     PartyOfKey(PublicKey),
@@ -602,6 +622,10 @@ impl HostRequest {
                 fingerprint
             }
             Self::Attachment { id } => fingerprint.bytes(&canonical::encode(id)),
+            Self::ReadAttachment { content, range } => {
+                fingerprint.bytes(&content.0).text(range.start).text(range.end)
+            }
+            Self::DigestDraft { content, size } => fingerprint.bytes(&content.0).text(size),
             Self::StoreAttachment { data } => fingerprint.bytes(data),
             Self::SideEffect { name, arguments } => fingerprint.text(name).text(arguments),
         }

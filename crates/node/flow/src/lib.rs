@@ -44,6 +44,8 @@ pub mod guest;
 pub mod standard;
 
 #[cfg(not(target_family = "wasm"))]
+mod attachment;
+#[cfg(not(target_family = "wasm"))]
 mod availability;
 #[cfg(not(target_family = "wasm"))]
 mod commit;
@@ -107,6 +109,7 @@ pub use values::{
 #[cfg(not(target_family = "wasm"))]
 #[doc(hidden)]
 pub use {
+    attachment::{AttachmentDigest, AttachmentHandle, ContentId, DraftPiece, PIECE_BYTES, pieces},
     commit::{
         Audience, Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart,
         FlowStatus, InboxId, Origin, Recording, RecoveryToken, ScheduledAttempt, ScheduledRetry,

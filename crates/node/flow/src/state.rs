@@ -16,10 +16,9 @@ use std::time::Duration;
 use std::{future, iter, mem};
 
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::{
-    Attachment, AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId,
-};
+use quorate_ledger::{AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId};
 
+use crate::attachment::{AttachmentHandle, DraftPiece};
 use crate::availability::{Availability, Backoff};
 use crate::commit::{
     Delivery, Distribution, InboxId, Recording, StepCommit, TimelineEvent, TimelineKind,
@@ -179,7 +178,8 @@ struct StepOutput {
     recordings: Vec<Recording>,
     distributions: Vec<Distribution>,
     deliveries: Vec<Delivery>,
-    attachments: Vec<Attachment>,
+    attachments: Vec<AttachmentHandle>,
+    piece: Option<DraftPiece>,
     staged: Option<StagedWrites>,
     progress: Option<String>,
     timeline: Vec<TimelineEvent>,
@@ -217,7 +217,7 @@ pub(crate) struct FlowState {
     /// The sequence number and deadline of the pending operation, as restored from the checkpoint.
     restored_deadline: Option<(u32, Timestamp)>,
     sessions: SessionTable,
-    received_attachments: BTreeMap<AttachmentId, Attachment>,
+    received_attachments: BTreeMap<AttachmentId, AttachmentHandle>,
     unrecorded_parents: Vec<UnrecordedParents>,
     undecided: BTreeMap<TxId, (SignedTransaction, Stage)>,
     unshared_entropy: Option<SecureHash>,
@@ -257,11 +257,15 @@ impl FlowState {
         &mut self.sessions
     }
 
-    /// Returns the attachments received from peers, which are held until a transaction that
-    /// references them is recorded. The journal contains the messages that carried them, so a
-    /// replay rebuilds this map.
-    pub(crate) fn received_attachments(&mut self) -> &mut BTreeMap<AttachmentId, Attachment> {
+    /// Returns the complete drafts that peers have sent. They stay readable until the flow finishes.
+    /// A replay rebuilds this map.
+    pub(crate) fn received_attachments(&mut self) -> &mut BTreeMap<AttachmentId, AttachmentHandle> {
         &mut self.received_attachments
+    }
+
+    /// Adds a piece to the current step. Call it only as the last action of a round.
+    pub(crate) fn write_piece(&mut self, piece: DraftPiece) {
+        self.output.piece = Some(piece);
     }
 
     /// Returns the parents of each offer that the flow is checking. A replay rebuilds this list.
@@ -348,7 +352,7 @@ impl FlowState {
         if self.replay.is_empty() {
             let ids = recording.transaction.wire().attachments().iter();
             let received = ids.filter_map(|id| self.received_attachments.get(id));
-            self.output.attachments.extend(received.cloned());
+            self.output.attachments.extend(received.copied());
             self.output.recordings.push(recording);
         }
     }
@@ -573,6 +577,7 @@ impl FlowState {
         step.distributions = output.distributions;
         step.deliveries = output.deliveries;
         step.attachments = output.attachments;
+        step.piece = output.piece;
         step.staged = output.staged;
         step.progress = output.progress;
         step.locked = output.locked;
@@ -606,7 +611,9 @@ impl FlowState {
         // A round reads staged data and transactions from the store, and must not commit halfway.
         // Earlier writes of that kind are therefore committed before it begins.
         let begins_round = matches!(request, Some(Request::Round));
-        let has_writes = self.output.staged.is_some() || !self.output.recordings.is_empty();
+        let has_writes = self.output.staged.is_some()
+            || self.output.piece.is_some()
+            || !self.output.recordings.is_empty();
         let is_full = self.output.entries.len() >= MAX_ENTRIES_PER_STEP;
         if !self.in_round && (is_full || (begins_round && has_writes)) {
             self.yield_requested = true;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct BackchainLimits {
     /// The maximum number of transactions that one transfer sends or receives.
     pub max_transactions: u64,
-    /// The maximum total size of those transactions, in bytes.
+    /// The maximum total size of those transactions, and separately of their attachments, in bytes.
     pub max_bytes: u64,
     /// The maximum size of the staged data of all transfers with one peer, in bytes.
     pub max_staged_bytes_per_peer: u64,
@@ -95,7 +95,8 @@ impl StagedWrites {
 /// How much of the staging area the transfers with one peer use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagingUsage {
-    /// The total [size](StagedWrites::size) of the writes of all transfers that are not deleted.
+    /// The total [size](StagedWrites::size) of the writes of all transfers that are not deleted,
+    /// and of the peer's drafts of attachments.
     pub bytes: u64,
     /// The number of transfers of unfinished flows that are [receiving](TransferStatus::Receiving)
     /// and staged their first data before the given transfer did.

@@ -37,7 +37,7 @@ pub fn describe_request() -> impl BorshSerialize {
 
 /// Returns the request to verify a transaction. The response is a `Result<(), String>`.
 pub fn verify_request(contract: &str, tx: &LedgerTransaction) -> impl BorshSerialize {
-    let attachments: Vec<_> = tx.attachments().iter().map(Attachment::content).collect();
+    let attachments: Vec<_> = tx.attachments().iter().map(Attachment::size_and_content).collect();
     let wire = tx.wire().as_validated();
     Request::<_, _, ()>::Verify(contract, (wire, tx.inputs(), tx.references(), attachments))
 }

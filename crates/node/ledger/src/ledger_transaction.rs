@@ -17,7 +17,7 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 use crate::{
     canonical::{DecodeError, message_with_cause},
     contract_upgrade::{self, UpgradeError, UpgradedState},
-    limits::MAX_ATTACHMENT_BYTES,
+    limits::{MAX_ATTACHMENT_BYTES, MAX_READABLE_ATTACHMENT_BYTES},
     reference::{AttachmentId, StateRef, TxId},
     state::{ContractRef, ContractState, StateAndRef, StateError, TransactionState, values_of},
     time::TimeWindow,
@@ -203,7 +203,8 @@ impl fmt::Debug for ContractRegistry {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Attachment {
     id: AttachmentId,
-    content: Arc<[u8]>,
+    size: u64,
+    content: Option<Arc<[u8]>>,
 }
 
 impl Attachment {
@@ -211,14 +212,19 @@ impl Attachment {
     ///
     /// # Errors
     /// Returns an error if the content is larger than [`MAX_ATTACHMENT_BYTES`].
-    pub fn new(content: impl Into<Arc<[u8]>>) -> Result<Self, AttachmentTooLargeError> {
-        let content = content.into();
+    pub fn new(content: impl AsRef<[u8]>) -> Result<Self, AttachmentTooLargeError> {
+        let content = content.as_ref();
         let size = content.len();
         if size > MAX_ATTACHMENT_BYTES {
             return Err(AttachmentTooLargeError { size });
         }
-        let id = AttachmentId::of(&content);
-        Ok(Self { id, content })
+        let id = AttachmentId::of(content);
+        Ok(Self { id, size: size as u64, content: Some(content.into()) })
+    }
+
+    /// Creates an attachment that is too large for a contract to read.
+    pub(crate) fn unreadable(id: AttachmentId, size: u64) -> Self {
+        Self { id, size, content: None }
     }
 
     /// Returns the attachment's ID, which is the hash of its content.
@@ -226,19 +232,40 @@ impl Attachment {
         self.id
     }
 
+    /// Returns the attachment's size in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
     /// Returns the attachment's content.
-    pub fn content(&self) -> &[u8] {
-        &self.content
+    ///
+    /// # Errors
+    /// The contracts of a transaction can read [`MAX_READABLE_ATTACHMENT_BYTES`] in total. In the
+    /// transaction's order, each attachment that fits in the rest is readable. Any other returns an
+    /// error, on every node.
+    pub fn content(&self) -> Result<&[u8], ContractViolation> {
+        self.content.as_deref().ok_or_else(|| {
+            ContractViolation::new(format!(
+                "attachment {} of {} bytes cannot be read: contracts can read only \
+                 {MAX_READABLE_ATTACHMENT_BYTES} bytes of a transaction's attachments; make it \
+                 smaller, or add it before the others",
+                self.id, self.size
+            ))
+        })
+    }
+
+    pub(crate) fn size_and_content(&self) -> (u64, Option<&[u8]>) {
+        (self.size, self.content.as_deref())
     }
 }
 
 impl fmt::Debug for Attachment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Attachment({}, {} bytes)", self.id, self.content.len())
+        write!(f, "Attachment({}, {} bytes)", self.id, self.size)
     }
 }
 
-/// The error returned when an attachment is too large to be sent in a message.
+/// The error returned when an attachment exceeds [`MAX_ATTACHMENT_BYTES`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("an attachment of {size} bytes exceeds the limit of {MAX_ATTACHMENT_BYTES} bytes")]
 pub struct AttachmentTooLargeError {
@@ -381,15 +408,14 @@ impl LedgerTransaction {
         wire: WireTransaction,
         inputs: Vec<StateAndRef>,
         references: Vec<StateAndRef>,
-        contents: Vec<Vec<u8>>,
+        contents: Vec<(u64, Option<Vec<u8>>)>,
     ) -> Self {
-        let attachments = wire.attachments().iter().zip(contents.into_iter().map(Arc::from));
-        Self {
-            attachments: attachments.map(|(&id, content)| Attachment { id, content }).collect(),
-            wire: Arc::new(wire),
-            inputs,
-            references,
-        }
+        let attachments = wire
+            .attachments()
+            .iter()
+            .zip(contents)
+            .map(|(&id, (size, content))| Attachment { id, size, content: content.map(Arc::from) });
+        Self { attachments: attachments.collect(), wire: Arc::new(wire), inputs, references }
     }
 
     /// Resolves the states and attachments that `wire` references. The lookup functions are trusted

@@ -34,11 +34,8 @@ pub const MIN_MESSAGE_BYTES: usize = 2 * ENVELOPE_OVERHEAD_BYTES;
 /// adds a third.
 pub const MAX_VALUE_BYTES: usize = 7 * 1024 * 1024;
 
-/// Maximum size of an encoded [`SignedTransaction`](crate::SignedTransaction), in bytes. This is
-/// also the largest `max_transaction_size` that network parameters may specify.
-///
-/// Corda's default of 524,288,000 is not supported, because a transaction must fit in a single
-/// message.
+/// Maximum size of an encoded [`SignedTransaction`](crate::SignedTransaction) without its attachments,
+/// in bytes. It must fit in a single message. This is also the default `max_transaction_size`.
 pub const MAX_TRANSACTION_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTES;
 
 /// Maximum size of an encoded [`WireTransaction`](crate::WireTransaction), in bytes. Any
@@ -62,8 +59,12 @@ pub const MAX_SIGNERS_PER_COMMAND: usize = 256;
 pub const MAX_PARTICIPANTS: usize = 256;
 /// Maximum number of signatures on a transaction, and of distinct required signers.
 pub const MAX_SIGNATURES: usize = 512;
-/// Maximum size of an attachment, in bytes. Its base64 encoding still fits in a message.
-pub const MAX_ATTACHMENT_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTES;
+/// Maximum size of an attachment, and of all attachments of a transaction, in bytes. This is also the
+/// largest `max_transaction_size` that network parameters may specify, and Corda's default for it.
+pub const MAX_ATTACHMENT_BYTES: usize = 500 * 1024 * 1024;
+/// Maximum size, in bytes, of the attachments that the contracts of one transaction can read, and of
+/// an attachment that a flow reads or stores. Changing it changes which transactions are valid.
+pub const MAX_READABLE_ATTACHMENT_BYTES: usize = 7_274_496;
 /// Maximum size, in bytes, of the stored transactions that one verification loads, and separately
 /// of the stored attachments.
 pub const MAX_LOAD_BYTES: u64 = 64 * 1024 * 1024;
@@ -165,8 +166,7 @@ pub(crate) const MAX_COMPONENTS: usize =
 // A value fits in a message as base64 inside JSON inside an envelope.
 const _: () =
     assert!(MAX_VALUE_BYTES.div_ceil(3) * 4 + ENVELOPE_OVERHEAD_BYTES <= MAX_MESSAGE_BYTES);
-const _: () =
-    assert!(MAX_ATTACHMENT_BYTES.div_ceil(3) * 4 + ENVELOPE_OVERHEAD_BYTES <= MAX_MESSAGE_BYTES);
+const _: () = assert!(MAX_READABLE_ATTACHMENT_BYTES as u64 <= MAX_LOAD_BYTES);
 // The largest transaction still fits its limit with the maximum number of signatures.
 const _: () =
     assert!(MAX_WIRE_BYTES + MAX_SIGNATURES * MAX_SIGNATURE_BYTES + 64 <= MAX_TRANSACTION_BYTES);

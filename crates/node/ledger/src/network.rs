@@ -21,9 +21,9 @@ use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     contract_policy::{ContractPolicy, PolicyError},
     limits::{
-        MAX_ADDRESSES, MAX_DESCRIPTION_BYTES, MAX_HOST_BYTES, MAX_IDENTITIES, MAX_MAP_POLL_MILLIS,
-        MAX_MESSAGE_BYTES, MAX_NETWORK_FILE_BYTES, MAX_NOTARIES, MAX_TRANSACTION_BYTES,
-        MIN_MAP_POLL_MILLIS, MIN_MESSAGE_BYTES, PLATFORM_VERSION,
+        MAX_ADDRESSES, MAX_ATTACHMENT_BYTES, MAX_DESCRIPTION_BYTES, MAX_HOST_BYTES, MAX_IDENTITIES,
+        MAX_MAP_POLL_MILLIS, MAX_MESSAGE_BYTES, MAX_NETWORK_FILE_BYTES, MAX_NOTARIES,
+        MAX_TRANSACTION_BYTES, MIN_MAP_POLL_MILLIS, MIN_MESSAGE_BYTES, PLATFORM_VERSION,
     },
     signature::SignaturePurpose,
     time::Timestamp,
@@ -460,7 +460,7 @@ pub struct NetworkParameters {
     /// The maximum message size in bytes, from 131,072 to 10,485,760.
     pub max_message_size: u64,
     /// The maximum size of an encoded signed transaction and its attachments in bytes, at most
-    /// 7,274,496.
+    /// 524,288,000.
     pub max_transaction_size: u64,
     /// The time at which these parameters were created.
     pub modified_time: Timestamp,
@@ -566,7 +566,7 @@ impl NetworkParameters {
         let size = self.max_message_size;
         check_size("maxMessageSize", size, MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES)?;
         let size = self.max_transaction_size;
-        check_size("maxTransactionSize", size, 1, MAX_TRANSACTION_BYTES)
+        check_size("maxTransactionSize", size, 1, MAX_ATTACHMENT_BYTES)
     }
 }
 

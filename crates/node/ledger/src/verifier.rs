@@ -22,6 +22,7 @@
 //! The structural rules need no check here, because every
 //! [`WireTransaction`](crate::WireTransaction) satisfies them.
 
+mod attachments;
 mod checks;
 mod contracts;
 mod interface;

@@ -1,11 +1,11 @@
-//! Deletes the staged data of finished backchain transfers. A flow's last commit does not delete
-//! it, because a long backchain would occupy the writer and hold the feeds back for seconds.
+//! Deletes the staged data of finished backchain transfers, and outdated drafts of attachments. A flow's
+//! last commit does not delete them, because a long backchain would occupy the writer and hold the feeds back for seconds.
 
 use std::time::Duration;
 
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::UnitOfWork;
+use quorate_storage::{UnitOfWork, delete_outdated_drafts};
 
 use super::{TableCleaner, TaskError};
 
@@ -30,7 +30,7 @@ impl TableCleaner {
         loop {
             let outdated = self.store.outdated_staging().await?;
             if outdated.is_empty() {
-                return Ok(());
+                return delete_outdated_drafts(&self.store, &self.writer).await;
             }
             self.writer.commit(UnitOfWork::cleanup(outdated)).await?;
         }

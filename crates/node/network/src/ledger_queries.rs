@@ -13,9 +13,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::standard::{attachment_proof, dependencies_of};
-use quorate_flow::{Audience, ClientTag, Direction, StatesToRecord};
+use quorate_flow::standard::dependencies_of;
+use quorate_flow::{AttachmentHandle, Audience, ClientTag, Direction, PIECE_BYTES, StatesToRecord};
 use quorate_identity::{HmacKey, PublicKey, SecureHash, X500Name};
+use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
 use quorate_ledger::{AttachmentId, SignedTransaction, TransactionSignature, TxId, canonical};
 use quorate_runtime::Entropy;
 use quorate_storage::CoveredStore;
@@ -133,24 +134,29 @@ pub struct Delivery {
     pub transactions: Vec<(SignedTransaction, Vec<(TxId, Ticket)>)>,
 }
 
-/// Asks for an attachment of a transaction that the caller may fetch.
-#[derive(Debug, BorshSerialize, BorshDeserialize)]
-pub struct FetchAttachment {
+/// Names an attachment of a transaction that the caller may fetch.
+#[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
+pub struct NamedAttachment {
     /// The transaction, as in [`FetchTransactions::wanted`].
     pub transaction: (TxId, Option<Ticket>),
     /// The ID of the attachment.
     pub attachment: AttachmentId,
 }
 
+/// Asks for the piece of an attachment that starts at an offset. The response has the size of the
+/// whole attachment, and the piece.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct FetchAttachment(pub NamedAttachment, pub u64);
+
 impl PeerQuery for FetchAttachment {
     const NAME: &'static str = "ledger-attachment";
-    type Response = Option<Vec<u8>>;
+    const MAX_RESPONSE_BYTES: usize = 1 + 8 + 4 + PIECE_BYTES;
+    type Response = Option<(u64, Vec<u8>)>;
 }
 
-/// Like [`FetchAttachment`], but asks only for the [proof](attachment_proof) that the serving node
-/// has the attachment.
+/// Asks for the [proof](AttachmentHandle::proof) that the serving node has an attachment.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
-pub struct ProveAttachment(pub FetchAttachment);
+pub struct ProveAttachment(pub NamedAttachment);
 
 impl PeerQuery for ProveAttachment {
     const NAME: &'static str = "ledger-attachment-proof";
@@ -199,11 +205,10 @@ pub fn serve(
     router.register(move |peer, query: FetchTransactions| Arc::clone(&server).fetch(peer, query));
     let server = Arc::clone(&shared);
     router.register(move |peer, ProveAttachment(query)| {
-        let content = Arc::clone(&server).attachment(peer, query);
-        async move { Ok(content.await?.as_deref().map(attachment_proof)) }
+        let server = Arc::clone(&server);
+        async move { Ok(server.attachment(peer, query).await?.map(|handle| handle.proof)) }
     });
-    router
-        .register(move |peer, query: FetchAttachment| Arc::clone(&shared).attachment(peer, query));
+    router.register(move |peer, query: FetchAttachment| Arc::clone(&shared).piece(peer, query));
 }
 
 /// Serves [`FetchSignatures`] on a worker of `notary`. If every node did, a former owner could find
@@ -333,11 +338,26 @@ impl LedgerServer {
         Ok(delivery)
     }
 
-    async fn attachment(
+    async fn piece(
         self: Arc<Self>,
         peer: X500Name,
-        query: FetchAttachment,
-    ) -> Result<Option<Vec<u8>>, QueryFailure> {
+        FetchAttachment(named, offset): FetchAttachment,
+    ) -> Result<Option<(u64, Vec<u8>)>, QueryFailure> {
+        let Some(handle) = self.attachment(peer, named).await? else {
+            return Ok(None);
+        };
+        let max_message_size = self.network.borrow().parameters().max_message_size;
+        let max_bytes = max_message_size.saturating_sub(ENVELOPE_OVERHEAD_BYTES as u64);
+        let start = offset.min(handle.size);
+        let end = handle.size.min(start + max_bytes.min(PIECE_BYTES as u64));
+        Ok(Some((handle.size, self.store.read_attachment(handle.content, start..end).await?)))
+    }
+
+    async fn attachment(
+        &self,
+        peer: X500Name,
+        query: NamedAttachment,
+    ) -> Result<Option<AttachmentHandle>, QueryFailure> {
         let mut authorised = self.authorise(&peer, &[query.transaction]).await?;
         let Some((id, true)) = authorised.pop_front() else {
             return Ok(None);
@@ -351,7 +371,7 @@ impl LedgerServer {
             return Ok(None);
         }
         let attachment = self.store.attachment(&query.attachment).await?;
-        Ok(attachment.map(|stored| stored.bytes))
+        Ok(attachment.map(|stored| stored.handle))
     }
 
     /// Returns for each wanted transaction whether `peer` may fetch it.

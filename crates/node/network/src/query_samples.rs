@@ -117,8 +117,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         verified_reply::<FetchTransactions>(delivery, |delivery| {
             delivery.transactions.iter().all(|(it, _)| it.verify_required_signatures().is_ok())
         }),
-        query::<FetchAttachment>((id, Some(ticket), hash)),
-        reply::<FetchAttachment>(Some(vec![4_u8; 8])),
+        query::<FetchAttachment>((id, Some(ticket), hash, 0_u64)),
+        reply::<FetchAttachment>(Some((8_u64, vec![4_u8; 8]))),
         query::<ProveAttachment>((id, Some(ticket), hash)),
         reply::<ProveAttachment>(Some(hash)),
         query::<ModuleChunk>((hash, BTreeSet::from([hash, SecureHash::ZERO]), 1_u32)),

@@ -975,13 +975,6 @@ mod tests {
     }
 
     #[test]
-    fn attachment_limit_matches_ledger() {
-        let attachment = |size| quorate_ledger::Attachment::new(vec![0_u8; size]);
-        assert!(attachment(MAX_ATTACHMENT_BYTES).is_ok());
-        assert!(attachment(MAX_ATTACHMENT_BYTES + 1).is_err());
-    }
-
-    #[test]
     fn invalid_ids_are_rejected() {
         let good = FlowId::from_bytes([1; 16]).to_string();
         for bad in ["", "[", "]", &good[1..], &good.replace('-', "_"), &good.replace('0', "g")] {

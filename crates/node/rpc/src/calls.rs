@@ -5,5 +5,6 @@ mod attachments;
 mod flows;
 mod tracking;
 
+pub use self::attachments::AttachmentDownload;
 pub use self::flows::RunningFlow;
 pub use self::tracking::{FlowWatcher, NetworkMapWatcher, TrackFrom, VaultTracker};

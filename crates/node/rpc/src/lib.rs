@@ -9,6 +9,7 @@
 #![warn(missing_docs)]
 
 pub mod api;
+mod attachment_content;
 mod calls;
 mod client;
 pub mod control;
@@ -16,7 +17,10 @@ mod error;
 pub mod methods;
 pub mod wire;
 
-pub use calls::{FlowWatcher, NetworkMapWatcher, RunningFlow, TrackFrom, VaultTracker};
+pub use attachment_content::AttachmentContent;
+pub use calls::{
+    AttachmentDownload, FlowWatcher, NetworkMapWatcher, RunningFlow, TrackFrom, VaultTracker,
+};
 pub use client::{Client, ClientError, Event, Events, Options, OptionsError, Password, Tls};
 pub use error::{ErrorCode, RpcError, RpcResult};
 pub use methods::{Method, UnknownMethodError};

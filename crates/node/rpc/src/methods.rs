@@ -34,13 +34,14 @@ use serde::{Deserialize, Serialize};
 
 pub use self::declare::{GrpcCall, Visitor};
 use self::declare::{grpc_binding, methods, policy};
-pub use self::policy::{Access, Call, check_attachment_size};
+pub use self::policy::{Access, Call};
 pub use self::signature::Signature;
 pub use self::spec::{
     CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS, HTTP_PREFIX, HttpVerb, MethodSpec, UnknownMethodError,
 };
 use self::spec::{FLOW_RPC_OPS, FLOW_STATUS_RPC_OPS};
 use crate::api;
+use crate::attachment_content::AttachmentContent;
 use crate::client::{Client, ClientError};
 use crate::error::{ErrorCode, RpcError, RpcResult};
 use crate::wire::{Wire, WireError, message, proto};
@@ -554,7 +555,7 @@ methods! {
     /// Stores an attachment and returns its id once it is durable. Uploading the same attachment
     /// again is not an error.
     UploadAttachment {
-        call: fn upload_attachment(bytes: Vec<u8>) -> AttachmentId,
+        call: fn upload_attachment(content: AttachmentContent) -> AttachmentId,
         name: "uploadAttachment",
         help: "Upload a file as an attachment",
         read_only: false,
@@ -597,7 +598,7 @@ methods! {
 
     /// Returns the content of an attachment, or `NOT_FOUND` if the node does not have it.
     OpenAttachment {
-        call: fn open_attachment(id: AttachmentId) -> Vec<u8>,
+        call: fn open_attachment(id: AttachmentId) -> AttachmentContent,
         name: "openAttachment",
         help: "Save an attachment to a file",
         read_only: true,

@@ -37,7 +37,7 @@ pub struct ArchivedState {
     pub consumed_by: TxId,
 }
 
-/// An attachment with its metadata. Its encoding is part of the archive format.
+/// A piece of an attachment, with the attachment's metadata. Its encoding is part of the archive format.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ArchivedAttachment {
     /// The hash of the content.
@@ -46,7 +46,11 @@ pub struct ArchivedAttachment {
     pub uploader: String,
     /// The time at which the attachment was stored.
     pub stored_at: Timestamp,
-    /// The content of the attachment.
+    /// The size of the whole attachment in bytes.
+    pub size: u64,
+    /// The total size of the earlier pieces.
+    pub offset: u64,
+    /// The bytes of this piece.
     pub content: Vec<u8>,
 }
 
@@ -66,8 +70,6 @@ pub struct Pruning {
 /// One batch of archived history to put back.
 #[derive(Debug, Default)]
 pub struct Import {
-    /// The transactions with their vault rows.
+    /// The transactions with their vault rows. Their attachments must be stored first.
     pub transactions: Vec<ArchivedTransaction>,
-    /// The attachments that these or later transactions name.
-    pub attachments: Vec<ArchivedAttachment>,
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_flow::{
-    ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
-    Recording, RecoveryToken, StatesToRecord, StepCommit, StreamId,
+    ClientTag, DraftPiece, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId,
+    LockTarget, Recording, RecoveryToken, StatesToRecord, StepCommit, StreamId,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::scheduled::Schedule;
@@ -155,6 +155,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) forgotten: Vec<FlowId>,
     pub(crate) recovered_client_tags: Vec<(ClientTag, TxId)>,
     pub(crate) attachments: Vec<NewAttachment>,
+    /// Each with the flow that owns its draft, if one does.
+    pub(crate) pieces: Vec<(Option<FlowId>, DraftPiece)>,
     pub(crate) settings: Vec<(String, Option<String>)>,
     pub(crate) expected_settings: Vec<(String, Option<String>)>,
     pub(crate) recovery_tokens: BTreeSet<RecoveryToken>,
@@ -193,6 +195,7 @@ impl PreparedUnit {
             forgotten,
             recovered_client_tags,
             attachments,
+            piece,
             settings,
             expected_settings,
             recovery_tokens,
@@ -223,6 +226,7 @@ impl PreparedUnit {
             forgotten,
             recovered_client_tags,
             attachments,
+            pieces: Vec::from_iter(piece.map(|piece| (None, piece))),
             settings,
             expected_settings,
             recovery_tokens,
@@ -284,6 +288,7 @@ impl PreparedUnit {
             distributions,
             deliveries,
             attachments,
+            piece,
             staged,
             outcome,
         } = step;
@@ -298,13 +303,10 @@ impl PreparedUnit {
         self.outgoing.extend(outgoing.iter().map(Outgoing::new));
         self.distributions.extend(distributions);
         self.deliveries.extend(deliveries);
-        for attachment in attachments {
-            self.attachments.push(NewAttachment {
-                id: attachment.id(),
-                bytes: attachment.content().into(),
-                uploader: format!("flow {flow}"),
-            });
+        for handle in attachments {
+            self.attachments.push(NewAttachment::new(handle, format!("flow {flow}")));
         }
+        self.pieces.extend(piece.map(|piece| (Some(flow), piece)));
         self.steps.push(PreparedStep {
             flow,
             start,
@@ -340,7 +342,7 @@ impl PreparedUnit {
             .chain(self.flow_changes.iter().map(Vec::len))
             .chain(self.received.iter().map(|message| message.envelope.len()))
             .chain(self.outgoing.iter().map(|message| message.envelope.len()))
-            .chain(self.attachments.iter().map(|stored| stored.bytes.len()))
+            .chain(self.pieces.iter().map(|(_, piece)| piece.bytes.len()))
             .chain(audit.map(|call| call.action.len() + call.parameters.len()))
             .sum()
     }

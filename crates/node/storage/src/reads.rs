@@ -6,22 +6,23 @@ pub(crate) mod flow_search;
 mod takeover;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use quorate_flow::{
-    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet,
-    ScopedClientId,
+    AttachmentHandle, Checkpoint, ClientId, ContentId, FlowId, FlowOutcome, FlowStart, FlowStatus,
+    Origin, PartitionSet, ScopedClientId,
 };
-use quorate_identity::X500Name;
+use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{
     AttachmentId, SignedTransaction, StateRef, Timestamp, TransactionState, TxId,
 };
 
 use crate::Store;
-use crate::apply::unpack;
+use crate::apply::{PIECE_ROW_BYTES, unpack};
 use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
 use crate::error::{DriverError, Error, ErrorContext};
-use crate::sql::{Row, Value, batch, mask, values};
+use crate::sql::{Row, Value, batch, int, mask, values};
 
 /// Maximum number of rows in one page of results.
 pub const MAX_ROWS: u32 = 10_000;
@@ -43,7 +44,7 @@ batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
             COALESCE((SELECT SUM(LENGTH(j.entries)) FROM journal j WHERE j.flow_id = d.flow), 0)
      FROM {rows}");
 batch!(READ_ATTACHMENTS, 0, [id: Bytes],
-    "SELECT a.id, CAST(LENGTH(a.bytes) AS BIGINT)
+    "SELECT a.id, a.size
      FROM {rows} JOIN attachments a ON a.id = {key d.id}");
 
 /// The size limit in bytes of a page of messages or journals. A page ends with the item that
@@ -117,8 +118,8 @@ pub struct InFlightTransaction {
 /// An attachment as stored in the database.
 #[derive(Debug, Clone)]
 pub struct StoredAttachment {
-    /// The content of the attachment.
-    pub bytes: Vec<u8>,
+    /// Refers to the content, which [`Store::read_attachment`] returns.
+    pub handle: AttachmentHandle,
     /// The user or flow that uploaded the attachment.
     pub uploader: String,
     /// The time at which the attachment was stored.
@@ -430,16 +431,48 @@ impl Store {
     /// Returns the attachment with the given id, if it is stored.
     pub async fn attachment(&self, id: &AttachmentId) -> Result<Option<StoredAttachment>, Error> {
         let operation = "reading an attachment";
-        let sql = "SELECT bytes, uploader, stored_at FROM attachments WHERE id = $1";
+        let sql =
+            "SELECT content_id, size, proof, uploader, stored_at FROM attachments WHERE id = $1";
         let rows = self.fetch_rows(operation, sql, values![id.as_bytes()]);
         let Some(row) = rows.await?.pop() else {
             return Ok(None);
         };
-        Ok(Some(StoredAttachment {
-            bytes: row.bytes(0)?,
-            uploader: row.text(1)?,
-            stored_at: row.timestamp(2)?,
-        }))
+        let handle = AttachmentHandle {
+            id: *id,
+            content: ContentId(row.array(0, "content id")?),
+            size: row.count(1)?,
+            proof: SecureHash::from_bytes(row.array(2, "attachment proof")?),
+        };
+        Ok(Some(StoredAttachment { handle, uploader: row.text(3)?, stored_at: row.timestamp(4)? }))
+    }
+
+    /// Returns a part of an attachment or a draft. The caller must know that it fits in memory.
+    ///
+    /// # Errors
+    /// Fails if any byte of `range` is missing.
+    pub async fn read_attachment(
+        &self,
+        content: ContentId,
+        range: Range<u64>,
+    ) -> Result<Vec<u8>, Error> {
+        let operation = "reading an attachment";
+        let sql = "SELECT starts_at, bytes FROM attachment_pieces
+                   WHERE content_id = $1 AND starts_at > $2 AND starts_at < $3 ORDER BY starts_at";
+        let after = int(range.start)? - PIECE_ROW_BYTES as i64;
+        let rows = self.fetch_rows(operation, sql, values![&content.0, after, int(range.end)?]);
+        let length = range.end.saturating_sub(range.start) as usize;
+        let mut bytes = Vec::with_capacity(length);
+        for row in rows.await? {
+            let next = range.start + bytes.len() as u64;
+            let Some(skipped) = next.checked_sub(row.count(0)?) else { break };
+            let piece = row.bytes(1)?;
+            let unread = piece.get(skipped as usize..).unwrap_or_default();
+            bytes.extend_from_slice(&unread[..unread.len().min(length - bytes.len())]);
+        }
+        if bytes.len() < length {
+            return Err(Error::corrupt("attachment", "some of its pieces are missing"));
+        }
+        Ok(bytes)
     }
 
     /// Returns the metadata of up to [`MAX_ROWS`] attachments that match `filter`, oldest first.
@@ -448,7 +481,7 @@ impl Store {
         filter: &AttachmentFilter,
     ) -> Result<Vec<AttachmentRecord>, Error> {
         let operation = "listing attachments";
-        let sql = "SELECT id, CAST(LENGTH(bytes) AS BIGINT), uploader, stored_at FROM attachments
+        let sql = "SELECT id, size, uploader, stored_at FROM attachments
                    WHERE stored_at >= $1 AND stored_at < $2 AND ($3 IS NULL OR uploader = $3)
                    ORDER BY stored_at, id LIMIT $4";
         let parameters = values![

@@ -83,7 +83,7 @@ impl Store {
         rows.await?.iter().map(decode).collect()
     }
 
-    /// Returns the staged bytes of the transfers with `peer`, and the number of those transfers
+    /// Returns the staged bytes of the transfers and drafts of `peer`, and the number of those transfers
     /// that are ahead of `transfer`.
     ///
     /// It misses transfers that other writers are committing. Waiting for those commits would let a
@@ -93,7 +93,9 @@ impl Store {
         peer: &X500Name,
         transfer: Option<TransferId>,
     ) -> Result<StagingUsage, Error> {
-        let sql = "SELECT CAST(COALESCE(SUM(t.staged_bytes), 0) AS BIGINT), COUNT(
+        let sql = "SELECT CAST(COALESCE(SUM(t.staged_bytes), 0) + (
+                       SELECT COALESCE(SUM(a.staged_bytes), 0) FROM attachment_drafts a
+                       WHERE a.peer = $1) AS BIGINT), COUNT(
                        CASE WHEN t.status = 1
                            AND (t.block, t.transfer_id) < (o.block, o.transfer_id)
                            AND (SELECT COALESCE(f.finished_at, 0) FROM flows f

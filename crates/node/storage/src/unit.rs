@@ -12,7 +12,7 @@ use quorate_flow::{
 };
 use quorate_identity::{PublicKey, SecureHash, SigningError, X500Name};
 use quorate_ledger::vault::Criteria;
-use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TxId};
+use quorate_ledger::{StateAndRef, StateRef, Timestamp, TxId};
 
 use crate::archived::{Import, Pruning};
 use crate::backfill::BackfillPage;
@@ -92,8 +92,10 @@ pub struct UnitOfWork {
     /// The client tags that peers returned with transactions that this node had lost. The node then
     /// refuses to start a flow with such a client id. The first transaction of a tag is kept.
     pub recovered_client_tags: Vec<(ClientTag, TxId)>,
-    /// The attachments to store.
+    /// The complete drafts that become attachments.
     pub attachments: Vec<NewAttachment>,
+    /// The next piece of a draft that no flow owns. See [`Draft`](crate::Draft).
+    pub piece: Option<quorate_flow::DraftPiece>,
     /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
     /// The values that settings must have before this unit writes its own, or `None` for a setting
@@ -216,11 +218,6 @@ impl UnitOfWork {
     pub fn cleanup(cleanup: Cleanup) -> Self {
         Self::of(Operation::Cleanup(cleanup))
     }
-
-    /// Creates a unit of work that stores an attachment.
-    pub fn attachment(attachment: NewAttachment) -> Self {
-        Self { attachments: vec![attachment], ..Self::default() }
-    }
 }
 
 /// A message received from a peer.
@@ -284,15 +281,22 @@ pub enum InstanceRequest {
     },
 }
 
-/// An attachment to store.
+/// A complete draft that becomes an attachment, unless the attachment is already stored.
 #[derive(Debug, Clone)]
 pub struct NewAttachment {
-    /// The id of the attachment, which is the hash of its content.
-    pub id: AttachmentId,
-    /// The content of the attachment.
-    pub bytes: Arc<[u8]>,
+    /// The draft and its hashes.
+    pub handle: quorate_flow::AttachmentHandle,
     /// Who uploaded the attachment: `user` followed by a user name, or `flow` and a flow id.
     pub uploader: String,
+    /// When an archived attachment was first stored. Any other gets the time of the commit.
+    pub stored_at: Option<Timestamp>,
+}
+
+impl NewAttachment {
+    /// Creates an attachment that is stored at the time of the commit.
+    pub fn new(handle: quorate_flow::AttachmentHandle, uploader: String) -> Self {
+        Self { handle, uploader, stored_at: None }
+    }
 }
 
 /// An RPC call to record in the audit log. The store writes the values unchanged, so the caller
@@ -330,7 +334,10 @@ impl Cleanup {
             Outdated::RpcAudit(rows) => rows.is_empty(),
             Outdated::Epochs { superseded, .. } => superseded.is_empty(),
             Outdated::Flows(flows) => flows.is_empty(),
-            Outdated::Mapped(_) | Outdated::Archived(_) | Outdated::Imported(_) => false,
+            Outdated::Mapped(_)
+            | Outdated::Archived(_)
+            | Outdated::Imported(_)
+            | Outdated::Draft(_) => false,
             Outdated::Staging(transfer) => transfer.is_none(),
             Outdated::FlowChanges(up_to) => up_to.is_none(),
         }
@@ -354,6 +361,8 @@ pub(crate) enum Outdated {
     Archived(Pruning),
     /// Archived history, which replaces its tombstones.
     Imported(Import),
+    /// A draft of an attachment.
+    Draft(quorate_flow::ContentId),
     /// A finished backchain transfer, with the key before which its staged entries are deleted.
     /// Without a key, the whole transfer is deleted.
     Staging(Option<(quorate_flow::TransferId, Option<Vec<u8>>)>),
@@ -607,6 +616,9 @@ pub enum RejectionError {
         "an inbox message that this unit of work consumes was already consumed or never arrived"
     )]
     AlreadyConsumed,
+    /// A draft cannot become an attachment, because some of its pieces are missing.
+    #[error("the pieces of an attachment have expired before it was complete; send it again")]
+    IncompleteDraft,
     /// The commit updates the checkpoint of a flow that does not exist or has finished.
     #[error("flow {0} is not in the database or has finished")]
     NoSuchFlow(FlowId),

@@ -6,7 +6,8 @@
 //! * `o`: an offer, and the ancestors that come with it;
 //! * `d`: a page;
 //! * `p`: a request for a page, after one byte for its length and one for the peer's limits;
-//! * `a`: a request for the attachment of the history.
+//! * `a`: a request for the attachment of the history;
+//! * `c`: a piece of an attachment, after one byte for the attachment's size.
 //!
 //! Any other part is the encoded message itself.
 
@@ -15,8 +16,9 @@ use std::sync::LazyLock;
 
 use quorate_flow::standard::{self, AncestorWalk, dependencies_of};
 use quorate_flow::{
-    Context, Envelope, FlowError, FlowOutcome, HostRequest, Owner, Reply, Responder, Session,
-    SessionId, SessionMessage, SignaturePolicy, StagingUsage, StepCommit,
+    AttachmentHandle, ContentId, Context, Envelope, FlowError, FlowOutcome, HostRequest, Owner,
+    Reply, Responder, Session, SessionId, SessionMessage, SignaturePolicy, StagingUsage,
+    StepCommit,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::canonical::encode;
@@ -94,7 +96,8 @@ fn payload(part: &[u8]) -> Vec<u8> {
     let ids = |bytes: &[u8]| Vec::from_iter(transactions(bytes).iter().map(SignedTransaction::id));
     match part {
         [b'd', rest @ ..] => encode(&(2_u8, transactions(rest))),
-        [b'a'] => encode(&(3_u8, AttachmentId::of(ATTACHMENT))),
+        [b'a'] => encode(&(3_u8, AttachmentId::of(ATTACHMENT), 0_u64, u64::MAX)),
+        [b'c', size, rest @ ..] => encode(&(4_u8, u64::from(*size), 0_u64, rest)),
         [b'o', offered, rest @ ..] => encode(&(0_u8, transaction(offered), transactions(rest))),
         [b'p', length, limit, rest @ ..] => {
             let ids = BTreeSet::from_iter(ids(rest));
@@ -109,6 +112,7 @@ fn payload(part: &[u8]) -> Vec<u8> {
 #[derive(Default)]
 pub(super) struct Host {
     staged: BTreeMap<Vec<u8>, Vec<u8>>,
+    drafts: BTreeMap<ContentId, Vec<u8>>,
     verified: BTreeSet<TxId>,
     recorded: BTreeSet<TxId>,
 }
@@ -118,6 +122,11 @@ impl Host {
     pub(super) fn commit(&mut self, step: &StepCommit) {
         if let Some(staged) = &step.staged {
             self.staged.extend(staged.entries.iter().cloned());
+        }
+        if let Some(piece) = &step.piece {
+            let draft = self.drafts.entry(piece.content).or_default();
+            assert_eq!(draft.len() as u64, piece.offset);
+            draft.extend(&piece.bytes);
         }
         for recording in &step.recordings {
             let transaction = &recording.transaction;
@@ -135,7 +144,13 @@ impl Host {
             }
             HostRequest::Unshown { ids, .. } => Reply::TxIds(ids),
             HostRequest::MissingAttachments { ids } => Reply::Attachments(ids),
-            HostRequest::Attachment { .. } => Reply::Payload(ATTACHMENT.to_vec()),
+            HostRequest::Attachment { .. } => {
+                Reply::Attachment(AttachmentHandle::of(ContentId([0; 16]), ATTACHMENT))
+            }
+            HostRequest::ReadAttachment { .. } => Reply::Payload(ATTACHMENT.to_vec()),
+            HostRequest::DigestDraft { content, .. } => {
+                Reply::Attachment(AttachmentHandle::of(content, &self.drafts[&content]))
+            }
             HostRequest::Verify { transaction, dependencies, .. } => {
                 for transaction in dependencies.iter().chain([&transaction]) {
                     assert!(dependencies_of(transaction).is_subset(&self.verified));

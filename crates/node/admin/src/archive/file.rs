@@ -3,7 +3,8 @@
 //! A file is [`MAGIC`] followed by frames. A frame is the length of a record as a little-endian
 //! `u32`, the record in Borsh, and the SHA-256 hash of all earlier bytes of the file. The first
 //! record is the [`ArchiveHeader`]. The others are [`Record`]s, of which the last is `End`. A
-//! transaction follows its attachments and those of its parents that are in the file.
+//! transaction follows its attachments and those of its parents that are in the file. The pieces of
+//! an attachment are consecutive records.
 //!
 //! The hashes detect damage before a record is used. They do not authenticate a file, so every
 //! length and text is treated as hostile.
@@ -13,7 +14,7 @@ use std::io::{self, Read, Write};
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::SecureHash;
 use quorate_identity::hash::{HASH_BYTES, Hasher};
-use quorate_ledger::limits::MAX_VALUE_BYTES;
+use quorate_ledger::limits::{MAX_ATTACHMENT_BYTES, MAX_VALUE_BYTES};
 use quorate_ledger::{AttachmentId, SignaturesError, Timestamp, TxId};
 use quorate_storage::{ArchivedAttachment, ArchivedTransaction};
 
@@ -118,11 +119,25 @@ pub(super) struct Decoder<R> {
     hasher: Hasher,
     position: u64,
     frame_start: u64,
+    incomplete: Option<IncompleteAttachment>,
+}
+
+/// The pieces so far of an attachment that has more.
+struct IncompleteAttachment {
+    /// The id, the size and the offset that the next piece must have.
+    next: (AttachmentId, u64, u64),
+    hasher: Hasher,
 }
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(input: R) -> Result<(Self, ArchiveHeader), FileError> {
-        let mut decoder = Self { input, hasher: Hasher::default(), position: 0, frame_start: 0 };
+        let mut decoder = Self {
+            input,
+            hasher: Hasher::default(),
+            position: 0,
+            frame_start: 0,
+            incomplete: None,
+        };
         if decoder.read_up_to(MAGIC.len())? != MAGIC {
             return Err(FileError::UnknownFormat);
         }
@@ -137,10 +152,12 @@ impl<R: Read> Decoder<R> {
     pub(super) fn next_record(&mut self) -> Result<Record, FileError> {
         let record: Record = self.read_frame()?;
         let fault = match &record {
+            Record::Attachment(piece) => match self.add_piece(piece) {
+                true => return Ok(record),
+                false => "an attachment does not match its id",
+            },
+            _ if self.incomplete.is_some() => "an attachment is incomplete",
             Record::End if !self.read_up_to(1)?.is_empty() => "data follows the last record",
-            Record::Attachment(it) if AttachmentId::of(&it.content) != it.id => {
-                "an attachment does not match its id"
-            }
             Record::Transaction(id, archived) if archived.transaction.id() != *id => {
                 "a transaction does not match its id"
             }
@@ -150,6 +167,26 @@ impl<R: Read> Decoder<R> {
             _ => return Ok(record),
         };
         Err(self.damaged(fault))
+    }
+
+    /// Returns whether `piece` begins or continues an attachment, whose hash is correct if it ends.
+    fn add_piece(&mut self, piece: &ArchivedAttachment) -> bool {
+        let first =
+            || IncompleteAttachment { next: (piece.id, piece.size, 0), hasher: Hasher::default() };
+        let IncompleteAttachment { next, mut hasher } =
+            self.incomplete.take().unwrap_or_else(first);
+        if next != (piece.id, piece.size, piece.offset) || piece.size > MAX_ATTACHMENT_BYTES as u64
+        {
+            return false;
+        }
+        hasher.update(&piece.content);
+        let end = piece.offset + piece.content.len() as u64;
+        if end < piece.size {
+            let next = (piece.id, piece.size, end);
+            self.incomplete = Some(IncompleteAttachment { next, hasher });
+            return !piece.content.is_empty();
+        }
+        end == piece.size && AttachmentId::new(hasher.hash()) == piece.id
     }
 
     /// Returns the number of bytes that have been read.

@@ -12,7 +12,7 @@ use quorate_flow::{
     Audience, Deposit, Direction, Distribution, Finality, Recording, StatesToRecord,
 };
 use quorate_identity::{Party, X500Name};
-use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
+use quorate_ledger::{SignedTransaction, Timestamp, TxId};
 use quorate_node::Findings;
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
 use quorate_node_flow_runner::deposits::parcel::{self, Item, Parcel, RepairMark};
@@ -20,7 +20,7 @@ use quorate_node_flow_runner::deposits::repair::{all_workers, known_position, st
 use quorate_node_flow_runner::notary_status::{ask_notary, missing_signatures};
 use quorate_node_network::deposit_queries::{ListParcels, StoreParcels};
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{DatabaseIncarnation, Holding, NewAttachment, UnitOfWork};
+use quorate_storage::{DatabaseIncarnation, Draft, Holding, UnitOfWork};
 
 use super::ledger::{Ledger, private_directory};
 use super::repairs::Repairs;
@@ -177,11 +177,9 @@ impl<'a> DepositRecovery<'a> {
             match item {
                 Item::Transaction(deposit) => deposits.push(deposit),
                 Item::Repaired(mark) => self.repairs.add(mark),
-                Item::Attachment(content) => {
-                    if let Ok(attachment) = Attachment::new(content)
-                        && self.ledger.attachment_sizes(&[attachment.id()]).await?.is_empty()
-                    {
-                        self.spool.add_attachment(&attachment).map_err(TemporaryDirectory)?;
+                Item::Attachment(piece) => {
+                    if self.ledger.attachment_sizes(&[piece.id]).await?.is_empty() {
+                        self.spool.add_attachment(piece).map_err(TemporaryDirectory)?;
                     }
                 }
             }
@@ -411,12 +409,18 @@ impl<'a> DepositRecovery<'a> {
     ) -> Result<Option<String>, RecoveryError> {
         for &id in transaction.wire().attachments() {
             if self.ledger.attachment_sizes(&[id]).await?.is_empty() {
-                let Some(content) = self.spool.attachment(id).map_err(TemporaryDirectory)? else {
+                let Some(paths) = self.spool.attachment(id) else {
                     return Ok(Some(format!("its attachment {id} is not available")));
                 };
-                let uploader = "recovery from a deposit".to_owned();
-                let attachment = NewAttachment { id, bytes: content.into(), uploader };
-                self.ledger.writer.commit(UnitOfWork::attachment(attachment)).await?;
+                let writer = self.ledger.writer;
+                let mut draft = Draft::default();
+                for path in paths {
+                    draft.append(writer, &std::fs::read(path).map_err(TemporaryDirectory)?).await?;
+                }
+                if draft.handle().id != id {
+                    return Ok(Some(format!("its attachment {id} is damaged")));
+                }
+                writer.commit(draft.finish("recovery from a deposit".to_owned())).await?;
             }
         }
         Ok(None)

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::Audience;
+use quorate_flow::{AttachmentHandle, Audience};
 use quorate_identity::X500Name;
 use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId};
 use quorate_node::restore::{self, RecoveryError};
@@ -14,8 +14,7 @@ use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
-    DatabaseUrl, Error, Holding, Options, Store, StoredAttachment, StoredTransaction, Writer,
-    migrate,
+    DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, Writer, migrate,
 };
 
 pub(super) struct Ledger<'a> {
@@ -156,15 +155,21 @@ impl<'a> Ledger<'a> {
         Ok(all)
     }
 
+    /// Returns a stored attachment with the database that has it.
     pub(super) async fn attachment(
         &self,
         id: &AttachmentId,
-    ) -> Result<Option<StoredAttachment>, Error> {
+    ) -> Result<Option<(&'a Store, AttachmentHandle)>, Error> {
         for store in self.stores() {
             if let Some(found) = store.attachment(id).await? {
-                return Ok(Some(found));
+                return Ok(Some((store, found.handle)));
             }
         }
         Ok(None)
+    }
+
+    /// Returns the database to which the recovery writes.
+    pub(super) fn written_store(&self) -> &'a Store {
+        self.temporary.unwrap_or(&self.node.prepared.store)
     }
 }

@@ -13,21 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_flow::standard::{
-    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of, topological_sort,
+    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, topological_sort,
 };
-use quorate_flow::{Audience, Direction, Distribution, StatesToRecord};
+use quorate_flow::{AttachmentHandle, Audience, Direction, Distribution, StatesToRecord};
 use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
+use quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
+use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, ExchangeKey, FetchAttachment, FetchTransactions,
-    FindArchived, ListExchanges, MAX_TRANSACTIONS, ProveAttachment, Ticket,
+    FindArchived, ListExchanges, MAX_TRANSACTIONS, NamedAttachment, ProveAttachment, Ticket,
 };
 use quorate_node_network::peer_queries::{PeerQuery, QueryError};
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, Holding, UnitOfWork};
+use quorate_storage::{CommitError, Draft, Holding, UnitOfWork, delete_draft};
 use tokio::time::Instant;
 
 use super::consent;
@@ -88,6 +89,12 @@ enum PassError {
 
 impl From<quorate_storage::Error> for PassError {
     fn from(error: quorate_storage::Error) -> Self {
+        Self::Local(error.into())
+    }
+}
+
+impl From<CommitError> for PassError {
+    fn from(error: CommitError) -> Self {
         Self::Local(error.into())
     }
 }
@@ -490,15 +497,14 @@ impl<'a> MemberRecovery<'a> {
             let may_be_in_flight = exchange.is_some_and(|it| !it.is_final);
             let states = exchange.map_or(StatesToRecord::None, |it| self.visibility(it));
             let is_new = before.is_none();
+            let mut drafts = Vec::new();
             let attachments = match dependencies_of(&transaction).intersection(&unshown).next() {
                 Some(parent) if is_new => Err(Rejection::MissingParent(*parent)),
-                _ => self.attachments(&transaction, ticket.copied(), is_new).await?,
+                _ => self.attachments(&transaction, ticket.copied(), is_new, &mut drafts).await?,
             };
             let added = match attachments {
-                Ok(attachments) => {
-                    recorder
-                        .add(&transaction, attachments, may_be_in_flight, states, before)
-                        .await?
+                Ok(()) => {
+                    recorder.add(&transaction, &drafts, may_be_in_flight, states, before).await?
                 }
                 Err(rejection) => Err(rejection),
             };
@@ -529,6 +535,10 @@ impl<'a> MemberRecovery<'a> {
                 }
             }
             recorder.commit_if_full().await?;
+            // That commit has turned the drafts of a recorded transaction into attachments.
+            for draft in drafts {
+                delete_draft(self.ledger.writer, draft.content).await?;
+            }
         }
         recorder.commit().await?;
         for id in listed.into_keys() {
@@ -596,47 +606,58 @@ impl<'a> MemberRecovery<'a> {
         }
     }
 
-    /// Returns the attachments of a transaction that are not stored. If the transaction `is_new`,
-    /// the member must prove that it has the others.
+    /// Adds the attachments of a transaction that are not stored to `drafts`, even if they are wrong.
+    /// If the transaction `is_new`, the member must prove that it has the others.
     async fn attachments(
         &mut self,
         transaction: &SignedTransaction,
         ticket: Option<Ticket>,
         is_new: bool,
-    ) -> Result<Result<Vec<Attachment>, Rejection>, PassError> {
-        let ids = transaction.wire().attachments();
-        let mut attachments = Vec::new();
-        let mut bytes = 0;
-        if ids.is_empty() {
-            return Ok(Ok(attachments));
-        }
-        let stored = self.ledger.attachment_sizes(ids).await?;
-        for attachment in ids.iter().copied() {
-            let query = || FetchAttachment { transaction: (transaction.id(), ticket), attachment };
-            if stored.contains_key(&attachment) {
+        drafts: &mut Vec<AttachmentHandle>,
+    ) -> Result<Result<(), Rejection>, PassError> {
+        let mut free = MAX_ATTACHMENT_BYTES as u64;
+        for &attachment in transaction.wire().attachments() {
+            let named = NamedAttachment { transaction: (transaction.id(), ticket), attachment };
+            if let Some((_, own)) = self.ledger.attachment(&attachment).await? {
                 if is_new && !self.proven_attachments.contains(&attachment) {
-                    let proof = self.ask(|| ProveAttachment(query())).await?;
-                    let own = self.ledger.attachment(&attachment).await?;
-                    if proof.is_none() || proof != own.map(|it| attachment_proof(&it.bytes)) {
+                    if self.ask(|| ProveAttachment(named)).await? != Some(own.proof) {
                         return Ok(Err(Rejection::MissingAttachment(attachment)));
                     }
                     self.proven_attachments.insert(attachment);
                 }
                 continue;
             }
-            let content = self.ask(query).await?;
-            let received = content.and_then(|content| Attachment::new(content).ok());
-            let Some(received) = received.filter(|received| received.id() == attachment) else {
+            let draft = Box::pin(self.download(named, free)).await?;
+            drafts.push(draft);
+            if draft.id != attachment {
                 return Ok(Err(Rejection::MissingAttachment(attachment)));
-            };
-            bytes += received.content().len();
-            if bytes > MAX_DEPENDENCY_BYTES {
-                let reason = format!("its attachments exceed {MAX_DEPENDENCY_BYTES} bytes");
-                return Ok(Err(Rejection::Invalid(reason)));
             }
-            attachments.push(received);
+            free -= draft.size;
         }
-        Ok(Ok(attachments))
+        Ok(Ok(()))
+    }
+
+    /// Writes what the member delivers as an attachment to a draft, up to `max_bytes`.
+    async fn download(
+        &self,
+        named: NamedAttachment,
+        max_bytes: u64,
+    ) -> Result<AttachmentHandle, PassError> {
+        let writer = self.ledger.writer;
+        let mut draft = Draft::default();
+        let mut offset = 0;
+        while let Some((size, bytes)) = self.ask(|| FetchAttachment(named, offset)).await? {
+            offset += bytes.len() as u64;
+            if size > max_bytes || offset > size {
+                break;
+            }
+            draft.append(writer, &bytes).await?;
+            if offset == size || bytes.is_empty() {
+                break;
+            }
+        }
+        draft.flush(writer).await?;
+        Ok(draft.handle())
     }
 
     async fn fetch(

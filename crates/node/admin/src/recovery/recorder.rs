@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_flow::standard::dependencies_of;
 use quorate_flow::{
-    ClientTag, Distribution, Finality, FlowError, HostError, Recording, SignaturePolicy,
-    StatesToRecord,
+    AttachmentHandle, ClientTag, Distribution, Finality, FlowError, HostError, Recording,
+    SignaturePolicy, StatesToRecord,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::network::FormerNotary;
@@ -82,12 +82,12 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// Verifies a transaction and adds it to the batch, with those of its attachments that are not
-    /// stored. `before` is how the node already holds it.
+    /// Verifies a transaction and adds it to the batch, with the drafts of those attachments that are
+    /// not stored. `before` is how the node already holds it.
     pub(super) async fn add(
         &mut self,
         transaction: &SignedTransaction,
-        attachments: Vec<Attachment>,
+        attachments: &[AttachmentHandle],
         may_be_in_flight: bool,
         states: StatesToRecord,
         before: Option<&Holding>,
@@ -105,7 +105,7 @@ impl<'a> Recorder<'a> {
         } else {
             SignaturePolicy::AllButNotary
         };
-        if let Err(rejection) = self.verify(&transaction, &attachments, &policy).await? {
+        if let Err(rejection) = self.verify(&transaction, attachments, &policy).await? {
             return Ok(Err(rejection));
         }
         let was_accepted = self.deposited.contains(&transaction.id())
@@ -129,11 +129,8 @@ impl<'a> Recorder<'a> {
             // Mark the batch as full to force a commit. The next transaction may name the same
             // attachment, and verification reads it only from the store.
             self.batch_bytes = MAX_BATCH_BYTES;
-            self.batch.attachments.push(NewAttachment {
-                id: attachment.id(),
-                bytes: attachment.content().into(),
-                uploader: format!("recovery from {}", self.member),
-            });
+            let uploader = format!("recovery from {}", self.member);
+            self.batch.attachments.push(NewAttachment::new(*attachment, uploader));
         }
         let finality = match is_final {
             true => Finality::Final,
@@ -181,7 +178,7 @@ impl<'a> Recorder<'a> {
     async fn verify(
         &self,
         transaction: &SignedTransaction,
-        received: &[Attachment],
+        drafts: &[AttachmentHandle],
         policy: &SignaturePolicy,
     ) -> Result<Result<(), Rejection>, RecoveryError> {
         let parents = dependencies_of(transaction);
@@ -193,12 +190,12 @@ impl<'a> Recorder<'a> {
             source: Source::Recovery,
             dependencies: &[],
             verified: &accepted,
-            attachments: received,
         };
         let host = VerifierHost {
             store: self.ledger,
             contracts: &self.ledger.contracts,
             member: &self.member,
+            drafts,
         };
         let rules = self.ledger.contracts.rules(&self.network);
         match Box::pin(verifier::verify(request, rules, &host)).await {
@@ -235,6 +232,7 @@ struct VerifierHost<'a> {
     store: &'a Ledger<'a>,
     contracts: &'a Contracts,
     member: &'a X500Name,
+    drafts: &'a [AttachmentHandle],
 }
 
 impl verifier::Host for VerifierHost<'_> {
@@ -258,7 +256,9 @@ impl verifier::Host for VerifierHost<'_> {
         &self,
         ids: &[AttachmentId],
     ) -> Result<BTreeMap<AttachmentId, u64>, Failure> {
-        self.store.attachment_sizes(ids).await.map_err(Failure::Store)
+        let mut sizes = self.store.attachment_sizes(ids).await.map_err(Failure::Store)?;
+        sizes.extend(self.drafts.iter().map(|draft| (draft.id, draft.size)));
+        Ok(sizes)
     }
 
     async fn reserve(&self, _: u64) {}
@@ -276,8 +276,13 @@ impl verifier::Host for VerifierHost<'_> {
     }
 
     async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, Failure> {
-        let stored = self.store.attachment(&id).await.map_err(Failure::Store)?;
-        Ok(stored.and_then(|stored| Attachment::new(stored.bytes).ok()))
+        let found = match self.drafts.iter().find(|draft| draft.id == id) {
+            Some(draft) => Some((self.store.written_store(), *draft)),
+            None => self.store.attachment(&id).await.map_err(Failure::Store)?,
+        };
+        let Some((store, handle)) = found else { return Ok(None) };
+        let bytes = store.read_attachment(handle.content, 0..handle.size).await;
+        Ok(Attachment::new(bytes.map_err(Failure::Store)?).ok())
     }
 
     async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, Failure> {

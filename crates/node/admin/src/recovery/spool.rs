@@ -1,15 +1,15 @@
 //! Keeps deposits in temporary files until a recovery can record them. They arrive in any order, in
-//! pieces and in several copies. Memory holds only the ids of the lost transactions and their parents.
+//! pieces and in several copies. Memory holds only the ids of the lost transactions, their parents and attachments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::{fs, io};
 
-use quorate_flow::Deposit;
 use quorate_flow::standard::dependencies_of;
+use quorate_flow::{Deposit, pieces};
 use quorate_identity::SecureHash;
-use quorate_ledger::{Attachment, AttachmentId, TxId, canonical};
-use quorate_node_flow_runner::deposits::parcel::{Item, Piece};
+use quorate_ledger::{AttachmentId, TxId, canonical};
+use quorate_node_flow_runner::deposits::parcel::{AttachmentPiece, Item, Piece};
 use tempfile::TempDir;
 
 pub(super) struct Spool {
@@ -17,11 +17,18 @@ pub(super) struct Spool {
     /// The parts that have arrived of each incomplete item.
     parts: BTreeMap<SecureHash, BTreeSet<u32>>,
     parents: BTreeMap<TxId, Vec<TxId>>,
+    /// The size of each attachment of which a piece has arrived.
+    attachments: BTreeMap<AttachmentId, u64>,
 }
 
 impl Spool {
     pub(super) fn new(directory: TempDir) -> Self {
-        Self { directory, parts: BTreeMap::new(), parents: BTreeMap::new() }
+        Self {
+            directory,
+            parts: BTreeMap::new(),
+            parents: BTreeMap::new(),
+            attachments: BTreeMap::new(),
+        }
     }
 
     fn path(&self, name: impl std::fmt::Display) -> PathBuf {
@@ -78,13 +85,20 @@ impl Spool {
         self.parents.remove(&id);
     }
 
-    pub(super) fn add_attachment(&self, attachment: &Attachment) -> io::Result<()> {
-        fs::write(self.path(format!("{}.attachment", attachment.id())), attachment.content())
+    fn piece_path(&self, id: AttachmentId, offset: u64) -> PathBuf {
+        self.path(format!("{id}.attachment.{offset}"))
     }
 
-    pub(super) fn attachment(&self, id: AttachmentId) -> io::Result<Option<Vec<u8>>> {
-        let path = self.path(format!("{id}.attachment"));
-        path.try_exists()?.then(|| fs::read(path)).transpose()
+    pub(super) fn add_attachment(&mut self, piece: AttachmentPiece) -> io::Result<()> {
+        self.attachments.insert(piece.id, piece.size);
+        fs::write(self.piece_path(piece.id, piece.offset), piece.bytes)
+    }
+
+    /// Returns the files with the pieces of an attachment in order, if all have arrived.
+    pub(super) fn attachment(&self, id: AttachmentId) -> Option<Vec<PathBuf>> {
+        let ranges = pieces(*self.attachments.get(&id)?);
+        let paths = Vec::from_iter(ranges.map(|range| self.piece_path(id, range.start)));
+        paths.iter().all(|path| path.exists()).then_some(paths)
     }
 
     /// Returns the transactions, each after its parents.

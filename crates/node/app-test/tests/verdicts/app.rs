@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 /// The verdict on a valid transaction. Any other verdict is the text of an error.
 pub(crate) const VALID: &str = "valid";
 
-/// The number and the size of the stored parents, and of the stored attachments, that together
-/// exceed the load limit.
+/// The number and the size of the stored parents that together exceed the load limit. As many
+/// attachments are valid, because they are not loaded.
 pub(super) const LARGE_COUNT: u8 = 11;
 pub(super) const LARGE_BYTES: usize = 6_200_000;
 

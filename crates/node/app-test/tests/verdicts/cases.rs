@@ -212,9 +212,8 @@ impl Cases {
         }
         let expected = "too large to send or verify";
         self.add("parents above the load limit", Role::New, &signed(with_parents), expected);
-        let expected = "its attachments and those of its backchain";
         let with_attachments = signed(with_attachments);
-        self.add("attachments above the load limit", Role::Final, &with_attachments, expected);
+        self.add("attachments that contracts cannot read", Role::Final, &with_attachments, VALID);
     }
 
     fn resolution(&mut self) {

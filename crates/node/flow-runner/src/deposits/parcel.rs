@@ -3,13 +3,14 @@
 //! An [`Item`] that is too large for one [`Parcel`] has several [`Piece`]s.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::Deposit;
+use quorate_flow::{AttachmentHandle, Deposit};
 use quorate_identity::{DepositKey, SecureHash, X500Name};
-use quorate_ledger::{Timestamp, canonical};
+use quorate_ledger::{AttachmentId, Timestamp, canonical};
 use quorate_node_network::deposit_queries::MAX_PARCEL_BYTES;
-use quorate_storage::{DatabaseIncarnation, Frontier};
+use quorate_storage::{DatabaseIncarnation, Frontier, Store};
 
 /// The space in a parcel, after its frontier and the overhead of its encryption.
 const CAPACITY: usize = MAX_PARCEL_BYTES - Frontier::MAX_BYTES - 256;
@@ -17,12 +18,39 @@ const CAPACITY: usize = MAX_PARCEL_BYTES - Frontier::MAX_BYTES - 256;
 /// The space in a piece, after its other fields.
 const PIECE_CAPACITY: usize = CAPACITY - 64;
 
-/// A transaction, an attachment or the end of a repair.
+/// A transaction, a piece of an attachment or the end of a repair.
 #[derive(BorshSerialize, BorshDeserialize)]
 pub enum Item {
     Transaction(Deposit),
-    Attachment(Vec<u8>),
+    Attachment(AttachmentPiece),
     Repaired(RepairMark),
+}
+
+/// One of the [pieces](quorate_flow::pieces) of an attachment. Every deposit divides it in the same way.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct AttachmentPiece {
+    pub id: AttachmentId,
+    /// The size of the whole attachment in bytes.
+    pub size: u64,
+    pub offset: u64,
+    pub bytes: Vec<u8>,
+}
+
+impl Item {
+    pub(super) async fn read_piece(
+        store: &Store,
+        handle: AttachmentHandle,
+        range: Range<u64>,
+    ) -> Result<Self, quorate_storage::Error> {
+        let offset = range.start;
+        let bytes = store.read_attachment(handle.content, range).await?;
+        Ok(Self::Attachment(AttachmentPiece { id: handle.id, size: handle.size, offset, bytes }))
+    }
+}
+
+/// Returns an upper bound on the quota that the parcels of a large attachment use.
+pub(super) fn attachment_cost(bytes: u64) -> u64 {
+    bytes + bytes / 8
 }
 
 /// States that the node has finished its repairs with one database of a worker.
@@ -110,11 +138,17 @@ mod tests {
 
     use super::*;
 
+    fn attachment(bytes: Vec<u8>) -> Item {
+        let id = AttachmentId::new(SecureHash::ZERO);
+        Item::Attachment(AttachmentPiece { id, size: 3, offset: 2, bytes })
+    }
+
     #[test]
     fn encoding_is_stable() {
         let mut packer = Packer::default();
-        packer.add_item(&Item::Attachment(vec![7]));
-        assert_eq!(packer.0, [[0, 6, 0, 0, 0, 1, 1, 0, 0, 0, 7]]);
+        packer.add_item(&attachment(vec![7]));
+        let fields = (0_u8, 54_u32, 1_u8, [0_u8; 32], [3_u64, 2], vec![7_u8]);
+        assert_eq!(packer.0, [canonical::encode(&fields)]);
     }
 
     #[test]
@@ -129,8 +163,8 @@ mod tests {
             commit: 3,
         };
         let frontier = Frontier::from_iter((0..SLOTS).map(position));
-        for size in (PIECE_CAPACITY - 8..PIECE_CAPACITY).chain([0, 3 * CAPACITY]) {
-            let item = Item::Attachment(vec![7; size]);
+        for size in (PIECE_CAPACITY - 56..PIECE_CAPACITY - 48).chain([0, 3 * CAPACITY]) {
+            let item = attachment(vec![7; size]);
             let mut packer = Packer::default();
             packer.add_item(&item);
             let mut joined = Vec::new();

@@ -1,13 +1,13 @@
 //! The singleton job that deposits transactions again with a worker that has lost or missed them.
 //!
-//! Four database settings per worker hold its state, so a repair survives a failover.
+//! Five database settings per worker hold its state, so a repair survives a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
 use prometheus::IntGauge;
-use quorate_flow::Deposit;
+use quorate_flow::{Deposit, PIECE_BYTES, pieces};
 use quorate_identity::X500Name;
 use quorate_ledger::{Timestamp, TxId};
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::parcel::{Item, Packer, RepairMark};
+use super::parcel::{Item, Packer, RepairMark, attachment_cost};
 use super::{DepositContext, remember};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -104,6 +104,11 @@ fn missed_setting(worker: &X500Name) -> String {
     format!("depositsMissed {worker}")
 }
 
+/// Unlike [`missed_setting`], this one outlasts the repair.
+fn last_missed_setting(worker: &X500Name) -> String {
+    format!("depositsLastMissed {worker}")
+}
+
 fn mark_setting(worker: &X500Name) -> String {
     format!("{MARK_PREFIX}{worker}")
 }
@@ -166,12 +171,32 @@ pub async fn note_missed<E: From<quorate_storage::Error> + From<CommitError>>(
         if earlier.as_ref().is_none_or(|it| it.last + Duration::from_secs(1) < now) {
             let missed = Missed { first: earlier.map_or(now, |it| it.first), last: now };
             unit.settings.push((name, serde_json::to_string(&missed).ok()));
+            unit.settings.push((last_missed_setting(worker), serde_json::to_string(&now).ok()));
         }
     }
     if !unit.settings.is_empty() {
         writer.commit(unit).await?;
     }
     Ok(())
+}
+
+/// Repeats [`note_missed`] for the workers that have missed or lost parcels during a deposit that took
+/// `duration`. A repair covers only recorded transactions, so it may have overtaken that deposit.
+pub(super) async fn note_missed_during(
+    context: &DepositContext,
+    duration: Duration,
+) -> Result<(), RepairError> {
+    let store = &context.store;
+    let began = store.recording_time().await? - (duration + Duration::from_secs(1));
+    let workers = all_workers(&context.network.borrow());
+    let mut affected = Vec::new();
+    for worker in workers {
+        let last = store.setting(&last_missed_setting(&worker)).await?;
+        if parse::<Timestamp>(last.as_deref()).is_some_and(|last| last >= began) {
+            affected.push(worker);
+        }
+    }
+    note_missed(store, &context.writer, &affected).await
 }
 
 /// Runs for ever, and sets `quota_percent` to the highest use of a quota. Cancellation-safe.
@@ -348,8 +373,15 @@ async fn deposit_since(
                     && let Some(attachment) = store.attachment(id).await?
                 {
                     has_new_attachment = true;
-                    packer.add_item(&Item::Attachment(attachment.bytes));
-                    flush(context, worker, &mut packer, &mut receipt).await?;
+                    let handle = attachment.handle;
+                    if handle.size > PIECE_BYTES as u64 {
+                        // A part of an attachment would only waste the quota.
+                        check_space(&receipt, attachment_cost(handle.size))?;
+                    }
+                    for range in pieces(handle.size) {
+                        packer.add_item(&Item::read_piece(store, handle, range).await?);
+                        flush(context, worker, &mut packer, &mut receipt).await?;
+                    }
                 }
             }
             let deposit = Deposit {

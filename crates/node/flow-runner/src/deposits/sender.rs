@@ -74,6 +74,8 @@ impl DepositFailures {
 pub(super) struct SenderHandle {
     queue: mpsc::Sender<Submission>,
     pub(super) shares: Arc<Shares>,
+    /// Large attachments are deposited one at a time, so that each knows the free quota.
+    pub(super) large_attachment: Arc<tokio::sync::Mutex<()>>,
     stored_at: watch::Receiver<Option<Instant>>,
 }
 
@@ -116,7 +118,7 @@ pub(super) fn start(
     tasks.spawn("deposits", async move {
         shutdown.run(sender.run(submissions, failing)).await;
     });
-    SenderHandle { queue, shares, stored_at }
+    SenderHandle { queue, shares, large_attachment: Arc::default(), stored_at }
 }
 
 struct Sender {

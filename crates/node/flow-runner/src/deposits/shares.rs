@@ -13,11 +13,11 @@ use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_node_network::deposit_queries::{MAX_PARCEL_BYTES, Receipt};
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_runtime::tasks::{error_chain, lock};
+use quorate_runtime::tasks::lock;
 use quorate_storage::{Store, UnitOfWork, Writer};
 use tokio::sync::watch;
 
-use super::{DepositContext, DepositError};
+use super::{Cause, DepositContext, DepositError, unavailable};
 
 /// The quota divided by this number is the sum of all guaranteed parts.
 const GUARANTEE_DIVISOR: u64 = 16;
@@ -156,6 +156,42 @@ impl Shares {
         }
     }
 
+    /// Fails unless a large attachment that costs `bytes` fits as a whole. A deposit that stopped
+    /// halfway would waste the quota until its parcels expire.
+    pub(super) async fn check_fits(
+        &self,
+        cause: Cause<'_>,
+        bytes: u64,
+    ) -> Result<(), DepositError> {
+        let Some(receipt) = self.receipt() else { return Ok(()) };
+        let Cause::Peer(peer) = cause else {
+            // The reserve stays free for ordinary transactions.
+            let free = receipt.unreserved_bytes();
+            if bytes <= free {
+                return Ok(());
+            }
+            return Err(DepositError::Unavailable(format!(
+                "an attachment needs {bytes} bytes of this node's quota for deposits, but only \
+                 {free} are available; the notary's operator can raise notary.maxDepositSize"
+            )));
+        };
+        let saved = match peer {
+            Some(peer) => self.synchronise(peer, 0, &receipt).await?,
+            None => 0,
+        };
+        let after = Receipt { used: receipt.used.saturating_add(bytes), ..receipt };
+        let fits_guarantee = bytes <= self.guaranteed_part(&receipt) && !after.is_nearly_full();
+        if fits_guarantee || !is_exhausted(saved + bytes, 0, &after) {
+            return Ok(());
+        }
+        Err(DepositError::AttachmentTooLarge(bytes))
+    }
+
+    fn guaranteed_part(&self, receipt: &Receipt) -> u64 {
+        let parties = self.network.borrow().parties().count() as u64;
+        receipt.quota / GUARANTEE_DIVISOR / parties.max(1)
+    }
+
     /// Takes `bytes` from the guaranteed part of `peer`. It saves them first, so that neither
     /// concurrent flows nor restarts let a peer take the parts of others.
     async fn use_guarantee(
@@ -172,8 +208,7 @@ impl Shares {
         if has_credit {
             return Ok(());
         }
-        let parties = self.network.borrow().parties().count() as u64;
-        let part = receipt.quota / GUARANTEE_DIVISOR / parties.max(1);
+        let part = self.guaranteed_part(receipt);
         let step = bytes.max(part / STEPS_PER_GUARANTEE);
         let name = format!("depositsGuaranteed {peer} at {}", self.notary);
         if self.add_step(name, step, part, receipt).await? > part {
@@ -251,10 +286,6 @@ fn cost(parcels: &[Vec<u8>]) -> u64 {
 fn is_exhausted(peer_bytes: u64, pending_bytes: u64, receipt: &Receipt) -> bool {
     let free = receipt.unreserved_bytes().saturating_sub(receipt.quota / GUARANTEE_DIVISOR);
     peer_bytes / FREE_SPACE_MULTIPLE >= free || pending_bytes > free
-}
-
-fn unavailable(error: impl std::error::Error) -> DepositError {
-    DepositError::Unavailable(error_chain(&error))
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! Rounds, and the operations that only backchain transfers use.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
+use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::{Context, unexpected_reply};
+use crate::attachment::{AttachmentHandle, ContentId, DraftPiece};
 use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::journal::{HostRequest, Reply, Request};
@@ -104,39 +106,71 @@ impl Context {
     }
 
     /// Records backchain transactions as final, as the last operation of a round.
-    ///
-    /// Unlike [`Self::record`], it does not release the attachments that the flow holds. A replay
-    /// skips the round, and must end up holding the same attachments.
     pub(crate) async fn record_in_round(
         &self,
         transactions: Vec<SignedTransaction>,
     ) -> Result<(), FlowError> {
-        let held = self.held_attachments(transactions.iter());
-        let mut attachments = Vec::new();
-        if !held.is_empty() {
-            // An earlier round may have stored them.
-            let ids = held.iter().map(Attachment::id).collect();
-            let request = HostRequest::MissingAttachments { ids };
-            let reply = self.host_request(request).await?;
-            let missing = expect_reply!(reply, Reply::Attachments, "attachment ids")?;
-            attachments.extend(held.into_iter().filter(|it| missing.contains(&it.id())));
-        }
+        let attachments = self.held_attachments(transactions.iter());
         let recording = |it| Recording::new(it, StatesToRecord::None, Finality::Final);
         let recordings = transactions.iter().map(recording).collect();
         let request = Request::Record { recordings, attachments };
         self.perform(request).await
     }
 
+    /// Looks up an attachment that this flow has received, or else a stored one.
+    pub(crate) async fn find_attachment(
+        &self,
+        id: AttachmentId,
+    ) -> Result<AttachmentHandle, FlowError> {
+        let held = self.state.lock().received_attachments().get(&id).copied();
+        if let Some(handle) = held {
+            return Ok(handle);
+        }
+        let reply = self.host_request(HostRequest::Attachment { id }).await?;
+        expect_reply!(reply, Reply::Attachment, "an attachment")
+    }
+
+    pub(crate) async fn read_attachment(
+        &self,
+        content: ContentId,
+        range: Range<u64>,
+    ) -> Result<Vec<u8>, FlowError> {
+        let reply = self.host_request(HostRequest::ReadAttachment { content, range }).await?;
+        expect_reply!(reply, Reply::Payload, "the content of an attachment")
+    }
+
+    /// Adds a piece to a draft, as the last action of a round.
+    pub(crate) fn write_piece(&self, piece: DraftPiece) {
+        self.state.lock().write_piece(piece);
+    }
+
+    pub(crate) async fn digest_draft(
+        &self,
+        content: ContentId,
+        size: u64,
+    ) -> Result<AttachmentHandle, FlowError> {
+        let reply = self.host_request(HostRequest::DigestDraft { content, size }).await?;
+        expect_reply!(reply, Reply::Attachment, "an attachment")
+    }
+
+    /// Holds a complete draft for the lifetime of this flow.
+    ///
+    /// It becomes an attachment only when a transaction that references it is recorded, so a peer
+    /// cannot fill the store by sending transactions that are never recorded.
+    pub(crate) fn hold_attachment(&self, handle: AttachmentHandle) {
+        self.state.lock().received_attachments().insert(handle.id, handle);
+    }
+
     /// Returns the attachments of `transactions` that this flow has received, each once.
     pub(super) fn held_attachments<'a>(
         &self,
         transactions: impl Iterator<Item = &'a SignedTransaction>,
-    ) -> Vec<Attachment> {
+    ) -> Vec<AttachmentHandle> {
         let ids = transactions.flat_map(|transaction| transaction.wire().attachments());
         let ids: BTreeSet<&AttachmentId> = ids.collect();
         let mut state = self.state.lock();
         let held = state.received_attachments();
         let found = ids.into_iter().filter_map(|id| held.get(id));
-        found.cloned().collect()
+        found.copied().collect()
     }
 }

@@ -105,8 +105,7 @@ pub struct Limits {
     ///
     /// This is also the only limit on the memory that those flows use while they are loaded, commit
     /// or wait for the node, because only a suspended flow can be evicted. A peer can make all its
-    /// flows run at once, so the quota must fit in memory a few times. It must also exceed the
-    /// journal of a transfer with the most attachments, which has about 70 MiB.
+    /// flows run at once, so the quota must fit in memory a few times.
     pub peer_bytes: usize,
 }
 

@@ -3,7 +3,7 @@
 //! The offer carries the nearest ancestors that the receiver probably lacks, which is enough for an
 //! ordinary payment ([`send`], [`receive`]). The receiver requests anything else in pages of many
 //! levels, newest first ([`pages`], [`download`]). Both sides keep the data of a long transfer in
-//! the database ([`staging`]).
+//! the database ([`staging`]). Attachments travel in [`pieces`].
 //!
 //! The sender serves only the backchain and attachments of the offered transaction. The receiver
 //! uses stored data only if the sender has it too ([`possession`]). It verifies the backchain in
@@ -14,6 +14,7 @@
 
 mod download;
 mod pages;
+mod pieces;
 mod possession;
 mod receive;
 mod send;
@@ -29,7 +30,7 @@ use crate::context::Session;
 use crate::error::FlowError;
 
 pub(super) use possession::Sender;
-pub use possession::{attachment_proof, is_entitled};
+pub use possession::is_entitled;
 pub use receive::receive_transaction;
 pub(super) use receive::{accept, accept_keeping, receive_and_verify, resolve_backchain};
 pub use send::send_transaction;
@@ -40,8 +41,7 @@ pub use walk::AncestorWalk;
 /// transaction. [`BackchainLimits`](crate::BackchainLimits) applies to flows.
 pub const MAX_DEPENDENCIES: usize = 20_000;
 
-/// Maximum number of bytes that are held in memory for one transaction. The limit applies
-/// separately to backchain transactions and to attachments.
+/// Maximum size of the backchain transactions that are held in memory for one transaction, in bytes.
 pub const MAX_DEPENDENCY_BYTES: usize = quorate_ledger::limits::MAX_LOAD_BYTES as usize;
 
 /// Maximum number of transactions in a page, and of IDs in the request for one.
@@ -65,8 +65,8 @@ enum ExchangeMessage {
     RequestPage(PageRequest),
     /// Each transaction was requested, or is a parent of an earlier one in the message.
     Deliver(Vec<SignedTransaction>),
-    RequestAttachment(AttachmentId),
-    DeliverAttachment(Vec<u8>),
+    RequestPiece(PieceRequest),
+    DeliverPiece(Piece),
     Accepted,
     /// Like `Accepted`, from a receiver that keeps all outputs in its vault.
     AcceptedAsObserver,
@@ -85,6 +85,25 @@ struct PageRequest {
     /// sender's flow can choose other inputs.
     max_transactions: u64,
     max_bytes: u64,
+}
+
+/// Requests the next piece of an attachment.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct PieceRequest {
+    id: AttachmentId,
+    /// The token of the transfer's previous piece, or 0.
+    token: u64,
+    /// The receiver's limit on all attachments of the transfer, which the sender applies too.
+    max_bytes: u64,
+}
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct Piece {
+    /// The size of the whole attachment in bytes.
+    size: u64,
+    /// A random value. A peer that requests pieces without reading them would fill the outbox.
+    token: u64,
+    bytes: Vec<u8>,
 }
 
 /// Sorts transactions so that each follows its dependencies. Cycles are impossible, because a

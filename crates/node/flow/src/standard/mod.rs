@@ -67,8 +67,8 @@ pub use states::{receive_states, send_states};
 #[doc(hidden)]
 pub use {
     backchain::{
-        AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, attachment_proof, dependencies_of,
-        is_entitled, topological_sort,
+        AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, is_entitled,
+        topological_sort,
     },
     contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest},
     identities::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest},

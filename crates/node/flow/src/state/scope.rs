@@ -30,7 +30,9 @@ pub(super) fn confine(request: &mut HostRequest, scope: &AccountScope) -> Result
         | HostRequest::States { .. }
         | HostRequest::AvoidStates { .. }
         | HostRequest::MissingAttachments { .. }
-        | HostRequest::Attachment { .. } => {}
+        | HostRequest::Attachment { .. }
+        | HostRequest::ReadAttachment { .. }
+        | HostRequest::DigestDraft { .. } => {}
         // A payer must find its payee, by the exact name.
         HostRequest::Account(_) => {}
         // These read no states.

@@ -66,6 +66,9 @@ impl StepOutput {
     /// Returns true if the step must be committed before `request`, because the request may read
     /// what the step has recorded.
     pub(super) fn is_needed_by(&self, request: &HostRequest) -> bool {
+        if self.piece.is_some() && request.reads_store() {
+            return true;
+        }
         if self.recordings.is_empty() || !request.reads_store() {
             return false;
         }

@@ -125,6 +125,7 @@ fn replies() -> Vec<Reply> {
         Reply::Json("{\"any\":[1,2]}".into()),
         Reply::Unavailable("no worker responds".into()),
         Reply::Pending,
+        Reply::Attachment(crate::harness::file()),
     ];
     replies.extend(failures.map(Reply::Failed));
     replies
@@ -214,6 +215,7 @@ fn operation_fingerprints_are_stable() {
         Reply::Failed(FlowError::failed("later")),
         Reply::States(Vec::new()),
         Reply::Attachments(Vec::new()),
+        Reply::Attachment(crate::harness::file()),
         Reply::Payload(Vec::new()),
         Reply::Done,
         Reply::Json("\"done\"".into()),

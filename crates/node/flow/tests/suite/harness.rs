@@ -123,6 +123,11 @@ fn salted_transaction(salt: [u8; 32]) -> SignedTransaction {
     SignedTransaction::unsigned(wire)
 }
 
+/// Returns the attachment of [`successor`].
+pub(crate) fn file() -> quorate_flow::AttachmentHandle {
+    quorate_flow::AttachmentHandle::of(quorate_flow::ContentId([1; 16]), b"file")
+}
+
 /// Returns a transaction that has an attachment and spends the output of [`transaction`].
 pub(crate) fn successor() -> SignedTransaction {
     let wire = TransactionBuilder::new(party("Notary"))

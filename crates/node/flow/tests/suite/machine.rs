@@ -375,14 +375,32 @@ fn pages_are_limited_and_start_only_at_unsent_ancestors() {
     }
 }
 
+/// The fourth variant of the transaction exchange message, encoded by hand, with the first token.
+fn piece_request() -> SessionMessage {
+    data(borsh::to_vec(&(3_u8, AttachmentId::of(b"file"), 0_u64, u64::MAX)).unwrap())
+}
+
+/// Otherwise a peer could fill the outbox with pieces that it never reads.
+#[test]
+fn piece_is_sent_only_after_the_peer_has_read_the_previous_one() {
+    let mut harness = Harness::new();
+    let flow = start_offer(&mut harness);
+    let actions = harness.run_delivery("You", session(flow), false, 0, piece_request());
+    let large = quorate_flow::AttachmentHandle { size: 1 << 28, ..crate::harness::file() };
+    let actions = harness.run_reply(&actions, Ok(Reply::Attachment(large)));
+    assert_eq!(harness.run_reply(&actions, Ok(Reply::Payload(b"piece".to_vec()))), []);
+    assert_eq!(harness.run_delivery("You", session(flow), false, 1, piece_request()), []);
+    assert_contains(&harness.result(flow)[1], "does not follow the previous piece");
+}
+
 /// Otherwise a peer could grow a flow's journal without limit by repeating its requests.
 #[test]
 fn attachment_is_sent_once() {
-    // The fourth variant of the transaction exchange message, encoded by hand.
-    let request = data(borsh::to_vec(&(3_u8, AttachmentId::of(b"file"))).unwrap());
+    let request = piece_request();
     let mut harness = Harness::new();
     let flow = start_offer(&mut harness);
     let actions = harness.run_delivery("You", session(flow), false, 0, request.clone());
+    let actions = harness.run_reply(&actions, Ok(Reply::Attachment(crate::harness::file())));
     assert_eq!(harness.run_reply(&actions, Ok(Reply::Payload(b"file".to_vec()))), []);
     let actions = harness.run_delivery("You", session(flow), false, 1, request);
     assert_eq!(actions, []);

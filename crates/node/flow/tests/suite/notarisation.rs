@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_flow::standard::{MAX_DEPENDENCY_BYTES, VALIDATING_NOTARISE, attachment_proof};
+use quorate_flow::standard::{MAX_DEPENDENCY_BYTES, VALIDATING_NOTARISE};
 use quorate_flow::{
     Audience, Finality, HostRequest, NetworkView, Reply, SessionMessage, StatesToRecord,
 };
@@ -14,13 +14,13 @@ use quorate_ledger::{
 };
 use quorate_testkit::assert_contains;
 
-use crate::harness::{data, key, name, party, transaction};
+use crate::harness::{data, file, key, name, party, transaction};
 use crate::node::{
     Call, IN_FLIGHT, Node, acceptance, issuance, notarised, output, payment, signature, signed,
     state, wrong_signature,
 };
 
-const DELIVER_ATTACHMENT: u8 = 4;
+const DELIVER_PIECE: u8 = 4;
 const DELIVER_PROOF: u8 = 8;
 const FILE: &[u8] = b"file";
 const KEPT: (Finality, StatesToRecord) = (Finality::Final, StatesToRecord::None);
@@ -200,15 +200,20 @@ fn submit_attachment(
     let tx = signed(payment("Other", &["Other"]).add_attachment(AttachmentId::of(FILE)), by);
     let node = worker().with_host(move |request| match request {
         HostRequest::MissingAttachments { .. } if is_stored => Some(Reply::Attachments(Vec::new())),
-        HostRequest::Attachment { .. } => Some(Reply::Payload(FILE.to_vec())),
+        HostRequest::Attachment { .. } | HostRequest::DigestDraft { .. } => {
+            Some(Reply::Attachment(file()))
+        }
+        HostRequest::StagingUsage { .. } => {
+            Some(Reply::StagingUsage(quorate_flow::StagingUsage::default()))
+        }
         other => is_overloaded(other).then(|| Reply::NotaryResponse(overloaded())),
     });
     let mut node = submit(node, &tx, Vec::new());
     let message = match is_stored {
-        true => (DELIVER_PROOF, attachment_proof(FILE).as_bytes().to_vec()),
-        false => (DELIVER_ATTACHMENT, FILE.to_vec()),
+        true => canonical::encode(&(DELIVER_PROOF, file().proof.as_bytes().to_vec())),
+        false => canonical::encode(&(DELIVER_PIECE, file().size, 0_u64, FILE)),
     };
-    node.receive("Other", data(canonical::encode(&message)));
+    node.receive("Other", data(message));
     node
 }
 

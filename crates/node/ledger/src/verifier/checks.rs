@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_identity::{Party, PublicKey};
 
+use super::attachments::Attachments;
 use super::contracts::{ContractRun, InstalledContracts};
 use super::interface::{Host, Request, Rules, Source, StoredStatus};
 use super::rejection::{InvalidTransaction, Rejection};
@@ -62,34 +63,27 @@ impl Request<'_> {
         Vec::from_iter(ids)
     }
 
-    /// Returns the attachments that must come from the store.
-    fn stored_attachments(&self) -> Vec<AttachmentId> {
-        let mut ids = BTreeSet::from_iter(self.wires().flat_map(|it| it.attachments()).copied());
-        for supplied in self.attachments {
-            ids.remove(&supplied.id());
-        }
-        Vec::from_iter(ids)
+    fn attachments(&self) -> Vec<AttachmentId> {
+        let ids = self.wires().flat_map(|it| it.attachments()).copied();
+        Vec::from_iter(BTreeSet::from_iter(ids))
     }
 }
 
-/// The data with which transactions are resolved. It contains only verified transactions.
-struct Loaded {
-    transactions: BTreeMap<TxId, SignedTransaction>,
+/// Resolves a transaction with its attachments and the `verified` transactions.
+fn resolve(
+    transaction: &SignedTransaction,
+    verified: &BTreeMap<TxId, SignedTransaction>,
     attachments: BTreeMap<AttachmentId, Attachment>,
-}
-
-impl Loaded {
-    fn resolve(&self, transaction: &SignedTransaction) -> Result<LedgerTransaction, Rejection> {
-        let resolved = LedgerTransaction::resolve(
-            Arc::clone(transaction.wire()),
-            |state| {
-                let producer = self.transactions.get(&state.tx)?;
-                producer.wire().outputs().get(state.index as usize).cloned()
-            },
-            |id| self.attachments.get(id).cloned(),
-        );
-        resolved.map_err(|error| Rejection::new(transaction.id(), error))
-    }
+) -> Result<LedgerTransaction, Rejection> {
+    let resolved = LedgerTransaction::resolve(
+        Arc::clone(transaction.wire()),
+        |state| {
+            let producer = verified.get(&state.tx)?;
+            producer.wire().outputs().get(state.index as usize).cloned()
+        },
+        |id| attachments.get(id).cloned(),
+    );
+    resolved.map_err(|error| Rejection::new(transaction.id(), error))
 }
 
 /// Verifies a transaction and the supplied part of its backchain.
@@ -104,9 +98,9 @@ pub async fn verify<H: Host>(
     host: &H,
 ) -> Result<(), H::Error> {
     let tx = request.transaction.id();
-    let attachment_sizes = host.attachment_sizes(&request.stored_attachments()).await?;
+    let mut attachments = Attachments::new(host.attachment_sizes(&request.attachments()).await?);
     if *request.signatures != SignaturePolicy::All
-        && let Err(error) = check_current_parameters(request, &attachment_sizes, rules.parameters)
+        && let Err(error) = check_current_parameters(request, &attachments, rules.parameters)
     {
         // A stored transaction predates a change of the parameters, and its flow must still be able
         // to complete it.
@@ -117,6 +111,7 @@ pub async fn verify<H: Host>(
     let items = request.items();
     for &(transaction, policy, _) in &items {
         check_signatures(transaction, policy, rules.parameters)?;
+        attachments.check_size(transaction.wire())?;
         check_final_history(transaction.wire(), rules.parameters, host).await?;
         check_succession(transaction.wire(), rules.parameters, host).await?;
         if !rules.parameters.former_notaries.is_empty() {
@@ -126,21 +121,15 @@ pub async fn verify<H: Host>(
     }
 
     let parent_sizes = host.transaction_sizes(&request.stored_parents()).await?;
-    let bytes = load_size(tx, &parent_sizes, &attachment_sizes)?;
+    let bytes = parent_bytes(tx, &parent_sizes)? + attachments.load_size(request.wires());
     let _reservation = host.reserve(bytes).await;
     let parents = Vec::from_iter(parent_sizes.into_keys());
-    let transactions = host.transactions(&parents).await?;
-    let mut loaded = Loaded { transactions, attachments: BTreeMap::new() };
-    loaded.transactions.extend(request.verified.iter().map(|it| (it.id(), it.clone())));
-    loaded.attachments.extend(request.attachments.iter().map(|it| (it.id(), it.clone())));
-    for id in attachment_sizes.into_keys() {
-        if let Some(attachment) = host.attachment(id).await? {
-            loaded.attachments.insert(id, attachment);
-        }
-    }
+    let mut verified = host.transactions(&parents).await?;
+    verified.extend(request.verified.iter().map(|it| (it.id(), it.clone())));
 
     for (transaction, _, mode) in items {
-        let resolved = loaded.resolve(transaction)?;
+        let own = attachments.load(transaction.wire(), host).await?;
+        let resolved = resolve(transaction, &verified, own)?;
         let is_new = mode != VerificationMode::History;
         if let Err(error) = check_policy(&resolved, is_new, rules, host) {
             // A transaction that this node signed before a retirement must be able to complete.
@@ -152,7 +141,7 @@ pub async fn verify<H: Host>(
             check_policy(&resolved, false, rules, host)?;
         }
         run_contracts(transaction, resolved, request.source, rules.contracts, host).await?;
-        loaded.transactions.insert(transaction.id(), transaction.clone());
+        verified.insert(transaction.id(), transaction.clone());
         host.yield_now().await;
     }
     Ok(())
@@ -161,16 +150,11 @@ pub async fn verify<H: Host>(
 /// Checks the request's transaction against the current size limit and notary list.
 fn check_current_parameters(
     request: Request<'_>,
-    stored_sizes: &BTreeMap<AttachmentId, u64>,
+    attachments: &Attachments,
     parameters: &NetworkParameters,
 ) -> Result<(), Rejection> {
     let transaction = request.transaction;
-    let size_of = |id: &AttachmentId| {
-        let supplied = request.attachments.iter().find(|it| it.id() == *id);
-        supplied.map(|it| it.content().len() as u64).or_else(|| stored_sizes.get(id).copied())
-    };
-    let attachment_bytes: u64 = transaction.wire().attachments().iter().filter_map(size_of).sum();
-    let size = transaction.encoded_len() as u64 + attachment_bytes;
+    let size = transaction.encoded_len() as u64 + attachments.size_of(transaction.wire());
     let max = parameters.max_transaction_size;
     if size > max {
         return Err(Rejection::new(transaction.id(), InvalidTransaction::TooLarge { size, max }));
@@ -281,24 +265,15 @@ fn check_notaries(
     Err(Rejection::new(transaction.id(), reason))
 }
 
-/// Returns the number of stored bytes that the verification of `tx` loads. Fails if the parents or
-/// the attachments exceed their limit.
-fn load_size(
-    tx: TxId,
-    parents: &BTreeMap<TxId, u64>,
-    attachments: &BTreeMap<AttachmentId, u64>,
-) -> Result<u64, Rejection> {
+/// Returns the size of the stored parents of `tx`. Fails if it exceeds their limit.
+fn parent_bytes(tx: TxId, parents: &BTreeMap<TxId, u64>) -> Result<u64, Rejection> {
     let parent_bytes: u64 = parents.values().sum();
     if parent_bytes > MAX_LOAD_BYTES
         && let Some((&largest, _)) = parents.iter().max_by_key(|(_, size)| **size)
     {
         return Err(Rejection::new(tx, InvalidTransaction::ParentsTooLarge { largest }));
     }
-    let attachment_bytes: u64 = attachments.values().sum();
-    if attachment_bytes > MAX_LOAD_BYTES {
-        return Err(Rejection::new(tx, InvalidTransaction::AttachmentsTooLarge(attachment_bytes)));
-    }
-    Ok(parent_bytes + attachment_bytes)
+    Ok(parent_bytes)
 }
 
 /// Checks the rules that depend on how this node got a contract, or on its retirement.

@@ -28,8 +28,6 @@ pub struct Request<'a> {
     pub dependencies: &'a [SignedTransaction],
     /// Ancestors that are already verified. They count as stored.
     pub verified: &'a [SignedTransaction],
-    /// Attachments that arrived with the transactions.
-    pub attachments: &'a [Attachment],
 }
 
 /// Where a transaction comes from.
@@ -83,7 +81,8 @@ pub trait Host: Sync {
         ids: &[TxId],
     ) -> impl Future<Output = Result<BTreeMap<TxId, u64>, Self::Error>> + Send;
 
-    /// Returns the size in bytes of each attachment among `ids`.
+    /// Returns the size in bytes of each attachment among `ids` that is stored, or has arrived with
+    /// the transactions.
     fn attachment_sizes(
         &self,
         ids: &[AttachmentId],
@@ -98,7 +97,7 @@ pub trait Host: Sync {
         ids: &[TxId],
     ) -> impl Future<Output = Result<BTreeMap<TxId, SignedTransaction>, Self::Error>> + Send;
 
-    /// Loads an attachment.
+    /// Loads an attachment. It is called only for one that contracts can read.
     fn attachment(
         &self,
         id: AttachmentId,

@@ -23,8 +23,8 @@ pub trait MemoryStore: Sync {
     fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction>;
     /// Returns whether a transaction is recorded, but not as final.
     fn is_in_flight(&self, id: &TxId) -> bool;
-    /// Returns a stored attachment.
-    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment>;
+    /// Returns the content of a stored attachment.
+    fn attachment(&self, id: &AttachmentId) -> Option<&[u8]>;
 }
 
 /// Like [`verify`], for a node that holds `own_keys` and runs only its installed contracts. The final
@@ -64,8 +64,8 @@ impl Host for MemoryHost<'_> {
         &self,
         ids: &[AttachmentId],
     ) -> Result<BTreeMap<AttachmentId, u64>, Rejection> {
-        let found = ids.iter().filter_map(|id| self.store.attachment(id));
-        Ok(found.map(|it| (it.id(), it.content().len() as u64)).collect())
+        let size = |id: &AttachmentId| Some((*id, self.store.attachment(id)?.len() as u64));
+        Ok(ids.iter().filter_map(size).collect())
     }
 
     async fn reserve(&self, _: u64) {}
@@ -79,7 +79,7 @@ impl Host for MemoryHost<'_> {
     }
 
     async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, Rejection> {
-        Ok(self.store.attachment(&id).cloned())
+        Ok(self.store.attachment(&id).and_then(|content| Attachment::new(content).ok()))
     }
 
     async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, Rejection> {

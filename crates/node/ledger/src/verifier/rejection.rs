@@ -6,7 +6,7 @@ use quorate_identity::Party;
 
 use crate::contract_policy::RetirementError;
 use crate::ledger_transaction::{ResolutionError, VerificationError};
-use crate::limits::MAX_LOAD_BYTES;
+use crate::limits::{MAX_ATTACHMENT_BYTES, MAX_LOAD_BYTES};
 use crate::reference::{StateRef, TxId};
 use crate::signed_transaction::SignaturesError;
 use crate::state::ContractRef;
@@ -111,11 +111,8 @@ pub enum InvalidTransaction {
         /// The ID of the largest parent.
         largest: TxId,
     },
-    /// The stored attachments are too large to load. Holds their size in bytes.
-    #[error(
-        "its attachments and those of its backchain have {0} bytes, but the limit is \
-         {MAX_LOAD_BYTES}"
-    )]
+    /// The attachments exceed the limit of every network. Holds their size in bytes.
+    #[error("its attachments have {0} bytes, but the limit is {MAX_ATTACHMENT_BYTES}")]
     AttachmentsTooLarge(u64),
     /// A state or an attachment is unknown.
     #[error(transparent)]

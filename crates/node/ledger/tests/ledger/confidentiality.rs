@@ -40,8 +40,8 @@ impl MemoryStore for Victim {
         false
     }
 
-    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment> {
-        Some(&self.attachment).filter(|it| it.id() == *id)
+    fn attachment(&self, id: &AttachmentId) -> Option<&[u8]> {
+        self.attachment.content().ok().filter(|_| self.attachment.id() == *id)
     }
 }
 
@@ -49,7 +49,7 @@ impl MemoryStore for Victim {
 fn peer_gets_no_text_from_a_package_that_has_seen_foreign_data() {
     let victim = Victim {
         issuance: signed(issue(5), &["Bank"]),
-        attachment: Attachment::new(b"secret".to_vec()).unwrap(),
+        attachment: Attachment::new(b"secret").unwrap(),
     };
     let mut contracts = InstalledContracts::default();
     contracts.add_app(vec![Arc::new(CoinContract)], false);
@@ -72,7 +72,6 @@ fn peer_gets_no_text_from_a_package_that_has_seen_foreign_data() {
             source,
             dependencies: &[],
             verified: &[],
-            attachments: &[],
         };
         verify_in_memory(request, rules, &victim, &[]).unwrap_err().reason_text()
     };

@@ -145,7 +145,6 @@ pub(crate) fn proposal(transaction: &SignedTransaction) -> Request<'_> {
         source: Source::Peer,
         dependencies: &[],
         verified: &[],
-        attachments: &[],
     }
 }
 

@@ -208,10 +208,11 @@ fn update_requires_parameters_signer() {
 #[test]
 fn invalid_parameters_are_rejected() {
     let signer = test_ca("Network");
-    let changes: [fn(&mut NetworkParameters); 6] = [
+    let changes: [fn(&mut NetworkParameters); 7] = [
         |bad| bad.max_message_size = MAX_MESSAGE_BYTES as u64 + 1,
         |bad| bad.max_message_size = MIN_MESSAGE_BYTES as u64 - 1,
         |bad| bad.max_transaction_size = 0,
+        |bad| bad.max_transaction_size = 524_288_001,
         |bad| bad.epoch = 0,
         |bad| bad.notaries.extend(parameters().notaries),
         |bad| {

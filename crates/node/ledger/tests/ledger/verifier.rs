@@ -5,14 +5,14 @@ use std::sync::Arc;
 use quorate_identity::Party;
 use quorate_ledger::SignaturePolicy::{All, AllBut, AllButNotary};
 use quorate_ledger::contract_policy::{Retirement, RetirementError};
-use quorate_ledger::limits::MAX_LOAD_BYTES;
+use quorate_ledger::limits::{MAX_ATTACHMENT_BYTES, MAX_LOAD_BYTES, MAX_READABLE_ATTACHMENT_BYTES};
 use quorate_ledger::verifier::Source::{Local, Peer, Recovery};
 use quorate_ledger::verifier::StoredStatus::{Final, InFlight};
 use quorate_ledger::verifier::{InstalledContracts, InvalidTransaction, Rejection, Request};
 use quorate_ledger::{
-    Attachment, AttachmentId, Contract, ContractViolation, ResolutionError, SignaturesError,
-    SignedTransaction, StateRef, Timestamp, TransactionBuilder, TransactionState, UpgradedState,
-    VerificationError, contract_upgrade, notary_change,
+    AttachmentId, Contract, ContractViolation, ResolutionError, SignaturesError, SignedTransaction,
+    StateRef, Timestamp, TransactionBuilder, TransactionState, UpgradedState, VerificationError,
+    contract_upgrade, notary_change,
 };
 
 use crate::host::{Call, Node, Stub, proposal};
@@ -83,8 +83,7 @@ fn forged_signature_is_rejected_before_anything_is_loaded() {
 
 #[test]
 fn size_limit_counts_attachments_and_applies_only_to_new_transactions() {
-    let attachments = [Attachment::new(b"supplied".as_slice()).unwrap()];
-    let builder = issuing(coin(1, "Alice")).add_attachment(attachments[0].id());
+    let builder = issuing(coin(1, "Alice")).add_attachment(AttachmentId::of(b"supplied"));
     let tx = signed_by_bank(builder.add_attachment(AttachmentId::of(b"stored")));
     let size = (tx.encode().len() + "supplied".len() + "stored".len()) as u64;
     for (max, policy, source, status, is_valid) in [
@@ -98,11 +97,11 @@ fn size_limit_counts_attachments_and_applies_only_to_new_transactions() {
         (size - 1, AllButNotary, Recovery, Some(InFlight), false),
     ] {
         let mut node = Node::new();
+        node.store_attachment(b"supplied", 8);
         node.store_attachment(b"stored", 6);
         node.parameters.max_transaction_size = max;
         node.statuses.extend(status.map(|status| (tx.id(), status)));
-        let request =
-            Request { signatures: &policy, source, attachments: &attachments, ..proposal(&tx) };
+        let request = Request { signatures: &policy, source, ..proposal(&tx) };
         let too_large = rejected(&tx, InvalidTransaction::TooLarge { size, max });
         let expected = if is_valid { Ok(()) } else { too_large };
         assert_eq!(outcome(&node, request), expected, "{policy:?} {source:?} {status:?}");
@@ -243,19 +242,57 @@ fn stored_parents_and_attachments_are_loaded_only_within_their_limits() {
         (outcome(&node, proposal(&tx)), node.take_calls().into_iter().next())
     };
     let max = MAX_LOAD_BYTES;
-    assert_eq!(verify(max, max), (Ok(()), Some(Call::Reserve(2 * max))));
+    let total = MAX_ATTACHMENT_BYTES as u64;
+    assert_eq!(verify(max, total), (Ok(()), Some(Call::Reserve(max + 1))));
     let reason = InvalidTransaction::ParentsTooLarge { largest: large.id() };
-    assert_eq!(verify(max + 1, max), (rejected(&tx, reason), None));
-    let reason = InvalidTransaction::AttachmentsTooLarge(max + 1);
-    assert_eq!(verify(max, max + 1), (rejected(&tx, reason), None));
+    assert_eq!(verify(max + 1, total), (rejected(&tx, reason), None));
+    let reason = InvalidTransaction::AttachmentsTooLarge(total + 1);
+    assert_eq!(verify(max, total + 1), (rejected(&tx, reason), None));
+}
+
+/// Rejects every transaction, and reports the size of each attachment and whether it is readable.
+struct AttachmentReport;
+
+impl Contract for AttachmentReport {
+    fn name(&self) -> &str {
+        "report.Report"
+    }
+
+    fn verify(&self, tx: &quorate_ledger::LedgerTransaction) -> Result<(), ContractViolation> {
+        let seen = tx.attachments().iter().map(|it| (it.size(), it.content().is_ok()));
+        Err(ContractViolation::new(format!("{:?}", Vec::from_iter(seen))))
+    }
+}
+
+#[test]
+fn contract_reads_the_attachments_that_fit_in_the_order_of_the_transaction() {
+    let mut output = coin(1, "Bob");
+    output.contract.name = AttachmentReport.name().to_owned();
+    output.contract.code = AttachmentReport.code();
+    output.state_type = "report.State".to_owned();
+    let max = MAX_READABLE_ATTACHMENT_BYTES as u64;
+    let mut node = Node::new();
+    node.contracts.add_app(vec![Arc::new(AttachmentReport)], false);
+    let mut builder = issuing(output);
+    for (content, size) in [(&b"a"[..], max + 1), (b"b", max - 1), (b"cc", 2), (b"d", 1)] {
+        node.store_attachment(content, size);
+        builder = builder.add_attachment(AttachmentId::of(content));
+    }
+    let tx = signed_by_bank(builder);
+    let reason =
+        node.verify(Request { signatures: &All, ..proposal(&tx) }).unwrap_err().reason_text();
+    // The host has misreported the size of the second.
+    let expected = format!("[({}, false), (1, true), (2, false), (1, true)]", max + 1);
+    assert!(reason.contains(&expected), "{reason}");
+    let [b, d] = [b"b", b"d"].map(|content| Call::LoadAttachment(AttachmentId::of(content)));
+    assert_eq!(node.take_calls(), [Call::Reserve(max), b, d, Call::RunBuiltIn]);
 }
 
 #[test]
 fn only_data_that_the_request_lacks_is_loaded() {
     let parent = [signed(issue(2), &["Bank"])];
-    let attachments = [Attachment::new(b"terms".as_slice()).unwrap()];
     let state = StateRef::new(parent[0].id(), 0);
-    let id = attachments[0].id();
+    let id = AttachmentId::of(b"terms");
     let tx = signed_by_bank(issuing(coin(1, "Bob")).add_reference(state).add_attachment(id));
 
     let mut node = Node::new();
@@ -274,10 +311,10 @@ fn only_data_that_the_request_lacks_is_loaded() {
     use Call::*;
     let loads = [Reserve(305), LoadTransaction(state.tx), LoadAttachment(id), RunBuiltIn];
     assert_eq!(calls(proposal(&tx)), loads);
-    let request = Request { attachments: &attachments, ..proposal(&tx) };
-    assert_eq!(calls(Request { verified: &parent, ..request }), [Reserve(0), RunBuiltIn]);
-    let request = Request { dependencies: &parent, ..request };
-    assert_eq!(calls(request), [Reserve(0), RunBuiltIn, RunBuiltIn]);
+    let request = Request { verified: &parent, ..proposal(&tx) };
+    assert_eq!(calls(request), [Reserve(5), LoadAttachment(id), RunBuiltIn]);
+    let request = Request { dependencies: &parent, ..proposal(&tx) };
+    assert_eq!(calls(request), [Reserve(5), RunBuiltIn, LoadAttachment(id), RunBuiltIn]);
 }
 
 #[test]

@@ -20,6 +20,9 @@ const MAX_UPDATES_PER_POLL: usize = 1000;
 /// The maximum length of each text in a flow query, in bytes.
 const MAX_FLOW_QUERY_TEXT_BYTES: usize = api::MAX_FLOW_NAME_BYTES;
 
+/// How long the upload of an attachment may take.
+const MAX_UPLOAD_DURATION: Duration = Duration::from_secs(3600);
+
 /// The permission that an RPC call needs.
 #[derive(Debug)]
 pub enum Access<'a> {
@@ -317,25 +320,17 @@ impl Call for VaultTrack {
 
 impl Call for UploadAttachment {
     fn validate(&mut self) -> RpcResult<()> {
-        check_attachment_size(self.bytes.len())
+        self.content.check_declared_size()
+    }
+
+    /// Like a long poll, an upload mostly waits, and must not delay a shutdown.
+    fn wait(&self) -> Option<Duration> {
+        Some(MAX_UPLOAD_DURATION)
     }
 
     fn audit_parameters(&self) -> String {
-        format!("bytes: {}", self.bytes.len())
+        self.content.size.map_or_else(String::new, |size| format!("bytes: {size}"))
     }
-}
-
-/// Rejects an attachment that is empty or exceeds [`api::MAX_ATTACHMENT_BYTES`].
-pub fn check_attachment_size(bytes: usize) -> RpcResult<()> {
-    if bytes == 0 {
-        return Err(RpcError::invalid("an attachment must not be empty"));
-    }
-    if bytes > api::MAX_ATTACHMENT_BYTES {
-        let limit = api::MAX_ATTACHMENT_BYTES;
-        let message = format!("an attachment must not exceed {limit} bytes");
-        return Err(RpcError::new(ErrorCode::TooLarge, message));
-    }
-    Ok(())
 }
 
 impl Call for QueryAttachments {

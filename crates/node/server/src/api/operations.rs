@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowView, ScopedClientId};
 use quorate_identity::SecureHash;
-use quorate_ledger::{Attachment, AttachmentId, Timestamp};
+use quorate_ledger::{AttachmentId, Timestamp};
 use quorate_node_api::{AuditedCall, Caller, NodeOperations, stopping_error, store_error};
 use quorate_node_flow_runner::catalog::Catalog;
 use quorate_node_flow_runner::driver::{DriverHandle, StartError, rpc_origin};
@@ -16,10 +17,10 @@ use quorate_node_flow_runner::node_flows::{FoundFlow, NodeFlows, NodeFlowsError,
 use quorate_node_network::agreement::ParametersAcceptor;
 use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_rpc::methods::Operations;
-use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
+use quorate_rpc::{AttachmentContent, ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
-use quorate_storage::{CommitError, NewAttachment, Operation, Topic, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Draft, Operation, Topic, UnitOfWork, Writer};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -572,16 +573,19 @@ impl Operations<Caller> for ActiveOperations {
         }
     }
 
-    async fn upload_attachment(&self, caller: &Caller, bytes: Vec<u8>) -> RpcResult<AttachmentId> {
-        let attachment = Attachment::new(bytes)
-            .map_err(|e| RpcError::new(ErrorCode::TooLarge, e.to_string()))?;
-        let unit = UnitOfWork::attachment(NewAttachment {
-            id: attachment.id(),
-            bytes: attachment.content().into(),
-            uploader: format!("user {}", caller.user),
-        });
-        self.commit(unit).await?;
-        Ok(attachment.id())
+    async fn upload_attachment(
+        &self,
+        caller: &Caller,
+        content: AttachmentContent,
+    ) -> RpcResult<AttachmentId> {
+        let mut chunks = content.into_chunks();
+        let mut draft = Draft::default();
+        while let Some(chunk) = chunks.try_next().await? {
+            draft.append(&self.writer, &chunk).await.map_err(commit_error)?;
+        }
+        let id = draft.handle().id;
+        self.commit(draft.finish(format!("user {}", caller.user))).await?;
+        Ok(id)
     }
 
     async fn accept_new_network_parameters(&self, _: &Caller, hash: SecureHash) -> RpcResult<()> {

@@ -11,9 +11,10 @@ mod updates;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::stream::{self, StreamExt};
 use quorate_flow::{
     AccountScope, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet,
-    ScopedClientId, describe_entry,
+    ScopedClientId, describe_entry, pieces,
 };
 use quorate_identity::{HmacKey, Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, Page, VaultQuery, VaultUpdate};
@@ -25,7 +26,7 @@ use quorate_node_flow_runner::node_flows::is_draining;
 use quorate_node_network::agreement::{AgreementFollower, accepted_hash};
 use quorate_node_network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
 use quorate_rpc::methods::Operations;
-use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
+use quorate_rpc::{AttachmentContent, ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::blocking;
 use quorate_storage::{AttachmentFilter, CoveredStore, FlowRecord};
@@ -519,11 +520,17 @@ impl Operations<Caller> for Queries {
         Ok(infos.collect())
     }
 
-    async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<Vec<u8>> {
+    async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<AttachmentContent> {
         let stored = self.store.attachment(&id).await.map_err(store_error)?;
-        stored.map(|stored| stored.bytes).ok_or_else(|| {
+        let handle = stored.map(|stored| stored.handle).ok_or_else(|| {
             RpcError::not_found(format!("attachment {id} is not in this node's database"))
-        })
+        })?;
+        let store = self.store.clone();
+        let chunks = stream::iter(pieces(handle.size)).then(move |range| {
+            let store = store.clone();
+            async move { store.read_attachment(handle.content, range).await.map_err(store_error) }
+        });
+        Ok(AttachmentContent::new(Some(handle.size), chunks))
     }
 
     async fn node_info(&self, _: &Caller) -> RpcResult<api::NodeInfo> {

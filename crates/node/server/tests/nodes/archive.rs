@@ -15,7 +15,7 @@ use quorate_node::{NodeOptions, RecoveryError};
 use quorate_node_admin::archive::{self, ArchiveError, ArchiveSummary, VerifiedArchive};
 use quorate_node_admin::recovery::{OnProgress, RecoveryOptions};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
-use quorate_storage::{CommitError, NewAttachment, Store, UnitOfWork};
+use quorate_storage::{CommitError, Store, UnitOfWork};
 use quorate_testkit::{assert_contains, hostile};
 use serde_json::json;
 
@@ -65,7 +65,8 @@ async fn ledger(world: &TestNetwork) -> Vec<BTreeSet<String>> {
         "SELECT tx_id, bytes, status, visibility, recorded_at FROM transactions",
         "SELECT * FROM vault_states WHERE state IS NOT NULL",
         "SELECT * FROM cash_states",
-        "SELECT * FROM attachments",
+        "SELECT a.id, a.uploader, a.stored_at, a.size, a.proof, p.starts_at, LENGTH(p.bytes)
+         FROM attachment_pieces p LEFT JOIN attachments a ON a.content_id = p.content_id",
         "SELECT * FROM archived_transactions",
     ] {
         tables.push(BTreeSet::from_iter(rows(world, "PartyA", sql).await));
@@ -198,12 +199,10 @@ async fn record_chain(store: &Store, length: u32) {
         participants: vec![owner.public().clone()],
         notary: notary.clone(),
     };
-    let id = AttachmentId::of(b"terms");
-    let mut unit = UnitOfWork::attachment(NewAttachment {
-        id,
-        bytes: b"terms".as_slice().into(),
-        uploader: "flow 1".to_owned(),
-    });
+    // It has two pieces.
+    let terms = b"terms".repeat(250_000);
+    let id = AttachmentId::of(&terms);
+    let mut unit = UnitOfWork::attachment(&terms, "flow 1".to_owned());
     let mut last: Option<SignedTransaction> = None;
     for number in 1..=length {
         let mut builder = TransactionBuilder::new(notary.clone())
@@ -313,7 +312,7 @@ async fn nothing_is_pruned_into_a_damaged_file() {
     };
     let progress = |stage: &str, _, _| {
         if stage == "Writing the archive" {
-            std::fs::write(&partial_files()[0], vec![0; 100_000]).unwrap();
+            std::fs::write(&partial_files()[0], vec![0; 2_000_000]).unwrap();
         }
     };
     let error = archive(&world, &progress).await.unwrap_err();

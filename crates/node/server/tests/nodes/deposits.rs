@@ -40,10 +40,10 @@ use crate::world::*;
 
 /// Gives a coin of 10.00 GBP to PartyB.
 #[derive(Serialize, Deserialize)]
-struct Give {
-    coin: StateRef,
-    attachment: Option<AttachmentId>,
-    is_informed: bool,
+pub(crate) struct Give {
+    pub(crate) coin: StateRef,
+    pub(crate) attachment: Option<AttachmentId>,
+    pub(crate) is_informed: bool,
 }
 
 impl Flow for Give {
@@ -90,7 +90,7 @@ impl App for GiftApp {
 }
 
 /// Starts PartyA with [`GiftApp`].
-async fn start_giver(world: &TestNetwork) -> ActiveNode {
+pub(crate) async fn start_giver(world: &TestNetwork) -> ActiveNode {
     let mut apps = world.apps("PartyA");
     apps.push(Arc::new(GiftApp));
     let started = world.launch("PartyA", &world.directory("PartyA"), apps).await;

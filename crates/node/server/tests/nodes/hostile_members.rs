@@ -15,11 +15,11 @@ use serde_json::json;
 
 use crate::world::*;
 
-/// The victim's database has 72 MB of transactions and as much of attachments, as after a series of
-/// small payments from the attacker. Their content is invalid, so the errors show that the victim
-/// decoded none.
+/// The victim's database has 72 MB of transactions and claims 600 MB of attachments, as after a series
+/// of payments from the attacker. Their content is invalid, so the errors show that the victim decoded
+/// none.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: writes 216 MB to PostgreSQL"]
+#[ignore = "full tier: writes 72 MB to PostgreSQL"]
 async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     let specs = vec![
         node_spec("Attacker").on_postgres(),
@@ -36,13 +36,13 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
         ids.join(", ")
     );
     let attachments = format!(
-        "INSERT INTO attachments (id, uploader, stored_at, bytes)
-             SELECT id, 'flow', 0, content FROM ({rows}) r"
+        "INSERT INTO attachments (id, uploader, stored_at, content_id, size, proof)
+             SELECT id, 'flow', 0, substr(id, 1, 16), 50000000, id FROM ({rows}) r"
     );
     let plant = format!(
         "{attachments};
          INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
-             SELECT id, bytes, 1, 0, 0, 1 FROM attachments;
+             SELECT id, content, 1, 0, 0, 1 FROM ({rows}) r;
          INSERT INTO distributions (tx_id, peer, seq, exchanged_at, sent, visibility)
              SELECT id, '{}', 1, 0, 0, 0 FROM attachments",
         name("Attacker")
@@ -82,7 +82,7 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
         (unsigned(with_parents.clone()), "lacks the signatures"),
         (signed(with_parents), "too large to send or verify"),
         (signed(with_attachments(2)), "including its attachments"),
-        (signed(child), "attachments and those of its backchain"),
+        (signed(child), "its attachments have 600000000 bytes"),
     ] {
         let offer = json!({ "peer": name("Victim"), "history": [], "transaction": transaction });
         let sessions = (0..4).map(|_| run_err(&client, "test.Offer", offer.clone()));

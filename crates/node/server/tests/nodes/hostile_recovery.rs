@@ -15,7 +15,7 @@ use quorate_node::{OfflineNode, acknowledge};
 use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, FindArchived,
-    ListExchanges, ProveAttachment, Ticket,
+    ListExchanges, NamedAttachment, ProveAttachment, Ticket,
 };
 use quorate_node_network::peer_queries::QueryRouter;
 use quorate_testkit::assert_contains;
@@ -79,6 +79,47 @@ fn exchange(position: i64, tx: TxId) -> Exchange {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn wrong_pieces_leave_nothing_in_a_recovered_database() {
+    let specs = vec![node_spec("PartyA"), node_spec("Spy"), node_spec("Notary").notary()];
+    let world = TestNetwork::new(specs).await;
+    let [a, spy, notary] = world.start_all(["PartyA", "Spy", "Notary"]).await;
+    stop_all([a, spy]).await;
+    let forger = Forger::new(keys_in(&world.directory("Notary")).legal_identity().party());
+    let issuance = forger.issuance(&forger.party, &forger.party);
+    // The size of the attachment and of each piece: wrong, endless, empty and too large.
+    let responses = [(1 << 21, 1 << 20), (3, 2), (3, 0), (u64::MAX, 1)];
+    let attachment = |index: usize| AttachmentId::of(&[index as u8]);
+    let baits = [0, 1, 2, 3].map(|it| forger.sign(issuance.clone().add_attachment(attachment(it))));
+    let ids = baits.each_ref().map(SignedTransaction::id);
+    let mut router = QueryRouter::new();
+    router.register(|_, _: CountExchanges| ready(Ok(4)));
+    router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
+    router.register(move |_, FetchAttachment(named, _)| {
+        let index = (0..4).find(|index| attachment(*index) == named.attachment).unwrap();
+        let (size, length) = responses[index];
+        ready(Ok(Some((size, vec![7; length]))))
+    });
+    router.register(move |_, query: ListExchanges| {
+        let listed = (0..).zip(ids).map(|(at, id)| exchange(at, id));
+        ready(Ok(Vec::from_iter(listed.filter(|_| query.after.is_none()))))
+    });
+    router.register(move |_, query: FetchTransactions| {
+        let transactions = baits.iter().map(|it| (it.clone(), Vec::new())).collect();
+        ready(Ok(Delivery { covered: query.wanted.len() as u32, transactions }))
+    });
+    let hostile = OfflineNode::open(world.node_options("Spy")).await.unwrap();
+    hostile.serve(router);
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let member = report.members.iter().find(|it| it.name == name("Spy")).unwrap();
+    assert_eq!(member.unrecovered.count, 4, "{member:?}");
+    for table in ["transactions", "attachments", "attachment_drafts", "attachment_pieces"] {
+        assert!(rows(&world, "PartyA", &format!("SELECT 1 FROM {table}")).await.is_empty());
+    }
+    hostile.close().await;
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn member_gets_only_what_it_exchanged() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("Spy"));
@@ -120,7 +161,7 @@ async fn member_gets_only_what_it_exchanged() {
         assert_eq!(delivered, [shared, shared_issue].into());
     }
     let fetch_attachment = async |node: &OfflineNode, tx: TxId, attachment: AttachmentId| {
-        let query = FetchAttachment { transaction: (tx, None), attachment };
+        let query = FetchAttachment(NamedAttachment { transaction: (tx, None), attachment }, 0);
         node.peers().ask(&victim, query, TIMEOUT).await.unwrap()
     };
     assert!(fetch_attachment(&as_b, note, attachment).await.is_some());

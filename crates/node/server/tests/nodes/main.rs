@@ -14,6 +14,7 @@ mod accounts;
 mod any_instance;
 mod app;
 mod archive;
+mod attachments;
 mod audit;
 mod backchains;
 mod backup;

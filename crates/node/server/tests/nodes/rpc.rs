@@ -382,9 +382,11 @@ async fn invalid_requests_are_rejected_with_field_name() {
     assert_invalid(stub.transaction(authenticated(tx)).await, "tx");
     let track = proto::VaultTrackRequest { cursor: 5, ..Default::default() };
     assert_invalid(stub.vault_track(authenticated(track)).await, "cursor 5");
-    let nothing = tokio_stream::iter([proto::AttachmentChunk { data: vec![] }]);
+    let nothing = tokio_stream::iter([proto::AttachmentChunk { data: vec![], size: None }]);
     let response = stub.upload_attachment(authenticated(nothing)).await;
     assert_invalid(response, "empty");
+    let cancelled = tokio_stream::iter([proto::AttachmentChunk { data: vec![1], size: Some(2) }]);
+    assert_invalid(stub.upload_attachment(authenticated(cancelled)).await, "ended after 1 bytes");
 
     // Send bytes that are not valid HTTP/2, and open a connection that sends nothing.
     for bytes in [
@@ -466,8 +468,8 @@ async fn message_size_is_limited_in_both_directions() {
     let error = client.vault_query(page_query(900)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
     assert_contains(&error, "smaller page");
-    let too_large = vec![0; quorate_rpc::api::MAX_ATTACHMENT_BYTES + 1];
-    let error = client.upload_attachment(&too_large).await.unwrap_err();
+    let too_large = quorate_rpc::api::MAX_ATTACHMENT_BYTES as u64 + 1;
+    let error = client.upload_attachment_from(too_large, |_, _| true).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
 }
 

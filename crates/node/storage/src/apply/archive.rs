@@ -31,6 +31,10 @@ batch!(DELETE_CONSUMPTIONS, 0, [tx: Bytes, number: Int],
     delete "vault_states", ["tx_id", "idx"], "tx_id = {key d.tx} AND idx = d.number");
 batch!(DELETE_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE tx_id {in d.tx}");
+// The pieces are deleted afterwards, in small commits.
+batch!(DISCARD_CONTENT, 0, [id: Bytes],
+    "INSERT INTO attachment_drafts (content_id, staged_bytes, size, written_at, discarded)
+     SELECT a.content_id, 0, a.size, 0, 1 FROM {rows} JOIN attachments a ON a.id = {key d.id}");
 batch!(DELETE_ATTACHMENTS, 0, [id: Bytes],
     "DELETE FROM attachments WHERE id {in d.id}");
 
@@ -46,10 +50,6 @@ batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded
 batch!(RESTORE_TIMES, 0, [tx: Bytes, number: Int, produced: Int, consumed: Int],
     "UPDATE vault_states SET recorded_at = d.produced, consumed_at = d.consumed
      FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number");
-batch!(RESTORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text, stored: Int],
-    "INSERT INTO attachments (id, bytes, uploader, stored_at)
-     SELECT d.id, d.content, d.uploader, d.stored FROM {rows} WHERE true
-     ON CONFLICT (id) DO NOTHING");
 batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
     "DELETE FROM archived_transactions WHERE tx_id {in d.tx}");
 
@@ -82,6 +82,7 @@ pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Resul
         deleted.await?;
     }
     let attachments = id_rows(pruning.attachments.iter().map(|id| id.as_bytes()));
+    control.write(operation, &DISCARD_CONTENT, &[], attachments.clone()).await?;
     for (statement, rows) in [(&DELETE_ATTACHMENTS, attachments), (&DELETE_STATES, ids.clone())] {
         control.write(operation, statement, &[], rows).await?;
     }
@@ -139,18 +140,8 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
             ]);
         }
     }
-    let mut attachments = Vec::new();
-    for attachment in &import.attachments {
-        attachments.extend(values![
-            attachment.id.as_bytes(),
-            attachment.content.as_slice(),
-            attachment.uploader.as_str(),
-            attachment.stored_at.as_micros(),
-        ]);
-    }
     let generation = values![int(control.fence.generation())?];
     control.write(operation, &RESTORE_TRANSACTIONS, &generation, transactions).await?;
-    control.write(operation, &RESTORE_ATTACHMENTS, &[], attachments).await?;
     let keys = states.keys().flat_map(|state| values![&state.tx, state.index]);
     control.write(operation, &DELETE_CONSUMPTIONS, &[], keys.collect()).await?;
     let steps = states::write_steps(control.schemas, None, states);
@@ -169,10 +160,10 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &DELETE_STATES,
         &DELETE_CONSUMPTIONS,
         &DELETE_TRANSACTIONS,
+        &DISCARD_CONTENT,
         &DELETE_ATTACHMENTS,
         &RESTORE_TRANSACTIONS,
         &RESTORE_TIMES,
-        &RESTORE_ATTACHMENTS,
         &DELETE_TOMBSTONES,
     ]
 }

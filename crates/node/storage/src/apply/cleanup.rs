@@ -48,6 +48,7 @@ pub(super) async fn apply(control: &mut Control<'_>, rows: &Outdated) -> Result<
         }
         Outdated::Archived(pruning) => super::archive::prune(control, pruning).await?,
         Outdated::Imported(import) => super::archive::import(control, import).await?,
+        Outdated::Draft(content) => super::attachments::delete_draft(control, *content).await?,
         Outdated::Staging(None) => 0,
         Outdated::Staging(Some((transfer, end))) => {
             super::staging::delete(control, *transfer, end.as_deref()).await?

@@ -17,6 +17,7 @@
 //! exception to all this: it runs first, in an open transaction ([`Control`]).
 
 mod archive;
+mod attachments;
 mod cleanup;
 mod deliveries;
 mod deposits;
@@ -35,6 +36,7 @@ mod schedules;
 mod staging;
 mod states;
 
+pub(crate) use attachments::PIECE_ROW_BYTES;
 pub(crate) use flows::{classify_error, unpack};
 pub(crate) use predictions::Predictions;
 
@@ -222,11 +224,6 @@ fn micros(delay: Duration) -> i64 {
     delay.as_micros().min(1 << 62) as i64
 }
 
-batch!(STORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text],
-    "INSERT INTO attachments (id, bytes, uploader, stored_at)
-     SELECT d.id, d.content, d.uploader, {start} FROM {rows} WHERE true
-     ON CONFLICT (id) DO NOTHING");
-
 batch!(RECORD_RPC, 0,
     [id: Bytes, username: Text, interface: Text, action: Text, parameters: Text, allowed: Int],
     // A reader waits only for commits that have passed the fence, and `{start}` precedes that.
@@ -353,7 +350,7 @@ async fn plan_writes(
     recordings::apply(batch, units, transactions).await?;
     distributions::apply(batch, units);
     deliveries::apply(batch, units);
-    write_attachments(batch, units);
+    attachments::apply(batch, units)?;
     flows::apply(batch, units)?;
     flows::delete_results(batch, units, finished, committed).await?;
     locks::write_step_locks(batch, units);
@@ -377,15 +374,6 @@ fn check_ownership(batch: &Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(),
         }
     }
     Ok(())
-}
-
-fn write_attachments(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
-    let mut by_id = BTreeMap::new();
-    for new in units.iter().flat_map(|unit| &unit.attachments) {
-        by_id.entry(new.id).or_insert(new);
-    }
-    let rows = by_id.values().flat_map(|it| values![it.id.as_bytes(), &*it.bytes, &*it.uploader]);
-    batch.write(Step::batch("storing attachments", &STORE_ATTACHMENTS, Vec::new(), rows.collect()));
 }
 
 fn write_rpc_audit(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
@@ -467,7 +455,8 @@ mod tests {
 
     fn statements() -> Vec<&'static BatchStatement> {
         [
-            vec![&*STORE_ATTACHMENTS, &*RECORD_RPC],
+            vec![&*RECORD_RPC],
+            attachments::statements(),
             archive::statements(),
             crate::archive::statements(),
             cleanup::statements(),

@@ -65,7 +65,7 @@ batch!(ADD_PLANNED, 0, [position: Int, batch: Int, id: Bytes],
     "INSERT INTO planned SELECT d.position, d.batch, d.id FROM {rows}");
 // `+ 0` keeps the planner from scanning the index of `stored_at`.
 batch!(READ_PRUNABLE_ATTACHMENTS, 1, [id: Bytes],
-    "SELECT a.id, CAST(LENGTH(a.bytes) AS BIGINT) FROM {rows} JOIN attachments a ON a.id = d.id
+    "SELECT a.id, a.size FROM {rows} JOIN attachments a ON a.id = d.id
      WHERE a.stored_at + 0 < $1 AND a.uploader NOT LIKE 'user %'");
 
 /// The amount of history in an [`ArchivePlan`].

@@ -236,14 +236,39 @@ CREATE TABLE distributions (
 -- The condition is always true. It keeps a lookup by primary key from using this index.
 CREATE INDEX distributions_peer ON distributions (peer, seq, tx_id) WHERE sent >= 0;
 
--- The content is the last column, because SQLite would have to read it to reach a later column.
+-- content_id: the key of its rows in attachment_pieces. proof: see decision 0062.
 CREATE TABLE attachments (
     id {bytes} NOT NULL PRIMARY KEY,
     uploader {text} NOT NULL,
     stored_at BIGINT NOT NULL,
-    bytes {bytes} NOT NULL
+    content_id {bytes} NOT NULL,
+    size BIGINT NOT NULL,
+    proof {bytes} NOT NULL
 );
 CREATE INDEX attachments_stored ON attachments (stored_at);
+
+-- Content that is not an attachment: it is being written, waits for its transaction, or is garbage.
+-- flow_id: the flow with which it ends. Without one, it ends some time after written_at.
+-- peer, staged_bytes: the sender, and what counts against its limit.
+-- size: the bytes written so far. discarded: 1 once its deletion has begun.
+CREATE TABLE attachment_drafts (
+    content_id {bytes} NOT NULL PRIMARY KEY,
+    flow_id {bytes},
+    peer {text},
+    staged_bytes BIGINT NOT NULL,
+    size BIGINT NOT NULL,
+    written_at BIGINT NOT NULL,
+    discarded BIGINT NOT NULL
+);
+CREATE INDEX attachment_drafts_peer ON attachment_drafts (peer);
+
+-- Each content_id is that of one attachment or of one draft. starts_at: the offset of the bytes.
+CREATE TABLE attachment_pieces (
+    content_id {bytes} NOT NULL,
+    starts_at BIGINT NOT NULL,
+    bytes {bytes} NOT NULL,
+    PRIMARY KEY (content_id, starts_at)
+);
 
 -- status: 0 sending, 1 receiving, 2 finished. staged_bytes: what counts against the peer's limit.
 -- block: that of the transfer's first commit. It orders the transfers that wait for admission.

@@ -9,7 +9,7 @@ use quorate_ledger::{
     AttachmentId, Command, SignedTransaction, StateRef, Timestamp, TransactionBuilder, TxId,
 };
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{ArchivePlan, Engine, Import, NewAttachment, Pruning, Store, UnitOfWork};
+use quorate_storage::{ArchivePlan, Engine, Import, Pruning, Store, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
@@ -69,7 +69,7 @@ pub(crate) async fn prune(node: &Node, mut plan: ArchivePlan) -> Import {
         attachments: batch.prunable.iter().map(|(id, _)| *id).collect(),
     };
     node.commit(UnitOfWork::prune(pruning)).await;
-    Import { transactions: transactions.unwrap(), attachments: Vec::new() }
+    Import { transactions: transactions.unwrap() }
 }
 
 #[rstest]
@@ -141,10 +141,7 @@ async fn needed_and_uploaded_attachments_stay(#[values(Sqlite, Postgres)] engine
     let mut ids = Vec::new();
     for uploader in ["flow unneeded", "flow needed", "user a"] {
         let id = AttachmentId::of(uploader.as_bytes());
-        let bytes = uploader.as_bytes().into();
-        let uploader = uploader.to_owned();
-        let attachment = NewAttachment { id, bytes, uploader };
-        node.commit(UnitOfWork::attachment(attachment)).await;
+        node.commit(UnitOfWork::attachment(uploader.as_bytes(), uploader.to_owned())).await;
         ids.push(id);
     }
     let add_all = |builder| ids.iter().copied().fold(builder, TransactionBuilder::add_attachment);

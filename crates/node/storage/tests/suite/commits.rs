@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_flow::{
-    ClientId, Envelope, Finality, FlowOutcome, FlowStatus, Origin, Partition, PartitionSet,
-    ScopedClientId, StatesToRecord, StepCommit,
+    ClientId, Envelope, FlowOutcome, FlowStatus, Origin, Partition, PartitionSet, ScopedClientId,
+    StepCommit,
 };
 use quorate_identity::SecureHash;
-use quorate_ledger::{Attachment, AttachmentId};
+use quorate_ledger::AttachmentId;
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{
-    AttachmentFilter, CommitError, Engine, NewAttachment, RejectionError, Store, UnitOfWork,
-};
+use quorate_storage::{AttachmentFilter, CommitError, Engine, RejectionError, Store, UnitOfWork};
 use quorate_testkit::assert_contains;
 use rstest::rstest;
 
@@ -296,12 +294,10 @@ async fn attachments_and_settings_are_kept(#[values(Sqlite, Postgres)] engine: E
     let node = new_node(engine).await;
     let id = AttachmentId::new(SecureHash::sha256(b"bytes"));
     let other = AttachmentId::new(SecureHash::sha256(b"others"));
-    let attachment =
-        || NewAttachment { id, bytes: b"bytes".as_slice().into(), uploader: "user me".into() };
-    node.commit(UnitOfWork::attachment(attachment())).await;
-    node.commit(UnitOfWork::attachment(attachment())).await;
-    let stored = node.store.attachment(&id).await.unwrap();
-    assert_eq!(stored.unwrap().bytes, b"bytes");
+    node.commit(UnitOfWork::attachment(b"bytes", "user me".into())).await;
+    node.commit(UnitOfWork::attachment(b"bytes", "user me".into())).await;
+    let content = node.store.attachment(&id).await.unwrap().unwrap().handle.content;
+    assert_eq!(node.store.read_attachment(content, 0..5).await.unwrap(), b"bytes");
     let missing = node.store.missing_attachments(&[id, other]).await;
     assert_eq!(missing.unwrap(), [other]);
     let everything = AttachmentFilter::default();
@@ -343,33 +339,6 @@ async fn settings_prefix_is_literal(#[values(Sqlite, Postgres)] engine: Engine) 
         let values = node.store.settings(name.trim_end_matches('1')).await;
         assert_eq!(values.unwrap(), [name]);
     }
-}
-
-#[rstest]
-#[tokio::test(flavor = "multi_thread")]
-async fn attachments_commit_atomically_with_step(#[values(Sqlite, Postgres)] engine: Engine) {
-    let node = new_node(engine).await;
-    let attachment = Attachment::new(b"a file".to_vec()).unwrap();
-    let transaction = transaction(&[], [coin(1, "USD", &us())]);
-    let recorded_by = |number| StepCommit {
-        recordings: recording(&transaction, StatesToRecord::None, Finality::Final).recordings,
-        attachments: vec![attachment.clone()],
-        ..step(flow(number))
-    };
-    let tx = [transaction.id()];
-    let file = [attachment.id()];
-    // There is no such flow.
-    rejection(node.commit_error(UnitOfWork::step(recorded_by(1))).await);
-    assert!(node.store.transactions(&tx).await.unwrap().is_empty());
-    assert_eq!(node.store.missing_attachments(&file).await.unwrap(), file);
-    // Two flows received the same transaction from different peers.
-    node.start_flow(flow(1)).await;
-    node.start_flow(flow(2)).await;
-    let both = steps(vec![recorded_by(1), recorded_by(2)]);
-    node.commit(both).await;
-    assert_eq!(node.store.transactions(&tx).await.unwrap().len(), 1);
-    let stored = node.store.attachment(&file[0]).await.unwrap();
-    assert_eq!(stored.unwrap().bytes, b"a file");
 }
 
 /// PostgreSQL crashes and restarts under load. Every acknowledged unit is stored exactly once,

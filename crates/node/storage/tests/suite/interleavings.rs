@@ -18,14 +18,14 @@ use quorate_flow::{
 use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cursor, VaultUpdate};
-use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, sign_transaction};
+use quorate_ledger::{SignedTransaction, StateRef, Timestamp, sign_transaction};
 use quorate_storage::Engine::Postgres;
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
     DatabaseUrl, DumpError, FlowChangePage, InstanceRequest, LockError, LockRequest, MAX_ROWS,
-    NewAttachment, NotaryEntry, NotaryResult, Operation, Options, ReceiveOutcome, Received,
-    RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, ResponseBuilder, RestoreConditions,
-    RpcAuditFilter, RpcInvocation, Store, UnitOfWork, migrate,
+    NotaryEntry, NotaryResult, Operation, Options, ReceiveOutcome, Received, RejectionError,
+    Relevance, ReplicaCommit, ReplicaUpdate, ResponseBuilder, RestoreConditions, RpcAuditFilter,
+    RpcInvocation, Store, UnitOfWork, migrate,
 };
 use quorate_testkit::poll::until;
 use quorate_testkit::postgres::{self, PostgresOptions, ReplicationMode, multi_host_url};
@@ -1031,10 +1031,9 @@ async fn writer_does_not_evict_its_own_slow_upload() {
     let (db, _) = proxied_database(Duration::from_millis(50)).await;
     let node = start_owner(db.store().await, "a", A).await;
     let bytes = vec![7; 3 << 20];
-    let id = AttachmentId::of(&bytes);
-    let attachment = NewAttachment { id, bytes: bytes.into(), uploader: "user me".into() };
+    let unit = UnitOfWork::attachment(&bytes, "user me".into());
     let log = node.position().log;
-    node.commit(UnitOfWork::attachment(attachment)).await;
+    node.commit(unit).await;
     assert_eq!(node.position().log, log, "the commit was interrupted");
 }
 

@@ -9,6 +9,7 @@
 )]
 
 mod archive;
+mod attachments;
 mod child_tables;
 mod cleanup;
 mod commits;

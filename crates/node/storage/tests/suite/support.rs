@@ -413,6 +413,7 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         outgoing: Vec::new(),
         recordings: Vec::new(),
         locked: std::collections::BTreeMap::new(),
+        piece: None,
         staged: None,
         distributions: Vec::new(),
         deliveries: Vec::new(),

@@ -180,7 +180,7 @@ fn messages_of_abi_version_1_are_fixed() {
     ];
     assert_eq!(
         SecureHash::sha256(&requests.concat()).to_string(),
-        "FA3947505A1E02700C1F49B34E9959433C751A9E1F8BEBFB018FB4CD82EC15A6"
+        "C7FA2606E4D4DEE71C75B8B0339CB7DFF5C92C9D6F5D6EBB1E9D61179D6E0A5D"
     );
 
     let response = [&b"\x01\0\0\0\x03\0\0\0a.B\x01\0\0\0"[..], &[0; 32]].concat();

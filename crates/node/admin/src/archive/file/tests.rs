@@ -24,6 +24,8 @@ fn attachment() -> ArchivedAttachment {
         id: AttachmentId::of(b"terms"),
         uploader: "user a".to_owned(),
         stored_at: Timestamp::from_micros(3),
+        size: 5,
+        offset: 0,
         content: b"terms".to_vec(),
     }
 }
@@ -97,7 +99,7 @@ fn format_is_unchanged() {
     let bytes = file(&samples());
     let expected = [Record::Attachment(attachment()), record(transaction())];
     assert_eq!(decode(&bytes).unwrap(), expected);
-    let golden = "F790494A0198199E22138CE127A27D08E880F91F48A06B786B5A18A17B2BE2CD";
+    let golden = "7481F398F4726FFC6043B2165A91D5EDC7C644F6EA1076F73E09278D89B56B39";
     assert_eq!(SecureHash::sha256(&bytes).to_string(), golden);
 }
 
@@ -120,7 +122,7 @@ async fn forgeries_with_correct_checksums_are_rejected() {
         change(&mut archived);
         record(archived)
     };
-    let other_content = ArchivedAttachment { content: b"other terms".to_vec(), ..attachment() };
+    let other_content = ArchivedAttachment { content: b"other".to_vec(), ..attachment() };
     let unsigned = changed(|it| {
         it.transaction = SignedTransaction::unsigned(it.transaction.wire().clone());
     });
@@ -135,6 +137,8 @@ async fn forgeries_with_correct_checksums_are_rejected() {
     let path = directory.path().join("forged");
     for (record, reason) in [
         (Record::Attachment(other_content), "match its id"),
+        (Record::Attachment(ArchivedAttachment { offset: 1, ..attachment() }), "match its id"),
+        (Record::Attachment(ArchivedAttachment { size: 6, ..attachment() }), "is incomplete"),
         (other_id, "match its id"),
         (changed(|it| it.states[0].index = 1), "vault states"),
         (changed(|it| it.states.push(it.states[0])), "vault states"),

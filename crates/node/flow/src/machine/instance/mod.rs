@@ -460,6 +460,7 @@ impl FlowInstance {
             deliveries: Vec::new(),
             client_tag: None,
             attachments: Vec::new(),
+            piece: None,
             staged: None,
             outcome: None,
         }

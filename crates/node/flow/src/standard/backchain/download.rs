@@ -248,7 +248,8 @@ impl Download {
     }
 
     async fn receive_page(&mut self) -> Result<(), FlowError> {
-        let ExchangeMessage::Deliver(delivery) = receive_message(&self.session).await? else {
+        let session = self.possession.session();
+        let ExchangeMessage::Deliver(delivery) = receive_message(&session).await? else {
             return Err(self.session.malformed("a backchain response", WRONG_TYPE));
         };
         let requested = self.staging.pop(Key::Wanted, &mut self.state.wanted).await?;

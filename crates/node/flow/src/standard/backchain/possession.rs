@@ -4,16 +4,19 @@
 //! verdict would reveal the state, and so would the backchain of an accepted transaction.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_identity::{PublicKey, SecureHash};
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
+use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
-use super::{
-    ExchangeMessage, MAX_DEPENDENCY_BYTES, WRONG_TYPE, dependencies_of, receive_message,
-    send_message,
-};
+use super::pieces::PieceReceiver;
+use super::{ExchangeMessage, WRONG_TYPE, dependencies_of, receive_message, send_message};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
+
+/// How long the receiver waits for each message once it has a draft, unless the application has set a
+/// timeout. A silent sender could otherwise leave its drafts in the database for ever.
+const DRAFT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// What the receiver knows about the sender before a transfer starts.
 #[derive(Clone)]
@@ -39,8 +42,7 @@ pub(super) struct Possession {
     offered: SignedTransaction,
     /// The attachments that the sender has delivered or proved.
     attachments: BTreeSet<AttachmentId>,
-    /// The size of the delivered attachments, in bytes.
-    attachment_bytes: usize,
+    pieces: PieceReceiver,
 }
 
 impl Possession {
@@ -56,12 +58,20 @@ impl Possession {
             sender,
             offered: offered.clone(),
             attachments: BTreeSet::new(),
-            attachment_bytes: 0,
+            pieces: PieceReceiver::default(),
         }
     }
 
     pub(super) fn attachment_bytes(&self) -> u64 {
-        self.attachment_bytes as u64
+        self.pieces.bytes()
+    }
+
+    /// Returns the session on which to wait for the sender's next message.
+    pub(super) fn session(&self) -> Session {
+        match self.pieces.has_drafts() {
+            true => self.session.with_default_timeout(DRAFT_TIMEOUT),
+            false => self.session.clone(),
+        }
     }
 
     /// Returns those of the `stored` transactions that the sender must deliver all the same.
@@ -95,7 +105,8 @@ impl Possession {
         }
         for id in self.ctx.missing_attachments(ids.iter().copied().collect()).await? {
             ids.remove(&id);
-            self.fetch_attachment(id).await?;
+            let session = self.session.with_default_timeout(DRAFT_TIMEOUT);
+            Box::pin(self.pieces.fetch(&self.ctx, &session, id)).await?;
         }
         if let Sender::Member(_) = self.sender {
             for id in ids {
@@ -105,59 +116,19 @@ impl Possession {
         Ok(())
     }
 
-    async fn fetch_attachment(&mut self, id: AttachmentId) -> Result<(), FlowError> {
-        let session = &self.session;
-        send_message(session, &ExchangeMessage::RequestAttachment(id)).await?;
-        let ExchangeMessage::DeliverAttachment(data) = receive_message(session).await? else {
-            return Err(session.malformed("an attachment", WRONG_TYPE));
-        };
-        let attachment =
-            Attachment::new(data).map_err(|error| session.malformed("an attachment", error))?;
-        if attachment.id() != id {
-            let reason = "the content does not match the requested hash";
-            return Err(session.malformed("an attachment", reason));
-        }
-        self.attachment_bytes += attachment.content().len();
-        if self.attachment_bytes > MAX_DEPENDENCY_BYTES {
-            return Err(FlowError::failed(format!(
-                "the attachments of the offered transaction and its backchain exceed \
-                 {MAX_DEPENDENCY_BYTES} bytes"
-            )));
-        }
-        self.ctx.hold_attachment(attachment);
-        Ok(())
-    }
-
     async fn check_proof(&self, id: AttachmentId) -> Result<(), FlowError> {
         const EXPECTED: &str = "the proof of an attachment";
-        let session = &self.session;
+        let session = &self.session();
         send_message(session, &ExchangeMessage::RequestAttachmentProof(id)).await?;
         let ExchangeMessage::DeliverAttachmentProof(proof) = receive_message(session).await? else {
             return Err(session.malformed(EXPECTED, WRONG_TYPE));
         };
-        let expected = prove_attachment(&self.ctx, id).await?;
+        let expected = self.ctx.find_attachment(id).await?.proof;
         // The duration of a comparison of hashes does not reveal the expected proof.
-        if SecureHash::sha256(&proof) != SecureHash::sha256(&expected) {
+        if SecureHash::sha256(&proof) != SecureHash::sha256(expected.as_bytes()) {
             let reason = format!("the peer does not have attachment {id}");
             return Err(session.malformed(EXPECTED, reason));
         }
         Ok(())
     }
-}
-
-/// Returns a hash that cannot be computed without the `content` of an attachment, unlike its ID.
-pub fn attachment_proof(content: &[u8]) -> SecureHash {
-    SecureHash::sha256(&[b"quorate attachment proof", content].concat())
-}
-
-/// Returns the proof of an attachment, and keeps its content out of the journal.
-pub(super) async fn prove_attachment(
-    ctx: &Context,
-    id: AttachmentId,
-) -> Result<Vec<u8>, FlowError> {
-    ctx.in_round(async {
-        let content = ctx.attachment(id).await?;
-        Ok(attachment_proof(&content).as_bytes().to_vec())
-    })
-    .await
 }

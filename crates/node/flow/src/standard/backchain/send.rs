@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
-use super::possession::prove_attachment;
+use super::pieces::PieceServer;
 use super::{
-    ExchangeMessage, MAX_DEPENDENCY_BYTES, Origins, WRONG_TYPE, attachments_of, dependencies_of,
-    receive_message, send_message,
+    ExchangeMessage, Origins, WRONG_TYPE, attachments_of, dependencies_of, receive_message,
+    send_message,
 };
 use crate::commit::{Direction, StatesToRecord};
 use crate::context::{Context, Session};
@@ -70,8 +70,8 @@ pub(in crate::standard) async fn offer(
     Ok(served)
 }
 
-/// The part of an offered transaction's backchain that the peer may request, and the size of the
-/// attachments that it has requested so far. Pages are left to [`PageServer`].
+/// The part of an offered transaction's backchain that the peer may request. Pages are left to
+/// [`PageServer`], and the content of attachments to [`PieceServer`].
 ///
 /// The sender applies the receiver's limits too, because only the sender's flow can choose other
 /// inputs, and needs to know which input is to blame.
@@ -81,11 +81,8 @@ pub(in crate::standard) struct ServedBackchain {
     transactions: Origins,
     /// The attachments that the peer may request, each with its origin.
     attachments: BTreeMap<AttachmentId, TxId>,
-    /// A delivered attachment stays in the journal, so each is served only once.
+    /// Each request adds to the journal, so each attachment is served only once.
     served_attachments: BTreeSet<AttachmentId>,
-    attachment_bytes: usize,
-    /// The size of the delivered attachments of each origin, in bytes.
-    shares: BTreeMap<TxId, usize>,
 }
 
 impl ServedBackchain {
@@ -98,8 +95,6 @@ impl ServedBackchain {
             transactions: parents.map(|parent| (parent, parent)).collect(),
             attachments: attachments.map(|id| (id, offered)).collect(),
             served_attachments: BTreeSet::new(),
-            attachment_bytes: 0,
-            shares: BTreeMap::new(),
         }
     }
 
@@ -135,20 +130,6 @@ impl ServedBackchain {
         Ok(parent)
     }
 
-    /// Adds to the share of `parent`, and fails if the attachments now exceed their limit.
-    fn add_attachment(&mut self, parent: TxId, bytes: usize) -> Result<(), FlowError> {
-        self.attachment_bytes += bytes;
-        *self.shares.entry(parent).or_default() += bytes;
-        if self.attachment_bytes <= MAX_DEPENDENCY_BYTES {
-            return Ok(());
-        }
-        let largest = self.shares.iter().max_by_key(|(_, share)| **share);
-        Err(FlowError::BackchainTooLarge {
-            tx: self.offered,
-            parent: largest.map_or(parent, |(id, _)| *id),
-        })
-    }
-
     /// Like [`Self::serve`], and writes a distribution record if the peer accepts. `visibility` is
     /// what the peer keeps in its vault, unless it is an observer.
     pub(in crate::standard) async fn serve_and_record(
@@ -171,6 +152,7 @@ impl ServedBackchain {
         session: &Session,
     ) -> Result<Option<StatesToRecord>, FlowError> {
         let mut pages: Option<Box<PageServer>> = None;
+        let mut pieces = PieceServer::new(self.offered);
         loop {
             let mut message = receive_message(session).await?;
             if let ExchangeMessage::RequestPage(request) = message {
@@ -181,42 +163,17 @@ impl ServedBackchain {
             match message {
                 ExchangeMessage::Accepted => return Ok(None),
                 ExchangeMessage::AcceptedAsObserver => return Ok(Some(StatesToRecord::AllVisible)),
-                ExchangeMessage::RequestAttachment(id) => {
-                    let parent = self.claim_attachment(session, &mut pages, id).await?;
-                    let data = ctx.attachment(id).await?;
-                    self.add_attachment(parent, data.len())?;
-                    send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
+                ExchangeMessage::RequestPiece(request) => {
+                    let origin = self.claim_attachment(session, &mut pages, request.id).await?;
+                    Box::pin(pieces.serve(ctx, session, request, origin)).await?;
                 }
                 ExchangeMessage::RequestAttachmentProof(id) => {
                     self.claim_attachment(session, &mut pages, id).await?;
-                    let proof = Box::pin(prove_attachment(ctx, id)).await?;
+                    let proof = Box::pin(ctx.find_attachment(id)).await?.proof.as_bytes().to_vec();
                     send_message(session, &ExchangeMessage::DeliverAttachmentProof(proof)).await?;
                 }
                 _ => return Err(session.malformed("a backchain request", WRONG_TYPE)),
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_identity::SecureHash;
-
-    use super::*;
-
-    #[test]
-    fn exceeded_limit_names_the_parent_with_the_largest_share() {
-        let [tx, large, small] = [0, 1, 2].map(|n| TxId::new(SecureHash::sha256(&[n])));
-        let mut served = ServedBackchain {
-            offered: tx,
-            transactions: BTreeMap::new(),
-            attachments: BTreeMap::new(),
-            served_attachments: BTreeSet::new(),
-            attachment_bytes: 0,
-            shares: BTreeMap::new(),
-        };
-        assert_eq!(served.add_attachment(large, MAX_DEPENDENCY_BYTES), Ok(()));
-        let error = FlowError::BackchainTooLarge { tx, parent: large };
-        assert_eq!(served.add_attachment(small, 1), Err(error));
     }
 }

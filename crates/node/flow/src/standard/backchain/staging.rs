@@ -191,16 +191,7 @@ impl Staging {
         if staged.entries.is_empty() {
             return Ok(staged);
         }
-        let limit = self.ctx.backchain_limits().max_staged_bytes_per_peer;
-        if self.usage().await?.bytes + staged.size() > limit {
-            return Err(FlowError::failed(format!(
-                "the backchain transfers with {} exceed the limit of {limit} staged bytes on the \
-                 node of {}; try again later, or ask its operator to raise \
-                 backchain.maxStagedBytesPerPeer",
-                self.peer,
-                self.ctx.me().name
-            )));
-        }
+        check_quota(&self.ctx, &self.peer, self.usage().await?.bytes + staged.size())?;
         Ok(staged)
     }
 
@@ -295,12 +286,25 @@ impl Staging {
     }
 }
 
+/// Fails if `peer` may not have `bytes` of staged data. Call it in a round.
+pub(super) fn check_quota(ctx: &Context, peer: &X500Name, bytes: u64) -> Result<(), FlowError> {
+    let limit = ctx.backchain_limits().max_staged_bytes_per_peer;
+    if bytes <= limit {
+        return Ok(());
+    }
+    Err(FlowError::failed(format!(
+        "the backchain transfers with {peer} exceed the limit of {limit} staged bytes on the node \
+         of {}; try again later, or ask its operator to raise backchain.maxStagedBytesPerPeer",
+        ctx.me().name
+    )))
+}
+
 fn total_bytes(entries: &Entries) -> usize {
     let entries = entries.iter();
     entries.map(|(key, value)| key.len() + value.len()).sum()
 }
 
-fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, FlowError> {
+pub(super) fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, FlowError> {
     borsh::from_slice(bytes).map_err(corrupt)
 }
 

@@ -407,6 +407,7 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         outgoing: Vec::new(),
         recordings: Vec::new(),
         locked: std::collections::BTreeMap::new(),
+        piece: None,
         staged: None,
         distributions: Vec::new(),
         deliveries: Vec::new(),

@@ -20,7 +20,9 @@ use quorate_node_api::{
 };
 use quorate_rpc::api::*;
 use quorate_rpc::methods::Operations;
-use quorate_rpc::{Client, ErrorCode, Options, Password, RpcError, RpcResult, async_trait};
+use quorate_rpc::{
+    AttachmentContent, Client, ErrorCode, Options, Password, RpcError, RpcResult, async_trait,
+};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
 use quorate_testkit::logs;
 use quorate_testkit::poll::until;
@@ -551,7 +553,12 @@ impl Operations<Caller> for FakeNode {
         found.ok_or_else(|| RpcError::not_found(format!("transaction {id} is not here")))
     }
 
-    async fn upload_attachment(&self, _: &Caller, bytes: Vec<u8>) -> RpcResult<AttachmentId> {
+    async fn upload_attachment(
+        &self,
+        _: &Caller,
+        content: AttachmentContent,
+    ) -> RpcResult<AttachmentId> {
+        let bytes = futures::TryStreamExt::try_concat(content.into_chunks()).await?;
         let id = attachment_id(&bytes);
         self.shared.change(|tables| tables.attachments.insert(id, bytes));
         Ok(id)
@@ -582,9 +589,11 @@ impl Operations<Caller> for FakeNode {
         Ok(infos.collect())
     }
 
-    async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<Vec<u8>> {
+    async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<AttachmentContent> {
         let bytes = self.shared.tables().attachments.get(&id).cloned();
-        bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here")))
+        let bytes =
+            bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here")))?;
+        Ok(AttachmentContent::new(Some(bytes.len() as u64), futures::stream::iter([Ok(bytes)])))
     }
 
     async fn node_info(&self, _: &Caller) -> RpcResult<NodeInfo> {

@@ -2,8 +2,10 @@
 //! already has her signature where a route needs one. Each route works once it is granted.
 
 use quorate_cash::cash::move_command;
-use quorate_flow::standard::{ChangeNotary, UpgradeContract, attachment_proof};
-use quorate_flow::{Flow, Grants, LockTarget, SelectionRequest, SignaturePolicy};
+use quorate_flow::standard::{ChangeNotary, UpgradeContract};
+use quorate_flow::{
+    AttachmentHandle, ContentId, Flow, Grants, LockTarget, SelectionRequest, SignaturePolicy,
+};
 use quorate_ledger::vault::{
     AggregateQuery, Cmp, Criteria, Field, Group, Sort, SortKey, StateStatus, VaultQuery,
 };
@@ -349,7 +351,10 @@ fn forged_offer_cannot_show_stored_data_to_a_contract() {
         // Bob has the data, so only the grants protect it. The numbers are variants of the exchange
         // protocol's message: an offer, and the proof of an attachment.
         let offer = encode(&(0_u8, signed(builder, "Alice"), ancestors));
-        let proof = encode(&(8_u8, attachment_proof(FILE).as_bytes().to_vec()));
+        let proof = encode(&(
+            8_u8,
+            AttachmentHandle::of(ContentId([0; 16]), FILE).proof.as_bytes().to_vec(),
+        ));
         let calls = [Call::Send(FIRST, offer), Call::Send(FIRST, proof)];
         for (grants, expected) in [(Grants::default(), remedy), (all_grants(), "contract")] {
             let mut network = MockNetwork::new(Arc::new(CashApp), &["Alice", "Bob"]);
