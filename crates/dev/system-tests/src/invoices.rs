@@ -78,6 +78,7 @@ impl ContractState for Invoice {
 struct SendInvoice {
     customer: X500Name,
     items: BTreeMap<String, String>,
+    attachment: Option<quorate_ledger::AttachmentId>,
 }
 
 impl Flow for SendInvoice {
@@ -97,6 +98,9 @@ impl Flow for SendInvoice {
             .add_command(Command::new(Self::NAME, signers.clone()));
         if let Some(hash) = ctx.network_parameters().await? {
             builder = builder.parameters(hash);
+        }
+        if let Some(attachment) = self.attachment {
+            builder = builder.add_attachment(attachment);
         }
         let wire = builder
             .submitter(ctx.me().owning_key)

@@ -212,7 +212,7 @@ impl LocalNode {
     }
 
     /// Returns the process id, or 0 if the process has been stopped.
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.process.child.pid().unwrap_or_default()
     }
 

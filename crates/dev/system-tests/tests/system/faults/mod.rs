@@ -9,6 +9,7 @@
 //! (`NodeSpec::with_wait_interval`). Tight bounds on failover time are checked only by tests that
 //! hold `machine::exclusive`.
 
+mod attachments;
 mod broker;
 mod chaos;
 mod checkers;

@@ -1,6 +1,7 @@
 //! Measures the duration and the peak memory of `quorate node recover`.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -33,18 +34,22 @@ pub(crate) fn lose_database(node: &mut LocalNode) -> Result<()> {
     Ok(())
 }
 
-/// Runs `quorate node recover`. Returns its output and its peak resident memory in KiB.
-async fn recover(node: &LocalNode) -> Result<(String, u64)> {
-    let mut process = Process::new(node.directory.join("recover.log"));
-    process.spawn(&mut node.command(&["recover"]))?;
+/// Returns the peak resident memory of a running process in KiB.
+pub(crate) fn peak_memory(pid: impl std::fmt::Display) -> Result<Option<u64>> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    Ok(field.and_then(|text| text.trim_end_matches("kB").trim().parse().ok()))
+}
+
+/// Runs a command of `node`, which must succeed. Returns its output and its peak resident memory in KiB.
+pub(crate) async fn measure(node: &LocalNode, mut command: Command) -> Result<(String, u64)> {
+    let mut process = Process::new(node.directory.join("command.log"));
+    process.spawn(&mut command)?;
     let pid = process.pid().context("the command has started")?;
     let mut peak = None;
     loop {
         // The kernel tracks the peak, but stops reporting it when the process exits.
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kib = field.and_then(|text| text.trim_end_matches("kB").trim().parse().ok());
-        peak = kib.or(peak);
+        peak = peak_memory(pid)?.or(peak);
         if let Some(exit) = process.try_wait()? {
             let output = process.output_tail();
             ensure!(exit.success(), "{output}");
@@ -90,7 +95,7 @@ async fn measure_recovery_of_lost_transactions() -> Result<()> {
         let node = network.node(party);
         lose_database(node)?;
         let started = Instant::now();
-        let (output, peak) = recover(node).await?;
+        let (output, peak) = measure(node, node.command(&["recover"])).await?;
         let recovering = started.elapsed();
         println!(
             "{party}: {count} transactions made in {making:.1?}, recovered in {recovering:.1?} \
