@@ -63,7 +63,7 @@ impl Filter {
             let (key, _) = found.ok_or_else(|| {
                 PageError::invalid(format!("cannot find '{}' in the network map", self.party))
             })?;
-            all.push(Criteria::Participants(vec![key.clone()]));
+            all.push(Criteria::Hosts(vec![key.clone()]));
         }
         let from = start_of_day(&self.from)?;
         let until = start_of_day(&self.before)?;
