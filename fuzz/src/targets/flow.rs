@@ -221,6 +221,7 @@ static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
         notaries: vec![NotaryInfo { identity: party("Other"), validating: false }],
         parameters: None,
         max_message_size: MAX_MESSAGE_BYTES,
+        max_transaction_size: quorate_ledger::limits::MAX_TRANSACTION_BYTES as u64,
         contracts: BTreeMap::new(),
     })
 });

@@ -83,7 +83,7 @@ impl MockNetwork {
     pub fn add_node(&mut self, name: &str, apps: Vec<Arc<dyn App>>) {
         assert!(!self.has(name), "the network already has a party {name}");
         let mut node = MockNode::new(name);
-        node.edit_view(|view| view.max_message_size = self.max_message_size());
+        node.edit_view(|view| apply_limits(&self.env.parameters, view));
         node.install(Arc::new(StandardApp));
         for app in apps {
             node.install(app);
@@ -123,9 +123,8 @@ impl MockNetwork {
     /// `maxTransactionSize` or to retire a contract.
     pub fn edit_network_parameters(&mut self, edit: impl FnOnce(&mut NetworkParameters)) {
         edit(&mut self.env.parameters);
-        let max_message_size = self.max_message_size();
         for node in self.nodes.values_mut() {
-            node.edit_view(|view| view.max_message_size = max_message_size);
+            node.edit_view(|view| apply_limits(&self.env.parameters, view));
         }
         self.publish_network_map();
     }
@@ -434,10 +433,6 @@ impl MockNetwork {
         }
     }
 
-    fn max_message_size(&self) -> usize {
-        usize::try_from(self.env.parameters.max_message_size).unwrap_or(usize::MAX)
-    }
-
     #[track_caller]
     fn start_as<T>(&mut self, name: &str, flow: &str, arguments: &str) -> FlowHandle<T> {
         let (node, env) = self.parts(name);
@@ -515,6 +510,11 @@ impl MockNetwork {
         }
         panic!("{problem}:{text}");
     }
+}
+
+fn apply_limits(parameters: &NetworkParameters, view: &mut NetworkView) {
+    view.max_message_size = usize::try_from(parameters.max_message_size).unwrap_or(usize::MAX);
+    view.max_transaction_size = parameters.max_transaction_size;
 }
 
 fn arguments<F: Flow>(flow: &F) -> String {

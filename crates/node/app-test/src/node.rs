@@ -205,6 +205,7 @@ impl MockNode {
                 notaries: Vec::new(),
                 parameters: Some(SecureHash::sha256(b"parameters")),
                 max_message_size: MAX_MESSAGE_BYTES,
+                max_transaction_size: quorate_ledger::limits::MAX_TRANSACTION_BYTES as u64,
                 contracts: BTreeMap::new(),
                 app_settings: BTreeMap::new(),
                 grants: BTreeMap::new(),

@@ -19,6 +19,7 @@ use prometheus::IntGauge;
 use quorate_flow::{AttachmentHandle, ContentId, Deposit, PIECE_BYTES, pieces};
 use quorate_identity::{DepositKey, SecureHash, X500Name};
 use quorate_ledger::AttachmentId;
+use quorate_ledger::limits::MAX_READABLE_ATTACHMENT_BYTES;
 use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::PeerClient;
@@ -249,7 +250,7 @@ impl Depositor {
         handle: AttachmentHandle,
         cause: Cause<'_>,
     ) -> Result<Instant, DepositError> {
-        let is_large = handle.size > PIECE_BYTES as u64;
+        let is_large = handle.size > MAX_READABLE_ATTACHMENT_BYTES as u64;
         let _turn = match is_large {
             true => Some(sender.large_attachment.lock().await),
             false => None,
@@ -259,10 +260,11 @@ impl Depositor {
         let began_at = earlier.map_or_else(Instant::now, |it| it.began_at);
         let done = earlier.map_or(0, |it| it.pieces);
         for (index, range) in pieces(handle.size).enumerate().skip(done) {
-            if is_large && index == done {
+            if handle.size > PIECE_BYTES as u64 && index == done {
                 // Obtain a new receipt.
                 sender.send(Vec::new()).await?;
-                sender.shares.check_fits(cause, attachment_cost(handle.size - range.start)).await?;
+                let cost = attachment_cost(handle.size - range.start);
+                sender.shares.check_fits(cause, cost, is_large).await?;
             }
             let _permit = self.piece_permits.acquire().await;
             let item = Item::read_piece(&self.context.store, handle, range).await;

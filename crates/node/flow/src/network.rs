@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
-use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
+use quorate_ledger::limits::{ENVELOPE_OVERHEAD_BYTES, MAX_LOAD_BYTES};
 use quorate_ledger::network::NotaryInfo;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +40,8 @@ pub struct NetworkView {
     pub parameters: Option<SecureHash>,
     /// The maximum size of an encoded outgoing envelope, in bytes.
     pub max_message_size: usize,
+    /// The maximum size of a new transaction with its attachments, in bytes.
+    pub max_transaction_size: u64,
     /// The code hash of each installed contract, keyed by contract name.
     pub contracts: BTreeMap<String, SecureHash>,
     /// The settings of each application in the node's configuration, keyed by application name.
@@ -99,6 +101,13 @@ impl NetworkView {
     /// Returns the maximum payload size of a message, in bytes.
     pub(crate) fn max_payload(&self) -> usize {
         self.max_message_size.saturating_sub(ENVELOPE_OVERHEAD_BYTES)
+    }
+
+    /// Returns the maximum size of the attachments of one transfer, in bytes. A payee must deposit
+    /// them, and a payer chooses other coins only if this limit stops it first.
+    pub(crate) fn max_transferred_attachment_bytes(&self) -> u64 {
+        let for_network = self.max_transaction_size.saturating_mul(2).max(MAX_LOAD_BYTES);
+        for_network.min(self.backchain_limits.max_bytes)
     }
 
     /// Returns the nodes that act for `party`: the providers if it is a shared service, and

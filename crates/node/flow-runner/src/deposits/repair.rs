@@ -1,15 +1,15 @@
 //! The singleton job that deposits transactions again with a worker that has lost or missed them.
 //!
-//! Five database settings per worker hold its state, so a repair survives a failover.
+//! Database settings hold its state for each worker, so a repair survives a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
 use prometheus::IntGauge;
-use quorate_flow::{Deposit, PIECE_BYTES, pieces};
+use quorate_flow::{AttachmentHandle, Deposit, PIECE_BYTES, pieces};
 use quorate_identity::X500Name;
-use quorate_ledger::{Timestamp, TxId};
+use quorate_ledger::{AttachmentId, Timestamp, TxId};
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::QueryError;
@@ -92,6 +92,22 @@ struct Missed {
     last: Timestamp,
 }
 
+/// An attachment of several pieces that a worker lacks. It is deposited after the transactions, so
+/// that it cannot delay them or take their space.
+#[derive(Serialize, Deserialize)]
+struct Deferred {
+    id: AttachmentId,
+    noted_at: Timestamp,
+}
+
+fn deferred_prefix(worker: &X500Name) -> String {
+    format!("depositsDeferred {worker}: ")
+}
+
+fn deferred_setting(worker: &X500Name, id: AttachmentId) -> String {
+    format!("{}{id}", deferred_prefix(worker))
+}
+
 fn confirmed_setting(worker: &X500Name) -> String {
     format!("depositsConfirmed {worker}")
 }
@@ -143,7 +159,8 @@ pub async fn is_pending(
     workers: &BTreeSet<X500Name>,
 ) -> Result<bool, quorate_storage::Error> {
     for worker in workers {
-        let has_missed = store.setting(&missed_setting(worker)).await?.is_some();
+        let has_missed = store.setting(&missed_setting(worker)).await?.is_some()
+            || !store.settings(&deferred_prefix(worker)).await?.is_empty();
         let seen = parse::<Confirmed>(store.setting(&confirmed_setting(worker)).await?.as_deref());
         let mark = parse::<RepairMark>(store.setting(&mark_setting(worker)).await?.as_deref());
         let is_marked = seen
@@ -162,16 +179,30 @@ pub async fn note_missed<E: From<quorate_storage::Error> + From<CommitError>>(
     writer: &Writer,
     workers: &[X500Name],
 ) -> Result<(), E> {
+    note(store, writer, workers, true).await
+}
+
+/// A repeated note is not `is_new`. Overlapping deposits would otherwise repeat each other's for ever.
+async fn note<E: From<quorate_storage::Error> + From<CommitError>>(
+    store: &Store,
+    writer: &Writer,
+    workers: &[X500Name],
+    is_new: bool,
+) -> Result<(), E> {
     let now = store.recording_time().await?;
     let mut unit = UnitOfWork::new();
     for worker in workers {
         let name = missed_setting(worker);
         let earlier = parse::<Missed>(store.setting(&name).await?.as_deref());
         // An outage then costs one commit per second, and not one per request.
-        if earlier.as_ref().is_none_or(|it| it.last + Duration::from_secs(1) < now) {
+        let is_old = |time: Timestamp| time + Duration::from_secs(1) < now;
+        if earlier.as_ref().is_none_or(|it| is_old(it.last)) {
             let missed = Missed { first: earlier.map_or(now, |it| it.first), last: now };
             unit.settings.push((name, serde_json::to_string(&missed).ok()));
-            unit.settings.push((last_missed_setting(worker), serde_json::to_string(&now).ok()));
+        }
+        let name = last_missed_setting(worker);
+        if is_new && parse(store.setting(&name).await?.as_deref()).is_none_or(is_old) {
+            unit.settings.push((name, serde_json::to_string(&now).ok()));
         }
     }
     if !unit.settings.is_empty() {
@@ -196,7 +227,7 @@ pub(super) async fn note_missed_during(
             affected.push(worker);
         }
     }
-    note_missed(store, &context.writer, &affected).await
+    note(store, &context.writer, &affected, false).await
 }
 
 /// Runs for ever, and sets `quota_percent` to the highest use of a quota. Cancellation-safe.
@@ -216,6 +247,7 @@ pub async fn run(context: DepositContext, quota_percent: IntGauge) {
             let repairing = async {
                 repair_lost(&context, worker, &receipt, &workers).await?;
                 repair_missed(&context, worker, &receipt).await?;
+                repair_deferred(&context, worker).await?;
                 mark_repaired(&context, worker, &receipt, &workers).await
             };
             // The writer and the health check report a database outage.
@@ -297,6 +329,41 @@ async fn repair_missed(
     Ok(())
 }
 
+/// Deposits each [`Deferred`] attachment that fits as a whole. Fails if any does not.
+async fn repair_deferred(context: &DepositContext, worker: &X500Name) -> Result<(), RepairError> {
+    let store = &context.store;
+    loop {
+        let texts = store.settings(&deferred_prefix(worker)).await?;
+        let page = Vec::from_iter(texts.iter().filter_map(|text| parse(Some(text.as_str()))));
+        if page.is_empty() {
+            return Ok(());
+        }
+        let mut receipt =
+            context.store_with(worker, StoreParcels::default(), QUERY_TIMEOUT).await?;
+        let retention = Duration::from_secs(receipt.retention_seconds);
+        let expired_before = store.recording_time().await? - retention;
+        let mut has_skipped = false;
+        for Deferred { id, noted_at } in page {
+            if noted_at >= expired_before
+                && let Some(attachment) = store.attachment(&id).await?
+            {
+                // A part of an attachment would only waste the quota.
+                if check_space(&receipt, attachment_cost(attachment.handle.size)).is_err() {
+                    has_skipped = true;
+                    continue;
+                }
+                let mut packer = Packer::default();
+                deposit_pieces(context, worker, attachment.handle, &mut packer, &mut receipt)
+                    .await?;
+            }
+            context.writer.commit(UnitOfWork::setting(deferred_setting(worker, id), None)).await?;
+        }
+        if has_skipped {
+            return Err(RepairError::Reserved);
+        }
+    }
+}
+
 /// Replaces a worker's outdated repair mark, unless it has yet to get what it has missed.
 async fn mark_repaired(
     context: &DepositContext,
@@ -335,7 +402,7 @@ async fn deposit_mark(
     Ok(())
 }
 
-/// Deposits the transactions that were recorded at or after `since`, with their attachments.
+/// Deposits the transactions that were recorded at or after `since`, with their small attachments.
 async fn deposit_since(
     context: &DepositContext,
     worker: &X500Name,
@@ -375,12 +442,13 @@ async fn deposit_since(
                     has_new_attachment = true;
                     let handle = attachment.handle;
                     if handle.size > PIECE_BYTES as u64 {
-                        // A part of an attachment would only waste the quota.
-                        check_space(&receipt, attachment_cost(handle.size))?;
-                    }
-                    for range in pieces(handle.size) {
-                        packer.add_item(&Item::read_piece(store, handle, range).await?);
-                        flush(context, worker, &mut packer, &mut receipt).await?;
+                        let deferred =
+                            Deferred { id: *id, noted_at: store.recording_time().await? };
+                        let text = serde_json::to_string(&deferred).ok();
+                        let unit = UnitOfWork::setting(deferred_setting(worker, *id), text);
+                        context.writer.commit(unit).await?;
+                    } else {
+                        deposit_pieces(context, worker, handle, &mut packer, &mut receipt).await?;
                     }
                 }
             }
@@ -406,6 +474,20 @@ async fn deposit_since(
     flush(context, worker, &mut packer, &mut receipt).await?;
     if transactions > 0 {
         tracing::info!(%worker, transactions, "deposited transactions again");
+    }
+    Ok(())
+}
+
+async fn deposit_pieces(
+    context: &DepositContext,
+    worker: &X500Name,
+    handle: AttachmentHandle,
+    packer: &mut Packer,
+    receipt: &mut Receipt,
+) -> Result<(), RepairError> {
+    for range in pieces(handle.size) {
+        packer.add_item(&Item::read_piece(&context.store, handle, range).await?);
+        flush(context, worker, packer, receipt).await?;
     }
     Ok(())
 }

@@ -156,17 +156,21 @@ impl Shares {
         }
     }
 
-    /// Fails unless a large attachment that costs `bytes` fits as a whole. A deposit that stopped
+    /// Fails unless an attachment that costs `bytes` fits as a whole. A deposit that stopped
     /// halfway would waste the quota until its parcels expire.
     pub(super) async fn check_fits(
         &self,
         cause: Cause<'_>,
         bytes: u64,
+        is_large: bool,
     ) -> Result<(), DepositError> {
         let Some(receipt) = self.receipt() else { return Ok(()) };
         let Cause::Peer(peer) = cause else {
-            // The reserve stays free for ordinary transactions.
-            let free = receipt.unreserved_bytes();
+            // The reserve stays free for ordinary transactions. Peers can fill all the rest.
+            let free = match is_large {
+                true => receipt.unreserved_bytes(),
+                false => receipt.quota.saturating_sub(receipt.used),
+            };
             if bytes <= free {
                 return Ok(());
             }

@@ -68,6 +68,11 @@ impl Context {
         self.state.lock().network().backchain_limits
     }
 
+    /// Returns the limit on a transfer's attachments. It can change, so use it only in a round.
+    pub(crate) fn max_transferred_attachment_bytes(&self) -> u64 {
+        self.state.lock().network().max_transferred_attachment_bytes()
+    }
+
     /// Returns the maximum size of a payload in bytes. It can change, so use it only in a round.
     pub(crate) fn max_payload(&self) -> usize {
         self.state.lock().network().max_payload()

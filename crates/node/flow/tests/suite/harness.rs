@@ -382,6 +382,7 @@ impl Harness {
             notaries: vec![NotaryInfo { identity: party("Notary"), validating: false }],
             parameters: Some(SecureHash::sha256(b"parameters")),
             max_message_size: quorate_ledger::MAX_MESSAGE_BYTES,
+            max_transaction_size: quorate_ledger::limits::MAX_TRANSACTION_BYTES as u64,
             contracts: BTreeMap::from([(
                 "bench.Things".to_owned(),
                 SecureHash::sha256(b"bench.Things"),

@@ -340,6 +340,7 @@ impl NetworkSnapshot {
             parameters: Some(self.known.hash),
             max_message_size: usize::try_from(self.known.current.max_message_size)
                 .unwrap_or(usize::MAX),
+            max_transaction_size: self.known.current.max_transaction_size,
             contracts,
             app_settings: BTreeMap::new(),
             grants: BTreeMap::new(),

@@ -190,6 +190,30 @@ async fn attachment_that_exceeds_a_deposit_quota_uses_none_of_it() {
     stop_all([a, b, notary]).await;
 }
 
+/// Each member has a quota of 4 MiB. A repair stops at 3 MiB, so a second copy does not fit.
+#[tokio::test(flavor = "multi_thread")]
+async fn attachment_that_does_not_fit_does_not_stop_the_repair_of_transactions() {
+    let notary = node_spec("Notary").with("notary { validating = false, maxDepositSize = 16MiB }");
+    let world = network(vec![node_spec("PartyA"), node_spec("PartyB"), notary]).await;
+    let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
+    let a = start_giver(&world).await;
+    let payer = a.client().await;
+    run_ok(&payer, Give::NAME, gift(&payer, &vec![7; 1_550_000]).await).await;
+    wait_until_idle([&payer, &b.client().await]).await;
+    b.stop().await;
+    let forget = "DELETE FROM settings WHERE name LIKE 'deposits%'";
+    crate::ledger_recovery::edit_database(&world, "PartyB", forget).await;
+
+    let b = world.start("PartyB").await;
+    let has_setting = async |prefix| {
+        has_rows(&world, "PartyB", &format!("settings WHERE name LIKE '{prefix}%'")).await
+    };
+    until("the transactions are repaired", async || has_setting("depositsConfirmed").await).await;
+    assert!(has_setting("depositsDeferred").await);
+    assert!(!has_setting("depositsRepaired").await);
+    stop_all([a, b, notary]).await;
+}
+
 /// Offers PartyB a transaction with an attachment, and then sends pieces of zeros. Each is given as
 /// the size of the attachment and the length of the piece.
 #[derive(Serialize, Deserialize)]
@@ -243,8 +267,7 @@ impl App for PiecesApp {
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_pieces_are_rejected_and_deleted() {
     const FULL: usize = 1 << 16;
-    let victim = node_spec("PartyB")
-        .with("backchain { maxBytes = 16777216, maxStagedBytesPerPeer = 8388608 }");
+    let victim = node_spec("PartyB").with("backchain { maxStagedBytesPerPeer = 8388608 }");
     let world =
         TestNetwork::new(vec![node_spec("PartyA"), victim, node_spec("Notary").notary()]).await;
     let b = world.start("PartyB").await;
@@ -262,7 +285,7 @@ async fn hostile_pieces_are_rejected_and_deleted() {
         (vec![(1 << 21, 1 << 21)], "wrong length"),
         (vec![(size, FULL), (size + 1, FULL)], "has changed"),
         (vec![(MAX_ATTACHMENT_BYTES as u64 + 1, FULL)], "exceeds the limit"),
-        (vec![(17 << 20, FULL)], "backchain.maxBytes"),
+        (vec![(65 << 20, FULL)], "exceed 67108864 bytes"),
         (vec![(9 << 20, FULL)], "backchain.maxStagedBytesPerPeer"),
     ] {
         assert_contains(&send(pieces).await.unwrap_err(), reason);

@@ -98,7 +98,7 @@ impl PieceServer {
         if request.id != handle.id || request.token != self.token {
             return Err(malformed("it does not follow the previous piece"));
         }
-        self.check_limits(ctx.backchain_limits().max_bytes.min(request.max_bytes))?;
+        self.check_limits(ctx.max_transferred_attachment_bytes().min(request.max_bytes))?;
         let length = PIECE_BYTES.min(ctx.max_payload().saturating_sub(PIECE_OVERHEAD_BYTES));
         let end = handle.size.min(offset + length as u64);
         let bytes = ctx.read_attachment(handle.content, offset..end).await?;
@@ -189,11 +189,11 @@ impl PieceReceiver {
         if is_short || received > size || bytes.len() > PIECE_BYTES {
             return Err(malformed("a piece has the wrong length"));
         }
-        let max_bytes = ctx.backchain_limits().max_bytes;
+        let max_bytes = ctx.max_transferred_attachment_bytes();
         if self.bytes + size > max_bytes || self.pieces > MAX_PIECES {
             return Err(FlowError::failed(format!(
                 "the attachments of the offered transaction and its backchain exceed {max_bytes} \
-                 bytes (backchain.maxBytes) or {MAX_PIECES} pieces"
+                 bytes (set by backchain.maxBytes and maxTransactionSize) or {MAX_PIECES} pieces"
             )));
         }
         // The first piece reserves the whole size. The later checks stop transfers that began together.
@@ -228,7 +228,7 @@ async fn request(
     id: AttachmentId,
     token: u64,
 ) -> Result<(), FlowError> {
-    let request = PieceRequest { id, token, max_bytes: ctx.backchain_limits().max_bytes };
+    let request = PieceRequest { id, token, max_bytes: ctx.max_transferred_attachment_bytes() };
     send_message(session, &ExchangeMessage::RequestPiece(request)).await
 }
 
