@@ -386,7 +386,7 @@ fn piece_is_sent_only_after_the_peer_has_read_the_previous_one() {
     let mut harness = Harness::new();
     let flow = start_offer(&mut harness);
     let actions = harness.run_delivery("You", session(flow), false, 0, piece_request());
-    let large = quorate_flow::AttachmentHandle { size: 1 << 28, ..crate::harness::file() };
+    let large = quorate_flow::AttachmentHandle { size: 1 << 24, ..crate::harness::file() };
     let actions = harness.run_reply(&actions, Ok(Reply::Attachment(large)));
     assert_eq!(harness.run_reply(&actions, Ok(Reply::Payload(b"piece".to_vec()))), []);
     assert_eq!(harness.run_delivery("You", session(flow), false, 1, piece_request()), []);
