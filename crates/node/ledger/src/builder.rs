@@ -5,7 +5,7 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 use crate::{
     reference::{AttachmentId, StateRef},
     state::{StateAndRef, TransactionState},
-    time::TimeWindow,
+    time::{TimeWindow, Timestamp},
     transaction::{BuildError, Command, TransactionParts, WireTransaction},
 };
 
@@ -146,6 +146,9 @@ impl TransactionBuilder {
     ///
     /// A transaction with a submitter needs the notary. The submitter is therefore left out if it
     /// is the only signer of a transaction that would otherwise need none.
+    ///
+    /// A [fresh key](PublicKey::is_fresh) cannot request notarisation. It is left out too, and if the
+    /// transaction would then need no notary, it gets a time window without an end.
     #[must_use]
     pub fn submitter(mut self, key: PublicKey) -> Self {
         self.parts.submitter = Some(key);
@@ -162,8 +165,11 @@ impl TransactionBuilder {
     pub fn build(self, salt: [u8; 32]) -> Result<WireTransaction, BuildError> {
         let mut parts = TransactionParts { salt, ..self.parts };
         if let Some(submitter) = parts.submitter.take() {
-            let mut signers = parts.commands.iter().flat_map(|command| &command.signers);
-            if parts.needs_notary() || signers.any(|signer| *signer != submitter) {
+            if submitter.is_fresh() {
+                if !parts.needs_notary() {
+                    parts.time_window = Some(TimeWindow::from_time(Timestamp::EPOCH));
+                }
+            } else if parts.needs_notary() || parts.party_signers().any(|it| *it != submitter) {
                 parts.submitter = Some(submitter);
             }
         }

@@ -76,9 +76,9 @@ pub const MAX_BATCH: usize = 1 << MAX_MERKLE_DEPTH;
 /// Maximum depth of a Merkle proof. A tree has at most `2^MAX_MERKLE_DEPTH` leaves.
 pub const MAX_MERKLE_DEPTH: u8 = 16;
 /// Maximum size of an encoded [`TransactionSignature`](crate::TransactionSignature), in bytes. It
-/// covers an account key (51), the signature (64), the metadata (5) and a single-leaf proof of maximum
+/// covers a fresh key (93), the signature (64), the metadata (5) and a single-leaf proof of maximum
 /// depth (14, plus 32 per level), rounded up.
-pub const MAX_SIGNATURE_BYTES: usize = 160 + 32 * MAX_MERKLE_DEPTH as usize;
+pub const MAX_SIGNATURE_BYTES: usize = 192 + 32 * MAX_MERKLE_DEPTH as usize;
 
 /// Maximum length of the error text in a response from another party, in bytes.
 pub const MAX_REASON_BYTES: usize = 4_096;

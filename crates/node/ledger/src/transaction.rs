@@ -373,8 +373,14 @@ impl WireTransaction {
         }
     }
 
-    /// Returns the keys that must sign: the signers of all commands, and the notary if notarisation
-    /// is required.
+    /// Iterates over the keys that must sign as parties, with repetitions: the signers of all commands,
+    /// and the [fresh keys](PublicKey::is_fresh) among the participants of the outputs.
+    pub fn party_signers(&self) -> impl Iterator<Item = &PublicKey> {
+        self.parts.party_signers()
+    }
+
+    /// Returns the keys that must sign: the [parties' keys](Self::party_signers), and the notary if
+    /// notarisation is required.
     pub fn required_signers(&self) -> BTreeSet<PublicKey> {
         self.parts.required_signers()
     }
@@ -455,8 +461,14 @@ impl TransactionParts {
     fn required_signers(&self) -> BTreeSet<PublicKey> {
         let notary = self.notary.iter().filter(|_| self.needs_notary());
         let notary = notary.map(|notary| &notary.owning_key);
+        self.party_signers().chain(notary).cloned().collect()
+    }
+
+    pub(crate) fn party_signers(&self) -> impl Iterator<Item = &PublicKey> {
         let signers = self.commands.iter().flat_map(|command| &command.signers);
-        signers.chain(notary).cloned().collect()
+        // Any holder of a backchain could otherwise try a fresh key on every member.
+        let participants = self.outputs.iter().flat_map(|output| &output.participants);
+        signers.chain(participants.filter(|key| key.is_fresh()))
     }
 
     /// Checks the structural rules, which require no data other than the transaction.

@@ -93,12 +93,17 @@ impl DepositKey {
     }
 
     fn hmac_key(&self, purpose: &[u8]) -> HmacKey {
+        HmacKey::new(&*self.derive(purpose))
+    }
+
+    /// Derives an independent secret for each `purpose`.
+    pub(crate) fn derive(&self, purpose: &[u8]) -> zeroize::Zeroizing<[u8; 32]> {
         let mut secret = zeroize::Zeroizing::new([0; 32]);
         let info = [purpose];
         let derived =
             self.0.expand(&info, HKDF_SHA256).and_then(|key| key.fill(secret.as_mut_slice()));
         derived.expect("HKDF can derive 32 bytes");
-        HmacKey::new(secret.as_slice())
+        secret
     }
 
     fn cipher(&self, header: &[u8; HEADER_BYTES]) -> LessSafeKey {

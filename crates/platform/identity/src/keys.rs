@@ -12,6 +12,7 @@ mod guest;
 #[cfg(not(target_family = "wasm"))]
 mod native;
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -29,6 +30,7 @@ pub use self::native::KeyPair;
 #[cfg(not(target_family = "wasm"))]
 use self::native::Verifier;
 use crate::account::AccountId;
+use crate::fresh::{HANDLE_BYTES, Handle};
 use crate::hash::SecureHash;
 
 /// The length of an Ed25519 or ECDSA P-256 signature, in bytes.
@@ -36,10 +38,15 @@ pub const SIGNATURE_BYTES: usize = 64;
 
 const ED25519_KEY_BYTES: usize = 32;
 const P256_KEY_BYTES: usize = 33;
+const FRESH_KEY_BYTES: usize = ED25519_KEY_BYTES + HANDLE_BYTES;
 
 /// The start of an account key in its borsh form and its text form.
 const ACCOUNT_CODE: u8 = 0x80;
 const ACCOUNT_PREFIX: &str = "account:";
+
+/// The start of a fresh key in its borsh form and its text form.
+const FRESH_CODE: u8 = 0x81;
+const FRESH_PREFIX: &str = "fresh:";
 
 /// Half the order of the P-256 curve, rounded down: the largest S that an ECDSA signature may have.
 const P256_HALF_ORDER: [u8; 32] = [
@@ -106,7 +113,8 @@ pub enum KeyError {
     /// hexadecimal digits.
     #[error(
         "invalid public key: expected ed25519:<64 hexadecimal digits> or p256:<66 \
-         hexadecimal digits>, or for an account, account:<32 hexadecimal digits>@<its host's key>"
+         hexadecimal digits>, or for an account, account:<32 hexadecimal digits>@<its host's key>, \
+         or fresh:<184 hexadecimal digits>"
     )]
     Malformed,
     /// The number that identifies a key's signature scheme is unknown.
@@ -160,6 +168,9 @@ pub enum SignatureError {
 ///
 /// An [account key](Self::for_account) is written `account:<ID>@<host's key>`. Its borsh form is the
 /// byte `0x80`, the ID and the host's key.
+///
+/// A [fresh key](Self::is_fresh) is written `fresh:<hex>`. Its borsh form is the byte `0x81`, the 32
+/// bytes of an Ed25519 key, and 60 bytes that only its host can read.
 #[derive(Clone, JsonSchema)]
 #[schemars(with = "String", rename = "Key")]
 pub struct PublicKey(Arc<KeyKind>);
@@ -168,6 +179,8 @@ enum KeyKind {
     Plain(ParsedKey),
     /// The host's key is plain.
     Account(AccountId, PublicKey),
+    /// The inner key is a plain Ed25519 key.
+    Fresh(Handle, PublicKey),
 }
 
 struct ParsedKey {
@@ -201,14 +214,48 @@ impl PublicKey {
     /// for it, with a signature that is valid for no other key.
     #[must_use]
     pub fn for_account(&self, id: AccountId) -> Self {
-        Self(Arc::new(KeyKind::Account(id, self.host().clone())))
+        Self(Arc::new(KeyKind::Account(id, self.plain().clone())))
+    }
+
+    /// Returns whether this is a fresh key, which reveals neither its node nor its account.
+    #[must_use]
+    pub fn is_fresh(&self) -> bool {
+        self.handle().is_some()
+    }
+
+    pub(crate) fn handle(&self) -> Option<&Handle> {
+        match &*self.0 {
+            KeyKind::Plain(_) | KeyKind::Account(..) => None,
+            KeyKind::Fresh(handle, _) => Some(handle),
+        }
+    }
+
+    /// Turns a plain Ed25519 key into a fresh key.
+    pub(crate) fn with_handle(self, handle: Handle) -> Self {
+        Self(Arc::new(KeyKind::Fresh(handle, self)))
+    }
+
+    fn plain(&self) -> &Self {
+        match &*self.0 {
+            KeyKind::Plain(_) => self,
+            KeyKind::Account(_, plain) | KeyKind::Fresh(_, plain) => plain,
+        }
+    }
+
+    /// Returns the bytes that the plain key signs in order to sign `message` for this key.
+    pub(crate) fn signed_bytes<'a>(&self, message: &'a [u8]) -> Cow<'a, [u8]> {
+        match &*self.0 {
+            KeyKind::Plain(_) => message.into(),
+            KeyKind::Account(id, _) => id.signed_bytes(message).into(),
+            KeyKind::Fresh(handle, _) => handle.signed_bytes(message).into(),
+        }
     }
 
     /// Returns the ID of the account, if this is an account key.
     #[must_use]
     pub fn account(&self) -> Option<AccountId> {
         match &*self.0 {
-            KeyKind::Plain(_) => None,
+            KeyKind::Plain(_) | KeyKind::Fresh(..) => None,
             KeyKind::Account(id, _) => Some(*id),
         }
     }
@@ -220,7 +267,7 @@ impl PublicKey {
     #[must_use]
     pub fn host(&self) -> &Self {
         match &*self.0 {
-            KeyKind::Plain(_) => self,
+            KeyKind::Plain(_) | KeyKind::Fresh(..) => self,
             KeyKind::Account(_, host) => host,
         }
     }
@@ -228,7 +275,7 @@ impl PublicKey {
     fn parsed(&self) -> &ParsedKey {
         match &*self.0 {
             KeyKind::Plain(parsed) => parsed,
-            KeyKind::Account(_, host) => host.parsed(),
+            KeyKind::Account(_, plain) | KeyKind::Fresh(_, plain) => plain.parsed(),
         }
     }
 
@@ -249,9 +296,15 @@ impl PublicKey {
     #[must_use]
     pub fn hash(&self) -> SecureHash {
         let code = [self.scheme().code()];
-        match self.account() {
-            None => SecureHash::sha256_parts(&[&code, self.bytes()]),
-            Some(id) => SecureHash::sha256_parts(&[&[ACCOUNT_CODE], &id.0, &code, self.bytes()]),
+        let bytes = self.bytes();
+        match &*self.0 {
+            KeyKind::Plain(_) => SecureHash::sha256_parts(&[&code, bytes]),
+            KeyKind::Account(id, _) => {
+                SecureHash::sha256_parts(&[&[ACCOUNT_CODE], &id.0, &code, bytes])
+            }
+            KeyKind::Fresh(handle, _) => {
+                SecureHash::sha256_parts(&[&[FRESH_CODE], bytes, &handle.0])
+            }
         }
     }
 
@@ -271,15 +324,14 @@ impl PublicKey {
         if self.scheme() == SignatureScheme::EcdsaP256 && signature.0[32..] > P256_HALF_ORDER[..] {
             return Err(SignatureError::HighS { key: self.to_string_short() });
         }
-        let for_account = self.account().map(|id| id.signed_bytes(message));
-        if !self.parsed().verify(for_account.as_deref().unwrap_or(message), signature) {
+        if !self.parsed().verify(&self.signed_bytes(message), signature) {
             return Err(SignatureError::Mismatch { key: self.to_string_short() });
         }
         Ok(())
     }
 
-    fn comparison_key(&self) -> (SignatureScheme, &[u8], Option<AccountId>) {
-        (self.scheme(), self.bytes(), self.account())
+    fn comparison_key(&self) -> (SignatureScheme, &[u8], Option<AccountId>, Option<&Handle>) {
+        (self.scheme(), self.bytes(), self.account(), self.handle())
     }
 }
 
@@ -317,6 +369,9 @@ impl Hash for PublicKey {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(Handle(handle)) = self.handle() {
+            return write!(f, "{FRESH_PREFIX}{}{}", hex::encode(self.bytes()), hex::encode(handle));
+        }
         if let Some(id) = self.account() {
             write!(f, "{ACCOUNT_PREFIX}{id}@")?;
         }
@@ -335,6 +390,11 @@ impl FromStr for PublicKey {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if let Some(digits) = text.strip_prefix(FRESH_PREFIX) {
+            let mut bytes = [0; FRESH_KEY_BYTES];
+            hex::decode_to_slice(digits, &mut bytes).map_err(|_| KeyError::Malformed)?;
+            return Self::parse_fresh(&bytes);
+        }
         let Some(account) = text.strip_prefix(ACCOUNT_PREFIX) else {
             return Self::parse_plain(text);
         };
@@ -346,6 +406,11 @@ impl FromStr for PublicKey {
 }
 
 impl PublicKey {
+    fn parse_fresh(bytes: &[u8; FRESH_KEY_BYTES]) -> Result<Self, KeyError> {
+        let (point, handle) = bytes.split_last_chunk().ok_or(KeyError::Malformed)?;
+        Ok(Self::from_bytes(SignatureScheme::Ed25519, point)?.with_handle(Handle(*handle)))
+    }
+
     fn parse_plain(text: &str) -> Result<Self, KeyError> {
         let (prefix, digits) = text.split_once(':').ok_or(KeyError::Malformed)?;
         let scheme = [SignatureScheme::EcdsaP256, SignatureScheme::Ed25519]
@@ -374,6 +439,9 @@ impl<'de> Deserialize<'de> for PublicKey {
 
 impl BorshSerialize for PublicKey {
     fn serialize<W: std::io::Write>(&self, writer: &mut W) -> std::io::Result<()> {
+        if let Some(Handle(handle)) = self.handle() {
+            return writer.write_all(&[&[FRESH_CODE], self.bytes(), handle].concat());
+        }
         if let Some(id) = self.account() {
             writer.write_all(&[ACCOUNT_CODE])?;
             writer.write_all(&id.0)?;
@@ -387,6 +455,11 @@ impl BorshDeserialize for PublicKey {
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
         let invalid = |error: KeyError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
         let mut code = u8::deserialize_reader(reader)?;
+        if code == FRESH_CODE {
+            let mut bytes = [0; FRESH_KEY_BYTES];
+            reader.read_exact(&mut bytes)?;
+            return Self::parse_fresh(&bytes).map_err(invalid);
+        }
         let mut account = None;
         if code == ACCOUNT_CODE {
             account = Some(AccountId::deserialize_reader(reader)?);

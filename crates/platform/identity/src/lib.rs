@@ -23,6 +23,7 @@ pub mod crl;
 pub mod csr;
 mod deposit_key;
 mod der;
+mod fresh;
 mod handshake;
 pub mod hash;
 mod identity;
@@ -61,6 +62,7 @@ pub use {
     crl::{Crl, CrlError, Revocation},
     csr::{Csr, CsrError},
     deposit_key::DepositKey,
+    fresh::secrets::{FreshKeys, LinkSecret},
     hash::HmacKey,
     identity::{Identity, KeyMismatch},
     key_store::{KeyStore, KeyStoreError},

@@ -102,7 +102,8 @@ pub struct SigningKey(KeyLocation);
 enum KeyLocation {
     Local(KeyPair),
     Remote { public: PublicKey, signer: Arc<dyn RemoteSigner> },
-    Account { id: AccountId, public: PublicKey, host: Arc<SigningKey> },
+    // An account key or a fresh key, for which a plain key signs.
+    Derived { public: PublicKey, plain: Arc<SigningKey> },
 }
 
 impl From<KeyPair> for SigningKey {
@@ -121,11 +122,16 @@ impl SigningKey {
     /// Returns the means of signing for the [account key](PublicKey::for_account) with this `id`.
     #[must_use]
     pub fn for_account(&self, id: AccountId) -> Self {
-        let host = match &self.0 {
-            KeyLocation::Account { host, .. } => Arc::clone(host),
+        let plain = match &self.0 {
+            KeyLocation::Derived { plain, .. } => Arc::clone(plain),
             KeyLocation::Local(_) | KeyLocation::Remote { .. } => Arc::new(self.clone()),
         };
-        Self(KeyLocation::Account { id, public: self.public().for_account(id), host })
+        Self(KeyLocation::Derived { public: self.public().for_account(id), plain })
+    }
+
+    /// Returns the means of signing for the fresh key `public`, whose Ed25519 key is that of `pair`.
+    pub(crate) fn fresh(public: PublicKey, pair: KeyPair) -> Self {
+        Self(KeyLocation::Derived { public, plain: Arc::new(pair.into()) })
     }
 
     /// Returns the public key that verifies the signatures of this signing key.
@@ -133,17 +139,17 @@ impl SigningKey {
     pub fn public(&self) -> &PublicKey {
         match &self.0 {
             KeyLocation::Local(pair) => pair.public(),
-            KeyLocation::Remote { public, .. } | KeyLocation::Account { public, .. } => public,
+            KeyLocation::Remote { public, .. } | KeyLocation::Derived { public, .. } => public,
         }
     }
 
-    /// Returns the key pair, or `None` if the private key is held outside this process, or is the
-    /// host's of an account.
+    /// Returns the key pair, or `None` if the private key is held outside this process, or if this is an
+    /// account key or a fresh key.
     #[must_use]
     pub fn pair(&self) -> Option<&KeyPair> {
         match &self.0 {
             KeyLocation::Local(pair) => Some(pair),
-            KeyLocation::Remote { .. } | KeyLocation::Account { .. } => None,
+            KeyLocation::Remote { .. } | KeyLocation::Derived { .. } => None,
         }
     }
 
@@ -154,7 +160,7 @@ impl SigningKey {
         match &self.0 {
             KeyLocation::Local(_) => false,
             KeyLocation::Remote { .. } => true,
-            KeyLocation::Account { host, .. } => host.is_remote(),
+            KeyLocation::Derived { plain, .. } => plain.is_remote(),
         }
     }
 
@@ -167,7 +173,7 @@ impl SigningKey {
         let (public, signer) = match &self.0 {
             KeyLocation::Local(pair) => return Ok(pair.sign(message)),
             KeyLocation::Remote { public, signer } => (public, signer),
-            KeyLocation::Account { id, host, .. } => return host.sign(&id.signed_bytes(message)),
+            KeyLocation::Derived { public, plain } => return plain.sign(&public.signed_bytes(message)),
         };
         let key = || public.to_string_short();
         let bytes = signer.sign(message).map_err(|error| {
@@ -204,7 +210,7 @@ impl SigningKey {
                 rustls::crypto::aws_lc_rs::sign::any_supported_type(&der)
                     .expect("the crypto provider supports Ed25519 and P-256")
             }
-            KeyLocation::Remote { .. } | KeyLocation::Account { .. } => {
+            KeyLocation::Remote { .. } | KeyLocation::Derived { .. } => {
                 Arc::new(RemoteTlsKey(self.clone()))
             }
         }
