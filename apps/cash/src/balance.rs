@@ -31,12 +31,15 @@ pub struct Balance {
 pub struct CurrencyBalance {
     /// The code of the currency.
     pub currency: String,
-    /// The sum of `available` and `locked`.
+    /// The sum of `available`, `locked` and `fresh`.
     pub total: String,
     /// The cash that a new payment can select at once.
     pub available: String,
     /// The cash that running flows have soft-locked, including the change that they will return.
     pub locked: String,
+    /// The part under fresh keys, locked or not, if there is one. Only a payment from fresh keys spends it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fresh: Option<String>,
     /// The number of cash states.
     pub states: u64,
 }
@@ -51,12 +54,8 @@ impl Flow for Balance {
         }
         let owner = ctx.own_key(self.account.as_ref()).await?;
         let balances = fungible::balances::<Money>(&ctx, &owner, self.currency).await?;
-        let rename = |UnitBalance { unit, total, available, locked, states }| CurrencyBalance {
-            currency: unit,
-            total,
-            available,
-            locked,
-            states,
+        let rename = |UnitBalance { unit, total, available, locked, fresh, states }| {
+            CurrencyBalance { currency: unit, total, available, locked, fresh, states }
         };
         Ok(balances.into_iter().map(rename).collect())
     }

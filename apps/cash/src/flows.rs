@@ -95,6 +95,13 @@ pub struct Payment {
     /// The cash states that the payment must not use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<StateRef>,
+    /// Whether the recipient receives under a fresh key, so that later holders cannot identify it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub to_fresh_key: bool,
+    /// Whether to pay with what the payer holds under fresh keys, instead of under its own key. Later
+    /// holders then cannot identify the payer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_fresh_keys: bool,
 }
 
 /// The result of the [`Payment`] flow.
@@ -118,10 +125,14 @@ impl Flow for Payment {
     async fn call(self, ctx: Context) -> Result<PaymentResult, FlowError> {
         currencies::check_spendable(&ctx, self.currency).await?;
         let amount = self.amount.to_amount(self.currency)?;
-        let payer = ctx.own_key(self.account.as_ref()).await?;
+        let mut payer = ctx.own_key(self.account.as_ref()).await?;
+        if self.from_fresh_keys {
+            payer = ctx.fresh_key(&payer).await?;
+        }
         let payee = ctx.owner_key(&self.recipient, self.recipient_account.as_ref()).await?;
         let mut payment = CashPayment::new(amount, &payer, &payee)
             .excluding(&self.exclude)
+            .to_fresh_keys(self.to_fresh_key)
             .under_notary(self.notary);
         for name in &self.issuers {
             payment = payment.issued_by(&ctx.party(name).await?);

@@ -75,6 +75,7 @@ impl App for CashApp {
             .flow_with_schema::<SettleIou>()
             .flow_with_schema::<Swap>()
             .responder::<fungible::ReceiveMove<Money>>()
+            .responder::<fungible::ReceiveUnderFreshKey<Money>>()
             .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()
             .responder::<iou_flows::ReceiveTransfer>()

@@ -9,6 +9,7 @@ use quorate_flow::{
     Selection,
 };
 use quorate_identity::{DepositKey, KeyPair, PublicKey, SigningKey};
+use quorate_ledger::fresh_key::KeyLink;
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::verifier::{Request, Source, verify_in_memory};
 use quorate_ledger::{Account, SignedTransaction, StateRef, Timestamp, TxId, try_sign_transaction};
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::contracts::Contracts;
 use crate::staging::ancestors;
-use crate::store::Store;
+use crate::store::{Store, fresh_keys};
 use crate::vault::Demand;
 
 /// Replacements for side effects, by name. Each receives the idempotency key and the arguments.
@@ -42,6 +43,9 @@ impl Host<'_> {
         Ok(match request {
             HostRequest::Sign { id, by } => {
                 let sign = |key: &PublicKey| {
+                    if let Some(fresh) = fresh_keys(self.key).signing_key(key) {
+                        return try_sign_transaction(&fresh, &id).map_err(internal);
+                    }
                     if key.host() != self.key.public() {
                         let reason = format!("this node does not hold the private key of {key}");
                         return Err(internal(reason));
@@ -82,7 +86,8 @@ impl Host<'_> {
                 )?;
                 Reply::Done
             }
-            HostRequest::MissingTransactions { mut ids } => {
+            // The kit hides no transactions, which changes only what peers send again.
+            HostRequest::MissingTransactions { mut ids, .. } => {
                 ids.retain(|id| !store.transactions.contains_key(id));
                 Reply::TxIds(ids)
             }
@@ -123,6 +128,17 @@ impl Host<'_> {
             HostRequest::DeriveAccount(name) => {
                 let secret = DepositKey::from_key_pair(self.key).account_id_key();
                 Reply::Account(Some(Account::derive(self.key.public(), &secret, name)))
+            }
+            HostRequest::FreshKey { owner, entropy } => {
+                Reply::Keys(vec![fresh_keys(self.key).create(&owner, &entropy)])
+            }
+            HostRequest::FreshKeyOwners(keys) => {
+                let own = fresh_keys(self.key);
+                Reply::Keys(keys.iter().map(|key| own.owner_of(key)).collect())
+            }
+            HostRequest::KeyLink(key) => {
+                let page = store.vault.query(&KeyLink::query(&key)).map_err(internal)?;
+                Reply::States(page.states.into_iter().map(|it| it.state).collect())
             }
             HostRequest::Query(query) => Reply::Page(store.vault.query(&query).map_err(internal)?),
             HostRequest::Aggregate(query) => {

@@ -188,6 +188,7 @@ impl MockNode {
 
     /// Creates a stopped node without applications.
     pub(crate) fn new(organisation: &str) -> Self {
+        let store = Store::new(&key(organisation));
         Self {
             key: key(organisation),
             apps: Vec::new(),
@@ -210,7 +211,7 @@ impl MockNode {
                 app_settings: BTreeMap::new(),
                 grants: BTreeMap::new(),
             }),
-            store: Store::default(),
+            store,
             process: None,
             interrupted: BTreeSet::new(),
             peer_bytes: Limits::default().peer_bytes,

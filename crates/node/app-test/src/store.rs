@@ -7,7 +7,7 @@ use quorate_flow::{
     AttachmentHandle, Checkpoint, ContentId, Envelope, Finality, FlowError, FlowId, FlowOutcome,
     InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StatesToRecord, StepCommit,
 };
-use quorate_identity::PublicKey;
+use quorate_identity::{DepositKey, FreshKeys, KeyPair, PublicKey};
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::verifier::MemoryStore;
 use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
@@ -71,7 +71,16 @@ pub(crate) struct Store {
     paused: BTreeSet<StateRef>,
 }
 
+/// Returns the secrets of the fresh keys of the node with this identity key.
+pub(crate) fn fresh_keys(key: &KeyPair) -> FreshKeys {
+    FreshKeys::new(key.public().clone(), &DepositKey::from_key_pair(key))
+}
+
 impl Store {
+    pub(crate) fn new(key: &KeyPair) -> Self {
+        Self { vault: Vault::new(fresh_keys(key)), ..Self::default() }
+    }
+
     /// Applies a step of the node with the key `me`, and returns the messages to send.
     pub(crate) fn commit(
         &mut self,
@@ -207,7 +216,7 @@ impl Store {
         let mut outputs = wire.outputs_with_refs();
         outputs.retain(|output| match states {
             StatesToRecord::None => false,
-            StatesToRecord::OnlyRelevant => output.state.has_host(me),
+            StatesToRecord::OnlyRelevant => self.vault.is_relevant(&output.state, me),
             StatesToRecord::AllVisible => true,
         });
         let added = Vec::from_iter(outputs.iter().map(|output| output.reference));
@@ -240,7 +249,7 @@ impl Store {
     ) -> impl Iterator<Item = (StateRef, &Schedule, ScheduledAttempt)> {
         self.vault
             .schedules()
-            .filter(|(state, _)| state.state.has_host(me))
+            .filter(|(state, _)| self.vault.is_relevant(&state.state, me))
             .map(|(state, schedule)| (state.reference, schedule))
             .filter(|(state, _)| !self.triggered.contains(state))
             .map(|(state, first)| match self.retries.get(&state) {

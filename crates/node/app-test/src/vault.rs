@@ -8,12 +8,14 @@ mod queries;
 use std::collections::BTreeMap;
 
 use quorate_flow::FlowId;
+use quorate_identity::{FreshKeys, PublicKey};
 use quorate_ledger::contract_policy::app_of;
+use quorate_ledger::fresh_key::FreshOwners;
 use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN};
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::schema::{ColumnKind, ColumnValue, MappedSchema, TableDescription};
 use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
-use quorate_ledger::{StateAndRef, StateRef, Timestamp, TxId, UniqueId};
+use quorate_ledger::{StateAndRef, StateRef, Timestamp, TransactionState, TxId, UniqueId};
 
 pub(crate) use self::locks::Demand;
 
@@ -29,11 +31,13 @@ type Current<'a> = Option<(&'a str, &'a Row)>;
 pub(crate) struct Vault {
     tables: Tables,
     entries: BTreeMap<StateRef, Entry>,
+    fresh_keys: Option<FreshKeys>,
 }
 
 #[derive(Clone)]
 struct Entry {
     state: StateAndRef,
+    fresh_owners: FreshOwners,
     /// Orders the transactions by their recording.
     position: i64,
     recorded_at: Timestamp,
@@ -46,6 +50,20 @@ struct Entry {
 }
 
 impl Vault {
+    pub(crate) fn new(fresh_keys: FreshKeys) -> Self {
+        Self { fresh_keys: Some(fresh_keys), ..Self::default() }
+    }
+
+    /// Returns whether `me`, one of its accounts or one of its fresh keys is a participant of `state`.
+    pub(crate) fn is_relevant(&self, state: &TransactionState, me: &PublicKey) -> bool {
+        state.has_host(me) || !self.fresh_owners(state).is_empty()
+    }
+
+    fn fresh_owners(&self, state: &TransactionState) -> FreshOwners {
+        let keys = self.fresh_keys.as_ref();
+        keys.map(|keys| FreshOwners::find(&state.participants, keys)).unwrap_or_default()
+    }
+
     /// Adds or replaces schemas, and maps the existing states to them.
     pub(crate) fn install(&mut self, schemas: Vec<MappedSchema>) {
         for schema in schemas {
@@ -62,6 +80,7 @@ impl Vault {
         let position = self.entries.len() as i64;
         for state in states {
             let mut entry = Entry {
+                fresh_owners: self.fresh_owners(&state.state),
                 state,
                 position,
                 recorded_at: now,
@@ -156,7 +175,8 @@ impl Entry {
     fn map(&mut self, tables: &Tables) {
         let state = &self.state.state;
         for (schema, table) in tables.values() {
-            let rows = schema.rows(table, state).unwrap_or_else(|error| panic!("{error}"));
+            let mut rows = schema.rows(table, state).unwrap_or_else(|error| panic!("{error}"));
+            rows.iter_mut().for_each(|row| self.fresh_owners.replace_in(row));
             let Some(first) = rows.first() else {
                 continue;
             };
@@ -198,6 +218,7 @@ impl Entry {
             let value = ColumnValue::Text(text);
             self.rows.values().flatten().any(|it| it.get(column) == Some(&value))
         };
+        let participants = || self.fresh_owners.with_participants(state).into_iter();
         match criteria {
             Criteria::All | Criteria::Status(StateStatus::All) => true,
             Criteria::Status(status) => self.status() == *status,
@@ -207,8 +228,8 @@ impl Entry {
             Criteria::Apps(apps) => apps.iter().any(|it| it == app_of(&state.contract.name)),
             Criteria::ContractCodes(codes) => codes.contains(&state.contract.code),
             Criteria::Notaries(names) => names.contains(&state.notary.name),
-            Criteria::Hosts(keys) => keys.iter().any(|it| state.has_host(it)),
-            Criteria::Participants(keys) => keys.iter().any(|it| state.participants.contains(it)),
+            Criteria::Hosts(keys) => participants().any(|it| keys.contains(it.host())),
+            Criteria::Participants(keys) => participants().any(|it| keys.contains(&it)),
             Criteria::LinearIds(ids) => ids.iter().any(|id| has(LINEAR_ID_COLUMN, id.to_string())),
             Criteria::ExternalIds(ids) => ids.iter().any(|id| has(EXTERNAL_ID_COLUMN, id.clone())),
             Criteria::RecordedBetween { from, until } => {

@@ -18,7 +18,8 @@ use quorate_flow::{
     HostError, HostRequest, LockQuery, Recording, Reply, Selection, SelectionRequest, SideEffect,
     SignaturePolicy, StatesToRecord, pieces,
 };
-use quorate_identity::{HmacKey, Party, PublicKey, SigningError, SigningKey, X500Name};
+use quorate_identity::{FreshKeys, HmacKey, Party, PublicKey, SigningError, SigningKey, X500Name};
+use quorate_ledger::fresh_key::KeyLink;
 use quorate_ledger::limits::MAX_LOAD_BYTES;
 use quorate_ledger::network::FormerNotary;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
@@ -94,6 +95,7 @@ pub struct FlowHost {
     system_permits: CategoryPermits,
     transactions: FinalTransactions,
     accounts: Accounts,
+    fresh_keys: Option<FreshKeys>,
     pub(crate) load_budget: LoadBudget,
     selector: Selector,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
@@ -141,6 +143,7 @@ impl FlowHost {
             forgeries: Arc::new(Forgeries::new(store.clone(), network.clone(), None)),
             transactions: FinalTransactions::new(store.clone()),
             accounts: Accounts::new(store.clone()),
+            fresh_keys: None,
             store,
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
@@ -191,6 +194,12 @@ impl FlowHost {
         self
     }
 
+    /// Sets the secrets of the node's fresh keys.
+    pub fn with_fresh_keys(mut self, keys: FreshKeys) -> Self {
+        self.fresh_keys = Some(keys);
+        self
+    }
+
     /// Sets whether the node refuses new vault states, because it cannot deposit them.
     pub fn refusing_states(mut self, refuses_states: bool) -> Self {
         self.refuses_states = refuses_states;
@@ -227,7 +236,7 @@ impl FlowHost {
                 && recording.transaction.missing_signers().is_empty()
         };
         let recorded = recorded.iter().filter(is_complete);
-        self.transactions.cache(recorded.map(|recording| &recording.transaction));
+        self.transactions.cache(recorded.map(|it| (&it.transaction, it.is_hidden)));
     }
 
     /// Returns whether a request may wait for other flows, a peer, an audit or a long read. A node that is
@@ -331,10 +340,8 @@ impl FlowHost {
                 }
                 Ok(Reply::Done)
             }
-            HostRequest::MissingTransactions { ids } => {
-                let known = self.transactions.sizes(&ids).await.map_err(store_error)?;
-                let missing = ids.into_iter().filter(|id| !known.contains_key(id));
-                Ok(Reply::TxIds(missing.collect()))
+            HostRequest::MissingTransactions { ids, peer } => {
+                Ok(Reply::TxIds(self.missing(ids, peer).await?))
             }
             HostRequest::Unshown { peer, offered, ids } => {
                 Ok(Reply::TxIds(self.unshown(peer, offered, ids).await?))
@@ -405,6 +412,19 @@ impl FlowHost {
             }
             HostRequest::DeriveAccount(name) => {
                 Ok(Reply::Account(Some(self.accounts.derive(&self.identity, name)?)))
+            }
+            HostRequest::FreshKey { owner, entropy } => {
+                let key = self.fresh_keys.as_ref().and_then(|it| it.create(&owner, &entropy));
+                let refusal = || FlowError::internal(format!("{owner} cannot have fresh keys"));
+                Ok(Reply::Keys(vec![Some(key.ok_or_else(refusal)?)]))
+            }
+            HostRequest::FreshKeyOwners(keys) => {
+                Ok(Reply::Keys(keys.iter().map(|key| self.fresh_owner(key)).collect()))
+            }
+            HostRequest::KeyLink(key) => {
+                let page = self.store.vault_query(&KeyLink::query(&key)).await;
+                let links = page.map_err(store_error)?.states.into_iter();
+                Ok(Reply::States(links.map(|it| it.state).collect()))
             }
             HostRequest::Query(query) => {
                 let page = self.store.vault_query(&query).await.map_err(query_error)?;
@@ -501,7 +521,10 @@ impl FlowHost {
         let keeps_outputs = wire.outputs().iter().any(|output| match states {
             StatesToRecord::None => false,
             StatesToRecord::OnlyRelevant => {
-                output.participants.iter().any(|key| self.keys.contains_key(key.host()))
+                let mut keys = output.participants.iter();
+                keys.any(|key| {
+                    self.keys.contains_key(key.host()) || self.fresh_owner(key).is_some()
+                })
             }
             StatesToRecord::AllVisible => true,
         });
@@ -516,7 +539,14 @@ impl FlowHost {
         Err(FlowError::failed(reason).into())
     }
 
+    fn fresh_owner(&self, key: &PublicKey) -> Option<PublicKey> {
+        self.fresh_keys.as_ref()?.owner_of(key)
+    }
+
     fn key(&self, key: &PublicKey) -> Result<SigningKey, FlowError> {
+        if let Some(fresh) = self.fresh_keys.as_ref().and_then(|it| it.signing_key(key)) {
+            return Ok(fresh);
+        }
         let host = self.keys.get(key.host()).ok_or_else(|| {
             FlowError::internal(format!("this node does not hold the private key of {key}"))
         })?;

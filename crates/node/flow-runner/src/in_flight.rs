@@ -315,11 +315,11 @@ impl InFlightResolver {
             }
         };
         let missing = transaction.missing_signers();
-        unit.recordings.push(Recording {
+        unit.recordings.push(Recording::of_stored(
             transaction,
-            states: StatesToRecord::OnlyRelevant,
+            StatesToRecord::OnlyRelevant,
             finality,
-        });
+        ));
         let forgeries = self.host.forgeries();
         let now = Timestamp::from_micros(self.clock.now_micros());
         let permit = forgeries.permit(&unit.recordings, now, &self.shutdown).await;

@@ -217,6 +217,10 @@ pub enum Call {
     FindAccount(AccountLookup),
     /// `Context::check_issuer`.
     CheckIssuer(String, Party),
+    /// `Context::fresh_key`.
+    FreshKey(PublicKey),
+    /// `Context::owner_of`.
+    OwnerOf(PublicKey),
 }
 
 /// Refers to one of the flow's own sessions. A module never sees a session ID.

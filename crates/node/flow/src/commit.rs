@@ -193,6 +193,10 @@ pub struct Recording {
     pub states: StatesToRecord,
     /// Whether to record the transaction as in flight (not final yet) or final, or to delete it.
     pub finality: Finality,
+    /// Whether the node must not reveal that it has the transaction, because that could link it to a
+    /// fresh key. A stored transaction stays hidden until a final recording lacks this flag, and one that
+    /// is not hidden never becomes so.
+    pub is_hidden: bool,
 }
 
 impl Recording {
@@ -204,7 +208,17 @@ impl Recording {
         states: StatesToRecord,
         finality: Finality,
     ) -> Self {
-        Self { transaction: transaction.without_unrequired_signatures(), states, finality }
+        let transaction = transaction.without_unrequired_signatures();
+        Self { transaction, states, finality, is_hidden: false }
+    }
+
+    /// Creates a recording of a transaction that the store already has. It stays hidden if it is.
+    pub fn of_stored(
+        transaction: SignedTransaction,
+        states: StatesToRecord,
+        finality: Finality,
+    ) -> Self {
+        Self { transaction, states, finality, is_hidden: true }
     }
 }
 

@@ -20,9 +20,7 @@ use quorate_ledger::{
 };
 
 use crate::availability::Backoff;
-use crate::commit::{
-    Audience, Delivery, Direction, Distribution, Finality, Recording, StatesToRecord,
-};
+use crate::commit::{Audience, Delivery, Direction, Distribution, Finality, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{
@@ -44,6 +42,7 @@ macro_rules! expect_reply {
 
 mod apps;
 pub(crate) mod deposits;
+mod fresh_keys;
 mod owners;
 mod stages;
 mod states;
@@ -309,7 +308,7 @@ impl Context {
             Finality::InFlight | Finality::Final => self.held_attachments(transactions.iter()),
         };
         let recordings =
-            transactions.iter().map(|it| Recording::new(it, states, finality)).collect();
+            transactions.iter().map(|it| self.recording(it, states, finality)).collect();
         let request = Request::Record { recordings, attachments };
         self.perform(request).await
     }
@@ -319,23 +318,30 @@ impl Context {
         self.state.lock().record_deliveries(deliveries);
     }
 
-    /// Signs a transaction with each key in `by`. Each must be the identity key of this node, or the
-    /// key of one of its accounts.
+    /// Signs a transaction with each key in `by`. Each must be the identity key of this node, the
+    /// key of one of its accounts, or one of its [fresh keys](Self::fresh_key).
     pub async fn sign(
         &self,
         transaction: &WireTransaction,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
+        self.check_fresh_signers(transaction, &by).await?;
         self.sign_id(transaction.id(), by).await
     }
 
     /// Like [`Self::sign`], for a transaction of which this node sees only a part. The signatures
     /// cover the hidden parts too. A package needs the operator's grant `signTearOffs`.
+    ///
+    /// # Errors
+    /// Refuses a fresh key, whose signature would also accept any hidden output for that key.
     pub async fn sign_tear_off(
         &self,
         tear_off: &FilteredTransaction,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
+        if by.iter().any(PublicKey::is_fresh) {
+            return Err(FlowError::internal("a fresh key cannot sign a tear-off"));
+        }
         self.sign_id(tear_off.id(), by).await
     }
 
@@ -420,7 +426,16 @@ impl Context {
 
     /// Returns the IDs in `ids` for which the store has no final transaction.
     pub async fn missing_transactions(&self, ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
-        let request = HostRequest::MissingTransactions { ids };
+        self.missing_for(None, ids).await
+    }
+
+    /// Like [`Self::missing_transactions`], and includes those that are hidden from `peer`.
+    pub(crate) async fn missing_for(
+        &self,
+        peer: Option<&X500Name>,
+        ids: Vec<TxId>,
+    ) -> Result<Vec<TxId>, FlowError> {
+        let request = HostRequest::MissingTransactions { ids, peer: peer.cloned() };
         let reply = self.host_request(request).await?;
         expect_reply!(reply, Reply::TxIds, "transaction ids")
     }
@@ -628,6 +643,16 @@ impl Session {
             client_tag: self.peer_client_tag().filter(|_| is_result),
         };
         self.ctx.state.lock().record_distribution(distribution);
+    }
+
+    /// Notes that the peer has sent a part of a backchain that this flow records as hidden. It would
+    /// otherwise have to send that part again with every later transaction.
+    pub(crate) fn record_hidden_backchain(&self, ids: impl Iterator<Item = TxId>) {
+        if self.ctx.hides_history() {
+            for tx in ids {
+                self.record_distribution(tx, Direction::Received, StatesToRecord::None);
+            }
+        }
     }
 
     pub(crate) fn id(&self) -> SessionId {

@@ -109,6 +109,9 @@ pub enum HostRequest {
     MissingTransactions {
         /// The IDs of the transactions to look for.
         ids: Vec<TxId>,
+        /// The peer that will learn the result. A [hidden](Recording::is_hidden) transaction counts as
+        /// missing unless it was exchanged with that peer.
+        peer: Option<X500Name>,
     },
     /// Finds the final transactions that a peer may lack: those that were not exchanged with it, and
     /// to which it is not [entitled](crate::standard::is_entitled). A host may return more, which
@@ -191,6 +194,17 @@ pub enum HostRequest {
     /// Computes the account that this node has, or would have, under a name. The reply is
     /// [`Reply::Account`].
     DeriveAccount(AccountName),
+    /// Creates a fresh key. The reply is [`Reply::Keys`].
+    FreshKey {
+        /// The node's identity key, or one of its account keys.
+        owner: PublicKey,
+        /// The flow's entropy for this key.
+        entropy: [u8; 32],
+    },
+    /// Finds the owner of each key that is one of this node's fresh keys. The reply is [`Reply::Keys`].
+    FreshKeyOwners(Vec<PublicKey>),
+    /// Looks up the oldest link of a fresh key in the vault. The reply is [`Reply::States`].
+    KeyLink(PublicKey),
     /// Queries the vault. The reply is [`Reply::Page`].
     Query(VaultQuery),
     /// Summarises vault states. The reply is [`Reply::Groups`].
@@ -267,6 +281,9 @@ impl HostRequest {
             Self::States { .. } => "states",
             Self::Account(_) => "account",
             Self::DeriveAccount(_) => "derive-account",
+            Self::FreshKey { .. } => "fresh-key",
+            Self::FreshKeyOwners(_) => "fresh-key-owners",
+            Self::KeyLink(_) => "key-link",
             Self::Query(_) => "query",
             Self::Aggregate(_) => "aggregate",
             Self::Lock(_) => "lock",
@@ -291,6 +308,8 @@ impl HostRequest {
                 | Self::SignNotarisation { .. }
                 | Self::ChargeMember { .. }
                 | Self::DeriveAccount(_)
+                | Self::FreshKey { .. }
+                | Self::FreshKeyOwners(_)
                 | Self::Ancestors(_)
                 | Self::Deposit { .. }
         )
@@ -375,6 +394,8 @@ pub enum Reply {
     Account(Option<Account>),
     /// A stored attachment or a complete draft.
     Attachment(AttachmentHandle),
+    /// One key for each that was requested, if there is one.
+    Keys(Vec<Option<PublicKey>>),
 }
 
 impl Reply {
@@ -410,6 +431,7 @@ impl Reply {
             Self::Selection(_) => "a selection",
             Self::Account(_) => "an account",
             Self::Attachment(_) => "an attachment",
+            Self::Keys(_) => "keys",
         }
     }
 }
@@ -581,7 +603,7 @@ impl HostRequest {
                     SignaturePolicy::AllBut(keys) => fingerprint.text("all but").texts(keys),
                 }
             }
-            Self::MissingTransactions { ids }
+            Self::MissingTransactions { ids, .. }
             | Self::Unshown { ids, .. }
             | Self::Transactions { ids, .. } => fingerprint.texts(ids),
             Self::Ancestors(query) => fingerprint.texts(&query.ids),
@@ -597,6 +619,9 @@ impl HostRequest {
             Self::States { refs } | Self::AvoidStates { refs } => fingerprint.texts(refs),
             Self::Account(lookup) => fingerprint.json(lookup),
             Self::DeriveAccount(name) => fingerprint.text(name),
+            Self::FreshKey { owner, entropy } => fingerprint.text(owner).bytes(entropy),
+            Self::FreshKeyOwners(keys) => fingerprint.texts(keys),
+            Self::KeyLink(key) => fingerprint.text(key),
             Self::Query(query) => fingerprint.json(query),
             Self::Aggregate(query) => fingerprint.json(query),
             Self::Lock(query) => {

@@ -37,8 +37,9 @@ pub use quorate_ledger::{
 };
 
 pub use crate::standard::{
-    ResolvedTransaction, collect_signatures, finalise, receive_finality, receive_finality_if,
-    receive_states, send_states, sign_transaction, sign_transaction_as, sign_transaction_if,
+    ResolvedTransaction, ShareKey, collect_signatures, finalise, receive_finality,
+    receive_finality_if, receive_states, send_states, sign_transaction, sign_transaction_as,
+    sign_transaction_if,
 };
 pub use crate::{
     App, Context, Dependency, Flow, FlowError, FlowRegistry, LockTarget, LogLevel, Responder,

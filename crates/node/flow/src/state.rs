@@ -15,7 +15,7 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{future, iter, mem};
 
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::{PublicKey, SecureHash, X500Name};
 use quorate_ledger::{AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId};
 
 use crate::attachment::{AttachmentHandle, DraftPiece};
@@ -79,6 +79,7 @@ impl SharedState {
             received_attachments: BTreeMap::new(),
             unrecorded_parents: Vec::new(),
             undecided: BTreeMap::new(),
+            fresh_keys: BTreeMap::new(),
             unshared_entropy: None,
             pending: None,
             reply: None,
@@ -220,6 +221,7 @@ pub(crate) struct FlowState {
     received_attachments: BTreeMap<AttachmentId, AttachmentHandle>,
     unrecorded_parents: Vec<UnrecordedParents>,
     undecided: BTreeMap<TxId, (SignedTransaction, Stage)>,
+    fresh_keys: BTreeMap<PublicKey, PublicKey>,
     unshared_entropy: Option<SecureHash>,
     pending: Option<PendingOperation>,
     reply: Option<Reply>,
@@ -290,6 +292,11 @@ impl FlowState {
     /// so a flow may branch on it. The stages in the header are ahead of a replay.
     pub(crate) fn undecided(&mut self) -> &mut BTreeMap<TxId, (SignedTransaction, Stage)> {
         &mut self.undecided
+    }
+
+    /// Returns the fresh keys for which the flow acts, each with its owner. A replay rebuilds this map.
+    pub(crate) fn fresh_keys(&mut self) -> &mut BTreeMap<PublicKey, PublicKey> {
+        &mut self.fresh_keys
     }
 
     /// Returns the flow's last random value, unless the flow has sent or deposited anything since, or

@@ -14,6 +14,7 @@ use quorate_identity::{AccountId, HmacKey};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::fresh_key::KeyLink;
 use crate::ledger_transaction::{ACCOUNT_CONTRACT, Contract, ContractViolation, LedgerTransaction};
 use crate::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use crate::state::ContractState;
@@ -175,7 +176,7 @@ fn query_of(criteria: Criteria) -> VaultQuery {
     VaultQuery::new(criteria.and(Criteria::Status(StateStatus::All)))
 }
 
-/// The contract of [`Account`].
+/// The contract of [`Account`] and [`KeyLink`].
 #[doc(hidden)]
 pub struct AccountContract;
 
@@ -198,6 +199,9 @@ impl Contract for AccountContract {
             command.data.is_empty() && tx.wire().attachments().is_empty(),
             "the creation of an account must have no attachment and no command data",
         )?;
+        if output.is::<KeyLink>() {
+            return output.read::<KeyLink>()?.verify(command);
+        }
         let Account { key, .. } = output.read()?;
         ContractViolation::require(key.account().is_some(), "an account must have an account key")?;
         ContractViolation::require(

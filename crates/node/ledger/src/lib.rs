@@ -30,6 +30,7 @@ pub mod component;
 pub mod contract_abi;
 pub mod contract_policy;
 pub mod contract_upgrade;
+pub mod fresh_key;
 mod ledger_transaction;
 pub mod limits;
 pub mod linear;

@@ -77,7 +77,7 @@ impl UnrecordedSignatures {
         for ReceivedSignature { tx, signature, token } in self.0 {
             if let Some(transaction) = with_signature(store, tx, signature).await? {
                 let states = StatesToRecord::None;
-                let recording = Recording { transaction, states, finality: Finality::InFlight };
+                let recording = Recording::of_stored(transaction, states, Finality::InFlight);
                 let mut unit = UnitOfWork::new();
                 unit.recordings.push(recording);
                 unit.recovery_tokens.extend(token);

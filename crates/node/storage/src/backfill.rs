@@ -15,6 +15,7 @@ use tracing::warn;
 
 use crate::error::Error;
 use crate::lease::NODE_RESOURCE;
+use crate::participants::decode_fresh_owners;
 use crate::schemas::{RowCounts, Schemas, component_name};
 use crate::selection_index::IndexEntry;
 use crate::sql::{Connection, Value, batch, values};
@@ -124,8 +125,8 @@ impl TableScan {
         schemas: &Schemas,
         connection: &mut Connection,
     ) -> Result<BackfillPage, Error> {
-        let sql = "SELECT tx_id, idx, state FROM vault_states WHERE (tx_id, idx) > ($1, $2)
-                       AND state IS NOT NULL ORDER BY tx_id, idx LIMIT $3";
+        let sql = "SELECT tx_id, idx, state, fresh_owners FROM vault_states
+                   WHERE (tx_id, idx) > ($1, $2) AND state IS NOT NULL ORDER BY tx_id, idx LIMIT $3";
         let parameters = values![self.after.0.as_slice(), self.after.1, PAGE_SIZE];
         let found = connection.fetch(OPERATION, sql, parameters).await?;
         let mut page = BackfillPage {
@@ -158,7 +159,8 @@ impl TableScan {
             }
             // A sandboxed mapper is slow, and the caller's task also renews the lease.
             tokio::task::yield_now().await;
-            let mapped = schemas.rows(&state, &mut self.counts);
+            let fresh_owners = decode_fresh_owners(row.opt_bytes(3)?)?;
+            let mapped = schemas.rows(&state, &fresh_owners, &mut self.counts);
             if let Some(schedule) = mapped.schedule {
                 page.schedules.extend(key.iter().cloned());
                 page.schedules.extend(values![schedule.due_at.as_micros(), schedule.flow]);

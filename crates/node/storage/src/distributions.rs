@@ -18,7 +18,8 @@ const OPERATION: &str = "reading distribution records";
 
 batch!(READ_HOLDINGS, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.visibility,
-            (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
+            (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1),
+            t.hidden
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_RECIPIENTS, 0, [tx: Bytes],
     // An owner's key contains no `=`.
@@ -51,6 +52,8 @@ pub struct Holding {
     pub states: StatesToRecord,
     /// The direction in the peer's distribution record, or `None` if the peer has no record.
     pub exchanged: Option<Direction>,
+    /// See [`Recording::is_hidden`](quorate_flow::Recording::is_hidden).
+    pub is_hidden: bool,
 }
 
 impl Store {
@@ -157,6 +160,7 @@ impl Store {
                 is_final: row.int(1)? != 0,
                 states: row.visibility(2)?,
                 exchanged: row.opt_int(3)?.map(direction),
+                is_hidden: row.int(4)? != 0,
             };
             Ok((row.tx_id(0)?, holding))
         };

@@ -145,7 +145,7 @@ pub use reads::browse::{PoolTotal, TransactionEntry};
 pub use reads::flow_search::{FlowFilter, FlowOrder, FlowPage, FlowPosition, ListedFlow};
 pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, MAX_ROWS,
-    StoredAttachment, StoredTransaction, UnfinishedFlows,
+    StoredAttachment, StoredTransaction, TransactionSummary, UnfinishedFlows,
 };
 pub use replica::StoredReplica;
 pub use replication::Replication;

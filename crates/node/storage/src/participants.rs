@@ -3,10 +3,17 @@
 //! `participants` has the concatenated hashes of their keys, followed by a marker for the host of each
 //! account key. It decides whether a state matches. `account_1` and `account_2` only lead from an
 //! account to its states through an index, and are null for a state without accounts.
+//!
+//! The owners of the node's fresh keys count as participants. `fresh_owners` stores them for a backfill,
+//! which has no access to the node's secrets.
 
 use std::collections::BTreeSet;
 
 use quorate_identity::{PublicKey, SecureHash};
+use quorate_ledger::canonical;
+use quorate_ledger::fresh_key::FreshOwners;
+
+use crate::error::Error;
 
 /// The value of `account_1` for a state that has more than two accounts. Every lookup reads those.
 pub(crate) const MANY_ACCOUNTS: i64 = 0;
@@ -32,6 +39,16 @@ pub(crate) fn encode(participants: &[PublicKey]) -> Vec<u8> {
     let hosts = BTreeSet::from_iter(accounts.map(PublicKey::host));
     let hashes = participants.iter().map(PublicKey::hash).chain(hosts.into_iter().map(host_marker));
     hashes.flat_map(|hash| *hash.as_bytes()).collect()
+}
+
+pub(crate) fn encode_fresh_owners(owners: &FreshOwners) -> Option<Vec<u8>> {
+    (!owners.is_empty()).then(|| canonical::encode(owners))
+}
+
+pub(crate) fn decode_fresh_owners(column: Option<Vec<u8>>) -> Result<FreshOwners, Error> {
+    let Some(bytes) = column else { return Ok(FreshOwners::default()) };
+    canonical::decode("owners of fresh keys", &bytes, bytes.len())
+        .map_err(|error| Error::corrupt("vault state", error))
 }
 
 /// Returns the entries of which the column has one if `host` or one of its accounts takes part.

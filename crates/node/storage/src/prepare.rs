@@ -10,6 +10,7 @@ use quorate_flow::{
     LockTarget, Recording, RecoveryToken, StatesToRecord, StepCommit, StreamId,
 };
 use quorate_identity::X500Name;
+use quorate_ledger::fresh_key::FreshOwners;
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{Criteria, QueryError};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
@@ -102,8 +103,7 @@ pub(crate) struct PreparedOutput {
     pub(crate) state: StateAndRef,
     pub(crate) relevant: bool,
     pub(crate) bytes: Vec<u8>,
-    /// The concatenated hashes of the keys of the output state's participants.
-    pub(crate) participants: Vec<u8>,
+    pub(crate) fresh_owners: FreshOwners,
     /// The state's rows in application tables, each with the index of its schema.
     pub(crate) rows: Vec<(usize, Vec<Value>)>,
     pub(crate) index_entry: Option<IndexEntry>,
@@ -119,6 +119,7 @@ pub(crate) struct PreparedRecording {
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) finality: Finality,
     pub(crate) states: StatesToRecord,
+    pub(crate) is_hidden: bool,
     pub(crate) client_tag: Option<quorate_flow::ClientTag>,
     /// The outputs that the vault may keep. Empty unless the transaction is final. They include the
     /// relevant outputs whatever `states` is, because those are kept if the transaction was in flight.
@@ -363,15 +364,15 @@ impl PreparedRecording {
                 if !relevant && states != StatesToRecord::AllVisible {
                     continue;
                 }
-                let mapped = schemas.rows(&state.state, &mut counts);
+                let fresh_owners = relevance.fresh_owners(&state.state.participants);
+                let mapped = schemas.rows(&state.state, &fresh_owners, &mut counts);
                 mapping_error = mapping_error.or(mapped.error);
-                let participants = crate::participants::encode(&state.state.participants);
                 let bytes = state.state.encode();
                 outputs.push(PreparedOutput {
                     state,
                     relevant,
                     bytes,
-                    participants,
+                    fresh_owners,
                     rows: mapped.rows,
                     index_entry: mapped.index_entry,
                     schedule: mapped.schedule,
@@ -396,6 +397,7 @@ impl PreparedRecording {
             inputs,
             finality,
             states,
+            is_hidden: recording.is_hidden,
             client_tag: None,
             outputs,
         }

@@ -28,14 +28,14 @@ use crate::sql::{Row, Value, batch, int, mask, values};
 pub const MAX_ROWS: u32 = 10_000;
 
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.status, t.recorded_at, t.bytes
+    "SELECT t.tx_id, t.status, t.recorded_at, t.bytes, t.hidden
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(WEIGH_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT), t.recorded_at
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_SIZES_AND_SMALL, 1, [tx: Bytes],
     "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT),
-            CASE WHEN t.status > 0 AND LENGTH(t.bytes) <= $1 THEN t.bytes END
+            CASE WHEN t.status > 0 AND LENGTH(t.bytes) <= $1 THEN t.bytes END, t.hidden
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
 batch!(READ_JOURNALS, 0, [flow: Bytes],
     "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = {key d.flow}");
@@ -60,6 +60,17 @@ pub struct StoredTransaction {
     pub is_final: bool,
     /// The time at which the transaction was first recorded or became final.
     pub recorded_at: Timestamp,
+    /// See [`Recording::is_hidden`](quorate_flow::Recording::is_hidden).
+    pub is_hidden: bool,
+}
+
+/// What a node needs to know about a final transaction before it loads it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TransactionSummary {
+    /// The size of its encoding.
+    pub bytes: u64,
+    /// See [`Recording::is_hidden`](quorate_flow::Recording::is_hidden).
+    pub is_hidden: bool,
 }
 
 /// A flow's row in the database, without the journal of operation results used to replay it.
@@ -183,7 +194,8 @@ impl Store {
         &self,
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, u64>, Error> {
-        Ok(self.sizes_and_small_transactions(ids, 0).await?.0)
+        let (summaries, _) = self.sizes_and_small_transactions(ids, 0).await?;
+        Ok(summaries.into_iter().map(|(id, it)| (id, it.bytes)).collect())
     }
 
     /// Like [`Self::final_transaction_sizes`], but the same query also loads those of the transactions
@@ -193,7 +205,7 @@ impl Store {
         &self,
         ids: &[TxId],
         max_bytes: u32,
-    ) -> Result<(BTreeMap<TxId, u64>, Vec<SignedTransaction>), Error> {
+    ) -> Result<(BTreeMap<TxId, TransactionSummary>, Vec<SignedTransaction>), Error> {
         let operation = "reading the sizes of transactions";
         let scalars = values![max_bytes];
         let rows = retry_if_disconnected(|| async {
@@ -205,7 +217,8 @@ impl Store {
         for row in rows.await? {
             if row.int(1)? != 0 {
                 let tx = row.tx_id(0)?;
-                sizes.insert(tx, row.count(2)?);
+                let is_hidden = row.int(4)? != 0;
+                sizes.insert(tx, TransactionSummary { bytes: row.count(2)?, is_hidden });
                 small.extend(row.opt_bytes(3)?.and_then(|it| decode_transaction(tx, &it).ok()));
             }
         }
@@ -580,6 +593,7 @@ fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>
             transaction,
             is_final: row.int(1)? != 0,
             recorded_at: row.timestamp(2)?,
+            is_hidden: row.int(4)? != 0,
         };
         found.insert(tx, stored);
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_ledger::TransactionState;
+use quorate_ledger::fresh_key::FreshOwners;
 use quorate_ledger::scheduled::{FLOW_COLUMN, Schedule};
 use quorate_ledger::schema::{
     Column, ColumnKind, ColumnValue, MappedSchema, Row, SchemaError as MappingError,
@@ -162,7 +163,12 @@ impl Schemas {
     /// A row that fails to map is omitted. Counterparties create states too, and they must not be
     /// able to keep a transaction out of the vault with values that the application's mapping does
     /// not expect.
-    pub(crate) fn rows(&self, state: &TransactionState, counts: &mut RowCounts) -> MappedState {
+    pub(crate) fn rows(
+        &self,
+        state: &TransactionState,
+        fresh_owners: &FreshOwners,
+        counts: &mut RowCounts,
+    ) -> MappedState {
         let mut found = MappedState::default();
         for (index, mapped) in self.mapped.iter().enumerate() {
             let rows = match mapped.rows(state) {
@@ -183,7 +189,8 @@ impl Schemas {
                 }
                 *count += rows.len();
             }
-            for (number, row) in (0_i64..).zip(rows) {
+            for (number, mut row) in (0_i64..).zip(rows) {
+                fresh_owners.replace_in(&mut row);
                 let entry = IndexEntry::new(&mapped.table, &row, &state.notary.name);
                 found.index_entry = found.index_entry.or(entry);
                 match Schedule::from_row(&mapped.table, &row, state) {

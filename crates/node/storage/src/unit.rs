@@ -10,7 +10,8 @@ use quorate_flow::{
     ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, Partition, PartitionSet, Recording,
     RecoveryToken, StepCommit, StreamId,
 };
-use quorate_identity::{PublicKey, SecureHash, SigningError, X500Name};
+use quorate_identity::{FreshKeys, PublicKey, SecureHash, SigningError, X500Name};
+use quorate_ledger::fresh_key::FreshOwners;
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{StateAndRef, StateRef, Timestamp, TxId};
 
@@ -23,22 +24,34 @@ use crate::spends::{NotaryResult, ReplicaCommit};
 /// within one epoch.
 pub type Epoch = [u8; 16];
 
-/// Determines which states are relevant to this node: those with one of the node's keys, or one of
-/// their accounts, as a participant.
+/// Determines which states are relevant to this node: those with one of the node's keys, one of
+/// their accounts or one of its fresh keys as a participant.
 #[derive(Debug, Clone, Default)]
 pub struct Relevance {
     keys: Arc<BTreeSet<PublicKey>>,
+    fresh_keys: Option<FreshKeys>,
 }
 
 impl Relevance {
     /// Creates a filter that matches the states with one of `keys` as a participant.
     pub fn from_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
-        Self { keys: Arc::new(keys.into_iter().collect()) }
+        Self { keys: Arc::new(keys.into_iter().collect()), fresh_keys: None }
+    }
+
+    /// Also matches the states of these fresh keys.
+    #[must_use]
+    pub fn with_fresh_keys(self, keys: FreshKeys) -> Self {
+        Self { fresh_keys: Some(keys), ..self }
+    }
+
+    pub(crate) fn fresh_owners(&self, participants: &[PublicKey]) -> FreshOwners {
+        self.fresh_keys.as_ref().map(|it| FreshOwners::find(participants, it)).unwrap_or_default()
     }
 
     /// Returns whether a state with these participants matches.
     pub fn is_relevant(&self, participants: &[PublicKey]) -> bool {
         participants.iter().any(|key| self.keys.contains(key.host()))
+            || !self.fresh_owners(participants).is_empty()
     }
 }
 

@@ -24,7 +24,10 @@ mod state;
 
 pub use balance::{UnitBalance, balances};
 pub use contract::{contract, net_received, require_received, verify};
-pub use flows::{Balance, Issue, Move, ReceiveMove, Redeem, Spent, issue, redeem, register_flows};
+pub use flows::{
+    Balance, Issue, Move, ReceiveMove, ReceiveUnderFreshKey, Redeem, Spent, issue, redeem,
+    register_flows,
+};
 pub use payment::{Paid, Payment, SentPayment, add_redemption, check_issuers, check_recovered};
 pub use state::{
     AMOUNT, Fungible, FungibleKind, ISSUER_KEY, IssuanceReference, IssueData, MAX_REFERENCE_BYTES,

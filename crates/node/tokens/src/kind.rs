@@ -63,6 +63,8 @@ pub struct Names {
     pub move_command: &'static str,
     /// The flow that moves tokens.
     pub move_flow: &'static str,
+    /// The name of the responder that receives tokens under a fresh key.
+    pub fresh_move_flow: &'static str,
     /// The command and the flow that redeem tokens.
     pub redeem: &'static str,
     /// The flow that returns balances.
@@ -92,6 +94,7 @@ macro_rules! names {
             issue: concat!($app, ".", $kind, ".Issue"),
             move_command: concat!($app, ".", $kind, ".Move"),
             move_flow: concat!($app, ".", $kind, ".Move"),
+            fresh_move_flow: concat!($app, ".", $kind, ".MoveToFreshKey"),
             redeem: concat!($app, ".", $kind, ".Redeem"),
             balance_flow: concat!($app, ".", $kind, ".Balance"),
             terms_flow: concat!($app, ".", $kind, ".Terms"),

@@ -10,7 +10,8 @@
 //! | [`evolvable`] | The terms of a unit, which its issuer can change without touching the tokens |
 //!
 //! An owner is a key: the identity key of a node, or the key of one of its accounts. See
-//! [`Context::owner_key`](quorate_flow::Context::owner_key).
+//! [`Context::owner_key`](quorate_flow::Context::owner_key). A [fresh key](quorate_flow::Context::fresh_key) hides its owner
+//! from later holders.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -56,6 +57,7 @@
 
 mod amount;
 pub mod evolvable;
+mod fresh_key;
 pub mod fungible;
 mod kind;
 pub mod non_fungible;

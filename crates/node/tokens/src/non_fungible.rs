@@ -12,7 +12,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_flow::standard::{finalise, receive_finality_if};
+use quorate_flow::standard::{
+    ResolvedTransaction, collect_signatures, finalise, receive_finality_if,
+};
 use quorate_flow::{
     Consent, Context, Flow, FlowError, FlowRegistry, LockTarget, Recovered, Responder, Session,
     StateType, StatesToRecord,
@@ -28,6 +30,7 @@ use quorate_ledger::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::fresh_key;
 use crate::kind::{Kind, Names, Value};
 
 /// Declares a kind of non-fungible token.
@@ -59,7 +62,7 @@ pub struct NonFungible<K: NonFungibleKind> {
     pub id: UniqueId,
     /// The party that has issued the token.
     pub issuer: Party,
-    /// The key of the node or account that owns the token.
+    /// The key of the node or account that owns the token, or one of its fresh keys.
     pub owner: PublicKey,
     /// What the token represents.
     pub details: K::Details,
@@ -95,12 +98,13 @@ pub fn state_type<K: NonFungibleKind>() -> StateType {
     StateType::of::<NonFungible<K>>().with_table(by_id)
 }
 
-/// Registers [`Issue`], [`Move`] with its responder, and [`Redeem`].
+/// Registers [`Issue`], [`Move`] with its responders, and [`Redeem`].
 pub fn register_flows<K: NonFungibleKind>(registry: &mut FlowRegistry) {
     registry
         .flow_with_schema::<Issue<K>>()
         .flow_with_schema::<Move<K>>()
         .responder::<ReceiveMove<K>>()
+        .responder::<ReceiveUnderFreshKey<K>>()
         .flow_with_schema::<Redeem<K>>();
 }
 
@@ -133,7 +137,7 @@ fn verify<K: NonFungibleKind>(tx: &LedgerTransaction) -> Result<(), ContractViol
 /// Soft-locks the token `state` until the flow ends.
 ///
 /// # Errors
-/// Fails unless `owner` holds it, and no other flow has locked it.
+/// Fails unless `owner` or one of its fresh keys holds it, and no other flow has locked it.
 pub async fn lock<K: NonFungibleKind>(
     ctx: &Context,
     state: StateRef,
@@ -170,21 +174,13 @@ pub fn add_move<K: NonFungibleKind>(
     Ok(builder.add_input(state).add_output(state.successor(&moved)).merge_command(command))
 }
 
-fn hosted_outputs<K: NonFungibleKind>(
-    wire: &WireTransaction,
-    host: &Party,
-) -> Result<Vec<NonFungible<K>>, FlowError> {
-    let mut outputs = wire.outputs_of::<NonFungible<K>>()?;
-    outputs.retain(|token| *token.owner.host() == host.owning_key);
-    Ok(outputs)
-}
-
 /// Like [`fungible::check_issuers`](crate::fungible::check_issuers).
 pub async fn check_issuers<K: NonFungibleKind>(
     ctx: &Context,
     transaction: &WireTransaction,
 ) -> Result<Vec<NonFungible<K>>, FlowError> {
-    let received = hosted_outputs::<K>(transaction, &ctx.me())?;
+    let mut received = transaction.outputs_of::<NonFungible<K>>()?;
+    received.retain(|token| ctx.is_host_of(&token.owner));
     for token in &received {
         ctx.check_issuer(K::NAMES.app, &token.issuer).await?;
     }
@@ -195,7 +191,8 @@ pub async fn check_issuers<K: NonFungibleKind>(
 /// accepts.
 pub fn check_recovered<K: NonFungibleKind>(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
     K::NAMES.check_only_moves(recovered.transaction)?;
-    let received = hosted_outputs::<K>(recovered.transaction, recovered.me)?;
+    let mut received = recovered.transaction.outputs_of::<NonFungible<K>>()?;
+    received.retain(|token| *token.owner.host() == recovered.me.owning_key);
     Ok(Consent {
         issuers: received.into_iter().map(|it| it.issuer).collect(),
         ..Consent::default()
@@ -249,6 +246,9 @@ pub struct Move<K> {
     /// The account on that node that receives the token. Defaults to the node itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recipient_account: Option<AccountName>,
+    /// Whether the recipient receives under a fresh key, so that later holders cannot identify it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub to_fresh_key: bool,
     /// The kind of token.
     #[serde(skip)]
     pub kind: PhantomData<K>,
@@ -260,14 +260,21 @@ impl<K: NonFungibleKind> Flow for Move<K> {
 
     async fn call(self, ctx: Context) -> Result<StateRef, FlowError> {
         let owner = ctx.own_key(self.account.as_ref()).await?;
-        let recipient = ctx.owner_key(&self.recipient, self.recipient_account.as_ref()).await?;
-        let (state, _) = lock::<K>(&ctx, self.token, &owner).await?;
+        let mut recipient = ctx.owner_key(&self.recipient, self.recipient_account.as_ref()).await?;
+        let (state, token) = lock::<K>(&ctx, self.token, &owner).await?;
+        let mut sessions = Vec::new();
+        if self.to_fresh_key {
+            let (session, key) = fresh_key::request(&ctx, K::NAMES, &recipient).await?;
+            sessions.push(session);
+            recipient = key;
+        } else if !ctx.is_host_of(&recipient) {
+            sessions.push(ctx.session(&self.recipient).await?);
+        }
         let builder = TransactionBuilder::new(state.state.notary.clone());
         let builder = add_move::<K>(builder, &state, &recipient)?;
-        let signed = ctx.build_and_sign_as(builder, vec![owner]).await?;
-        let mut sessions = Vec::new();
-        if !ctx.is_host_of(&recipient) {
-            sessions.push(ctx.session(&self.recipient).await?);
+        let mut signed = ctx.build_and_sign_as(builder, vec![token.owner]).await?;
+        if self.to_fresh_key {
+            signed = collect_signatures(&ctx, &signed, &sessions).await?;
         }
         Ok(StateRef::new(finalise(&ctx, &signed, &sessions).await?.id(), 0))
     }
@@ -282,16 +289,36 @@ impl<K: NonFungibleKind> Responder for ReceiveMove<K> {
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let ctx = &ctx;
         let check = |transaction: SignedTransaction| async move {
-            K::NAMES.check_only_moves(transaction.wire())?;
-            match check_issuers::<K>(ctx, transaction.wire()).await?.is_empty() {
-                true => {
-                    Err(FlowError::failed(format!("the transaction gives {} nothing", ctx.me())))
-                }
-                false => Ok(()),
-            }
+            check_received::<K>(ctx, transaction.wire()).await
         };
         receive_finality_if(ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
         Ok(())
+    }
+}
+
+/// Like [`ReceiveMove`], for a move to a fresh key.
+pub struct ReceiveUnderFreshKey<K>(PhantomData<K>);
+
+impl<K: NonFungibleKind> Responder for ReceiveUnderFreshKey<K> {
+    const INITIATED_BY: &'static str = K::NAMES.fresh_move_flow;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let ctx = &ctx;
+        let check = |transaction: ResolvedTransaction| async move {
+            check_received::<K>(ctx, transaction.wire()).await
+        };
+        fresh_key::receive(ctx, &session, check).await
+    }
+}
+
+async fn check_received<K: NonFungibleKind>(
+    ctx: &Context,
+    transaction: &WireTransaction,
+) -> Result<(), FlowError> {
+    K::NAMES.check_only_moves(transaction)?;
+    match check_issuers::<K>(ctx, transaction).await?.is_empty() {
+        true => Err(FlowError::failed(format!("the transaction gives {} nothing", ctx.me()))),
+        false => Ok(()),
     }
 }
 
@@ -323,7 +350,7 @@ impl<K: NonFungibleKind> Flow for Redeem<K> {
                 "only the issuer can redeem it; move it to {issuer}"
             )));
         }
-        let command = Command::new(K::NAMES.redeem, [owner, ctx.me().owning_key]);
+        let command = Command::new(K::NAMES.redeem, [token.owner, ctx.me().owning_key]);
         let mut keys = command.signers.clone();
         keys.dedup();
         let builder = TransactionBuilder::new(state.state.notary.clone())

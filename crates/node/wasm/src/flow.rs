@@ -17,7 +17,7 @@ use quorate_flow::abi::{
     Call, Input, Json, MAX_LOG_MESSAGES, MAX_PROGRESS_STEPS, Micros, Resume, SessionHandle, Start,
     Step,
 };
-use quorate_flow::standard::{self, ChangeNotary, UpgradeContract};
+use quorate_flow::standard::{self, ChangeNotary, ShareKey, UpgradeContract};
 use quorate_flow::{
     Context, Finality, Flow, FlowError, FlowInput, Selection, Session, SignaturePolicy, Supervisor,
 };
@@ -56,8 +56,8 @@ const MAX_OPERATIONS: u32 = 50_000;
 const MAX_SESSIONS: usize = 1_000;
 /// Maximum depth of nested `check` callbacks, each of which uses the node's stack.
 const MAX_NESTED_CHECKS: usize = 4;
-/// Maximum number of keys in one signing request.
-const MAX_SIGNING_KEYS: usize = 16;
+/// Maximum number of keys in one signing request. Each input of a payment can have a fresh key.
+const MAX_SIGNING_KEYS: usize = 256;
 
 /// The reason why the node ends a flow without returning to its code.
 #[derive(Debug, thiserror::Error)]
@@ -271,6 +271,8 @@ impl GuestFlow<'_> {
             Call::PartyOfKey(key) => reply(ctx.party_of_key(&key).await),
             Call::FindAccount(lookup) => reply(ctx.find_account(lookup).await),
             Call::CheckIssuer(app, issuer) => reply(ctx.check_issuer(&app, &issuer).await),
+            Call::FreshKey(owner) => reply(ctx.fresh_key(&owner).await),
+            Call::OwnerOf(key) => reply(ctx.owner_of(&key).await),
             Call::Members => reply(ctx.members().await),
             Call::Notaries => reply(ctx.notaries().await),
             Call::NodesOf(party) => reply(ctx.nodes_of(&party).await),
@@ -384,6 +386,7 @@ impl GuestFlow<'_> {
             }
             Call::StandardFlow(name, Json(arguments)) => match name.as_str() {
                 ChangeNotary::NAME => sub_flow::<ChangeNotary>(ctx, arguments).await,
+                ShareKey::NAME => sub_flow::<ShareKey>(ctx, arguments).await,
                 UpgradeContract::NAME => sub_flow::<UpgradeContract>(ctx, arguments).await,
                 _ => Err(self.forbid(format!("run the flow '{name}'"))),
             },

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use quorate_flow::abi::{Call, Json};
-use quorate_flow::standard::{ChangeNotary, UpgradeContract};
+use quorate_flow::standard::{ChangeNotary, ShareKey, UpgradeContract};
 use quorate_flow::{Context, Flow, FlowError, Grants, LockTarget, Offer, Session, Supervisor};
 use quorate_identity::PublicKey;
 use quorate_ledger::contract_policy::{PLATFORM_APP, app_of, is_valid_app_name};
@@ -87,6 +87,8 @@ impl<'a> Guard<'a> {
             | Call::ReceiveIdentities(_) => Ok(()),
             // A payer needs this, and it lists nothing.
             Call::FindAccount(_) => Ok(()),
+            // A key cannot be guessed, and signing with it needs the same grants as with any other.
+            Call::FreshKey(_) | Call::OwnerOf(_) => Ok(()),
             // Any member can find this out with a payment.
             Call::CheckIssuer(app, _) if is_valid_app_name(app) => Ok(()),
             Call::CheckIssuer(app, _) => {
@@ -166,6 +168,7 @@ impl<'a> Guard<'a> {
                     let flow: UpgradeContract = parse_arguments(arguments)?;
                     self.require(Access::Sign, [app_of(&flow.contract).to_owned()].into()).await
                 }
+                ShareKey::NAME => Ok(()),
                 _ => Err(forbid(self.app, format!("run the flow '{name}'"))),
             },
         }
@@ -344,7 +347,12 @@ impl Guard<'_> {
         let wire = offer.transaction.wire();
         let mut apps = offer.input_apps;
         apps.extend(output_apps(wire));
-        apps.extend(signed_apps(wire, &[self.ctx.me().owning_key]));
+        // Any fresh key may be this node's.
+        let fresh_keys = wire.party_signers().filter(|key| key.is_fresh()).cloned();
+        apps.extend(signed_apps(
+            wire,
+            &Vec::from_iter(fresh_keys.chain([self.ctx.me().owning_key])),
+        ));
         self.require(access, apps).await?;
         self.require(Access::Read, offer.reference_apps).await?;
         self.require_attachments(wire.attachments()).await

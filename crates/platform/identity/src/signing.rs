@@ -173,7 +173,9 @@ impl SigningKey {
         let (public, signer) = match &self.0 {
             KeyLocation::Local(pair) => return Ok(pair.sign(message)),
             KeyLocation::Remote { public, signer } => (public, signer),
-            KeyLocation::Derived { public, plain } => return plain.sign(&public.signed_bytes(message)),
+            KeyLocation::Derived { public, plain } => {
+                return plain.sign(&public.signed_bytes(message));
+            }
         };
         let key = || public.to_string_short();
         let bytes = signer.sign(message).map_err(|error| {

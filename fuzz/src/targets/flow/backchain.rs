@@ -138,7 +138,7 @@ impl Host {
 
     pub(super) fn execute(&mut self, request: HostRequest) -> Reply {
         match request {
-            HostRequest::MissingTransactions { mut ids } => {
+            HostRequest::MissingTransactions { mut ids, .. } => {
                 ids.retain(|id| !self.recorded.contains(id));
                 Reply::TxIds(ids)
             }

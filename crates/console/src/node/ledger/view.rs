@@ -64,6 +64,9 @@ impl Names {
         if let Some(id) = key.account() {
             return format!("account {} at {}", format::short_id(id), self.of(key.host()));
         }
+        if key.is_fresh() {
+            return format!("fresh key {}", format::short_id(key.hash()));
+        }
         match self.parties.get(key) {
             Some(name) if self.organisations[name.organisation()] > 1 => name.to_string(),
             Some(name) => name.organisation().to_owned(),
@@ -114,7 +117,9 @@ impl Names {
     fn value(&self, value: &Value) -> String {
         if let Some(text) = value.as_str() {
             let key = text.parse::<PublicKey>().ok();
-            if let Some(key) = key.filter(|key| self.parties.contains_key(key.host())) {
+            if let Some(key) =
+                key.filter(|key| key.is_fresh() || self.parties.contains_key(key.host()))
+            {
                 return self.of(&key);
             }
             let text = format::truncate(text, MAX_VALUE_CHARS);

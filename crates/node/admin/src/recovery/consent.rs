@@ -23,6 +23,14 @@ pub(super) fn has_signed(node: &OfflineNode, transaction: &SignedTransaction) ->
     let key = node.prepared.keys.legal_identity().key().public();
     let mut signers = transaction.wire().commands().iter().flat_map(|command| &command.signers);
     signers.any(|signer| signer.host() == key && transaction.is_signed_by(signer))
+        || has_signed_with_fresh_key(node, transaction)
+}
+
+/// Returns whether a transaction has a required signature of one of this node's fresh keys. That is
+/// consent, because they sign no tear-offs.
+fn has_signed_with_fresh_key(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
+    let is_own = |key| node.prepared.fresh_keys.owner_of(key).is_some();
+    transaction.wire().party_signers().any(|key| is_own(key) && transaction.is_signed_by(key))
 }
 
 /// Returns whether this node has had a verified transaction notarised. The notary accepts only the
@@ -41,7 +49,10 @@ pub(super) fn objection(
     accepted: &BTreeSet<TxId>,
     transaction: &SignedTransaction,
 ) -> Option<String> {
-    if has_submitted(node, transaction) || accepted.contains(&transaction.id()) {
+    if has_submitted(node, transaction)
+        || has_signed_with_fresh_key(node, transaction)
+        || accepted.contains(&transaction.id())
+    {
         return None;
     }
     let wire = transaction.wire();
@@ -119,11 +130,11 @@ pub(super) async fn review_stored(
             continue;
         }
         let mut unit = UnitOfWork::new();
-        unit.recordings.push(Recording {
-            transaction: stored.transaction,
-            states: StatesToRecord::OnlyRelevant,
-            finality: Finality::Final,
-        });
+        unit.recordings.push(Recording::of_stored(
+            stored.transaction,
+            StatesToRecord::OnlyRelevant,
+            Finality::Final,
+        ));
         ledger.writer.commit(unit).await?;
     }
     Ok(still_held)

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::dependencies_of;
-use quorate_flow::{
-    Audience, Deposit, Direction, Distribution, Finality, Recording, StatesToRecord,
-};
+use quorate_flow::{Audience, Deposit, Direction, Distribution, Finality, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{SignedTransaction, Timestamp, TxId};
 use quorate_node::Findings;
@@ -187,6 +185,7 @@ impl<'a> DepositRecovery<'a> {
         let held = self.holdings(deposits.iter().map(|it| it.transaction.id()).collect()).await?;
         let untagged = self.untagged(&deposits).await?;
         for deposit in deposits {
+            self.ledger.note_fresh_keys(&deposit.transaction);
             let is_missing = match held.get(&deposit.transaction.id()) {
                 Some(held) if !held.is_final => {
                     !self.ledger.is_left_to_flow(&deposit.transaction).await?
@@ -255,12 +254,12 @@ impl<'a> DepositRecovery<'a> {
     /// Orders the transactions of one flow. Its tag should name the payment, and not a merge of coins
     /// or a rejected attempt.
     fn rank(&self, transaction: &SignedTransaction) -> (bool, bool, bool) {
-        let me = self.ledger.node.prepared.keys.legal_identity().key().public();
+        let own = quorate_node::restore::relevance(self.ledger.node);
         let wire = transaction.wire();
         let mut participants = wire.outputs().iter().flat_map(|output| &output.participants);
         let is_merge = wire.inputs().len() > 1 && wire.outputs().len() == 1;
         (
-            participants.any(|key| key.host() != me),
+            participants.any(|key| !own.is_relevant(std::slice::from_ref(key))),
             transaction.missing_signers().is_empty(),
             !is_merge,
         )
@@ -363,7 +362,12 @@ impl<'a> DepositRecovery<'a> {
                 unit.abandoned.push(id);
             }
             let finality = if is_final { Finality::Final } else { Finality::InFlight };
-            unit.recordings.push(Recording { transaction, states, finality });
+            unit.recordings.push(self.ledger.recording(
+                transaction,
+                states,
+                finality,
+                held.contains_key(&id),
+            ));
             unit.deliveries.extend(deliveries);
             self.spool.remove(id);
         }
@@ -449,7 +453,12 @@ impl<'a> DepositRecovery<'a> {
         let ids = Vec::from_iter(ids);
         let mut held = self.ledger.holdings(&prepared.configuration.my_legal_name, &ids).await?;
         for (id, states) in prepared.store.tombstones(&ids).await? {
-            held.entry(id).or_insert(Holding { is_final: true, states, exchanged: None });
+            held.entry(id).or_insert(Holding {
+                is_final: true,
+                states,
+                exchanged: None,
+                is_hidden: false,
+            });
         }
         Ok(held)
     }

@@ -4,8 +4,9 @@
 //! temporary SQLite database, and reads that together with the node's.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_flow::{AttachmentHandle, Audience};
+use quorate_flow::{AttachmentHandle, Audience, Finality, Recording, StatesToRecord};
 use quorate_identity::X500Name;
 use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId};
 use quorate_node::restore::{self, RecoveryError};
@@ -26,6 +27,8 @@ pub(super) struct Ledger<'a> {
     temporary: Option<&'a Store>,
     /// Whether the node's unfinished flows continue after the recovery.
     keeps_flows: bool,
+    /// Set once a lost transaction has shown that the node uses fresh keys.
+    hides_history: AtomicBool,
 }
 
 /// Creates a temporary directory for confidential transactions.
@@ -70,7 +73,36 @@ impl<'a> Ledger<'a> {
             node.prepared.network.clone(),
             None,
         ));
-        Self { node, writer, contracts, forgeries, temporary: None, keeps_flows }
+        Self {
+            node,
+            writer,
+            contracts,
+            forgeries,
+            temporary: None,
+            keeps_flows,
+            hides_history: AtomicBool::new(false),
+        }
+    }
+
+    /// Notes a transaction that may be lost. Call it before recording its backchain.
+    pub(super) fn note_fresh_keys(&self, transaction: &SignedTransaction) {
+        let keys = &self.node.prepared.fresh_keys;
+        if transaction.wire().party_signers().any(|key| keys.owner_of(key).is_some()) {
+            self.hides_history.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the recording of a recovered transaction. Nothing shows which of the lost ones were
+    /// hidden, so a node that uses fresh keys hides them all.
+    pub(super) fn recording(
+        &self,
+        transaction: SignedTransaction,
+        states: StatesToRecord,
+        finality: Finality,
+        is_stored: bool,
+    ) -> Recording {
+        let is_hidden = is_stored || self.hides_history.load(Ordering::Relaxed);
+        Recording { transaction, states, finality, is_hidden }
     }
 
     /// Returns the temporary database, if this is a dry run.

@@ -305,6 +305,7 @@ impl<'a> MemberRecovery<'a> {
                 is_final: true,
                 states,
                 exchanged: Some(Direction::Received),
+                is_hidden: false,
             });
         }
         let mut needed = Vec::new();
@@ -419,6 +420,7 @@ impl<'a> MemberRecovery<'a> {
                 if held.get(&id).is_some_and(|held| held.is_final) {
                     continue;
                 }
+                self.ledger.note_fresh_keys(&transaction);
                 let tickets: BTreeMap<TxId, Ticket> = tickets.into_iter().collect();
                 for parent in dependencies_of(&transaction) {
                     if !fetched.transactions.contains_key(&parent) {

@@ -127,7 +127,7 @@ impl Comparison<'_> {
             self.report.in_flight += 1;
             return None;
         };
-        Some(Recording { transaction, states: StatesToRecord::OnlyRelevant, finality })
+        Some(Recording::of_stored(transaction, StatesToRecord::OnlyRelevant, finality))
     }
 
     /// Finds the stored forgeries, and reports the genuine states that they have consumed in the

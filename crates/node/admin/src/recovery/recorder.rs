@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_flow::standard::dependencies_of;
 use quorate_flow::{
-    AttachmentHandle, ClientTag, Distribution, Finality, FlowError, HostError, Recording,
-    SignaturePolicy, StatesToRecord,
+    AttachmentHandle, ClientTag, Distribution, Finality, FlowError, HostError, SignaturePolicy,
+    StatesToRecord,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::network::FormerNotary;
@@ -143,7 +143,12 @@ impl<'a> Recorder<'a> {
             self.batch.abandoned.push(transaction.id());
         }
         self.batch_bytes += transaction.encoded_len();
-        self.batch.recordings.push(Recording { transaction, states, finality });
+        self.batch.recordings.push(self.ledger.recording(
+            transaction,
+            states,
+            finality,
+            before.is_some(),
+        ));
         Ok(Ok(added))
     }
 

@@ -427,7 +427,7 @@ async fn uncached_parents_take_one_query() {
     let ask = |request| node.host.handle_request(flow, FlowCategory::Responder, 0, request);
     let ids = Vec::from_iter(stored.iter().map(SignedTransaction::id));
     let named = [&ids[..], &[missing.id()]].concat();
-    let reply = ask(HostRequest::MissingTransactions { ids: named }).await.unwrap();
+    let reply = ask(HostRequest::MissingTransactions { ids: named, peer: None }).await.unwrap();
     assert_eq!(reply, Reply::TxIds(vec![missing.id()]));
 
     node.store.close().await;
@@ -449,6 +449,7 @@ async fn rejected_start_frees_client_id() {
         transaction: padded,
         states: StatesToRecord::None,
         finality: Finality::Final,
+        is_hidden: false,
     });
     node.writer.commit(unit).await.unwrap();
     let arguments = Recorder { transactions: vec![signed] };
@@ -762,6 +763,7 @@ async fn transaction_request_respects_byte_limit() {
         transaction: transaction.clone(),
         states: StatesToRecord::None,
         finality: Finality::Final,
+        is_hidden: false,
     }));
     node.writer.commit(unit).await.unwrap();
     let mut ids: Vec<TxId> = all.iter().map(SignedTransaction::id).collect();

@@ -72,6 +72,27 @@ impl FlowHost {
         Ok(walk.finish())
     }
 
+    /// Handles [`HostRequest::MissingTransactions`](quorate_flow::HostRequest::MissingTransactions).
+    pub(super) async fn missing(
+        &self,
+        mut ids: Vec<TxId>,
+        peer: Option<X500Name>,
+    ) -> Result<Vec<TxId>, HostError> {
+        let mut known = self.transactions.summaries(&ids).await.map_err(store_error)?;
+        let hidden = Vec::from_iter(known.iter().filter(|(_, it)| it.is_hidden).map(|(id, _)| *id));
+        let is_other = |peer: &X500Name| self.key_of(peer).as_ref() != Some(&self.identity);
+        if let Some(peer) = peer.filter(|peer| !hidden.is_empty() && is_other(peer)) {
+            let holdings = self.store.holdings(&Audience::Node(peer), &hidden).await;
+            for (id, holding) in holdings.map_err(store_error)? {
+                if holding.is_hidden && holding.exchanged.is_none() {
+                    known.remove(&id);
+                }
+            }
+        }
+        ids.retain(|id| !known.contains_key(id));
+        Ok(ids)
+    }
+
     /// Handles [`HostRequest::Unshown`](quorate_flow::HostRequest::Unshown). It needs no read if
     /// the peer spends its own states and they are in the cache.
     pub(super) async fn unshown(

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use quorate_ledger::{SignedTransaction, TxId};
 use quorate_runtime::tasks::lock;
-use quorate_storage::{Error, Store};
+use quorate_storage::{Error, Store, TransactionSummary};
 
 /// The maximum number of cached transactions.
 const MAX_CACHED_TRANSACTIONS: usize = 4_096;
@@ -30,24 +30,25 @@ pub(super) struct FinalTransactions {
 /// A FIFO cache of recently recorded or loaded transactions.
 #[derive(Default)]
 struct Cache {
-    transactions: HashMap<TxId, SignedTransaction>,
+    /// Each has a flag that is set if it may be hidden. One that is not hidden never becomes so.
+    transactions: HashMap<TxId, (SignedTransaction, bool)>,
     order: VecDeque<TxId>,
     bytes: usize,
 }
 
 impl Cache {
-    fn insert(&mut self, transaction: &SignedTransaction) {
+    fn insert(&mut self, transaction: &SignedTransaction, is_hidden: bool) {
         let id = transaction.id();
         self.bytes += transaction.encoded_len();
-        match self.transactions.insert(id, transaction.clone()) {
-            Some(replaced) => self.bytes -= replaced.encoded_len(),
+        match self.transactions.insert(id, (transaction.clone(), is_hidden)) {
+            Some((replaced, _)) => self.bytes -= replaced.encoded_len(),
             None => self.order.push_back(id),
         }
         while self.order.len() > MAX_CACHED_TRANSACTIONS || self.bytes > MAX_CACHED_BYTES {
             let Some(oldest) = self.order.pop_front() else {
                 return;
             };
-            if let Some(evicted) = self.transactions.remove(&oldest) {
+            if let Some((evicted, _)) = self.transactions.remove(&oldest) {
                 self.bytes -= evicted.encoded_len();
             }
         }
@@ -59,11 +60,15 @@ impl FinalTransactions {
         Self { store, cache: Mutex::default() }
     }
 
-    /// Adds transactions to the cache. They must already be stored as final.
-    pub(super) fn cache<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
+    /// Adds transactions to the cache, each with whether it may be hidden. They must already be stored as
+    /// final.
+    pub(super) fn cache<'a>(
+        &self,
+        transactions: impl Iterator<Item = (&'a SignedTransaction, bool)>,
+    ) {
         let mut cache = lock(&self.cache);
-        for transaction in transactions {
-            cache.insert(transaction);
+        for (transaction, is_hidden) in transactions {
+            cache.insert(transaction, is_hidden);
         }
     }
 
@@ -74,7 +79,7 @@ impl FinalTransactions {
         let mut uncached = Vec::new();
         for id in ids {
             match cache.transactions.get(id) {
-                Some(transaction) => drop(found.insert(*id, transaction.clone())),
+                Some((transaction, _)) => drop(found.insert(*id, transaction.clone())),
                 None => uncached.push(*id),
             }
         }
@@ -84,17 +89,33 @@ impl FinalTransactions {
     /// Returns the size in bytes of each final transaction among `ids`. It also caches those that
     /// fit in an equal share of [`MAX_PREFETCHED_BYTES`].
     pub(super) async fn sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, Error> {
-        let (cached, uncached) = self.cached(ids);
-        let sizes = cached.into_iter().map(|(id, it)| (id, it.encoded_len() as u64));
-        let mut sizes = BTreeMap::from_iter(sizes);
+        Ok(self.summaries(ids).await?.into_iter().map(|(id, it)| (id, it.bytes)).collect())
+    }
+
+    /// Like [`Self::sizes`]. A transaction that it reports as hidden may have ceased to be so.
+    pub(super) async fn summaries(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, TransactionSummary>, Error> {
+        let mut summaries = BTreeMap::new();
+        let mut uncached = Vec::new();
+        for id in ids {
+            match lock(&self.cache).transactions.get(id) {
+                Some(&(ref transaction, is_hidden)) => {
+                    let bytes = transaction.encoded_len() as u64;
+                    summaries.insert(*id, TransactionSummary { bytes, is_hidden });
+                }
+                None => uncached.push(*id),
+            }
+        }
         if !uncached.is_empty() {
             let max_bytes = (MAX_PREFETCHED_BYTES / uncached.len()) as u32;
             let (stored, small) =
                 self.store.sizes_and_small_transactions(&uncached, max_bytes).await?;
-            self.cache(small.iter());
-            sizes.extend(stored);
+            self.cache(small.iter().map(|it| (it, stored[&it.id()].is_hidden)));
+            summaries.extend(stored);
         }
-        Ok(sizes)
+        Ok(summaries)
     }
 
     /// Returns the final transactions among `ids`. The caller must first reserve their
@@ -106,9 +127,9 @@ impl FinalTransactions {
         let (mut found, uncached) = self.cached(ids);
         if !uncached.is_empty() {
             let stored = self.store.transactions(&uncached).await?.into_values();
-            let stored = Vec::from_iter(stored.filter(|it| it.is_final).map(|it| it.transaction));
-            self.cache(stored.iter());
-            found.extend(stored.into_iter().map(|it| (it.id(), it)));
+            let stored = Vec::from_iter(stored.filter(|it| it.is_final));
+            self.cache(stored.iter().map(|it| (&it.transaction, it.is_hidden)));
+            found.extend(stored.into_iter().map(|it| (it.transaction.id(), it.transaction)));
         }
         Ok(found)
     }

@@ -56,16 +56,24 @@ impl Context {
         }
     }
 
-    /// Returns the party that signs for `key`, which is its identity key or one of its account keys.
+    /// Returns the party that signs for `key`: its identity key, one of its account keys, or a fresh key
+    /// whose [owner](Self::owner_of) this node knows.
     ///
     /// # Errors
-    /// Returns [`FlowError::Unknown`] if that party is not in the network map.
+    /// Returns [`FlowError::Unknown`] if the owner is not known, or the party is not in the network map.
     pub async fn host_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
-        self.party_of_key(key.host()).await
+        let owner = self.owner_of(key).await?.ok_or_else(|| {
+            FlowError::unknown(format_args!(
+                "the owner of {key} (a party that knows it must run the flow quorate.ShareKey)"
+            ))
+        })?;
+        self.party_of_key(owner.host()).await
     }
 
-    /// Returns whether `key` is the identity key of this node or the key of one of its accounts.
+    /// Returns whether `key` is the identity key of this node or the key of one of its accounts. One of the
+    /// node's fresh keys counts only if this flow has [created](Self::fresh_key) it or asked for its
+    /// [owner](Self::owner_of).
     pub fn is_host_of(&self, key: &PublicKey) -> bool {
-        *key.host() == self.me().owning_key
+        *key.host() == self.me().owning_key || (key.is_fresh() && self.has_fresh_key(key))
     }
 }

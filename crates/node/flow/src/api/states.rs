@@ -80,6 +80,8 @@ impl Context {
     ///
     /// Take the keys from [`Self::own_key`], and never from a state that a peer has supplied. The peer
     /// could otherwise make the flow spend the states of another customer.
+    ///
+    /// If all are [fresh keys](Self::fresh_key), the transaction names no submitter, and so not this node.
     pub async fn build_and_sign_as(
         &self,
         mut builder: TransactionBuilder,
@@ -88,9 +90,16 @@ impl Context {
         if let Some(hash) = self.network_parameters().await? {
             builder = builder.parameters(hash);
         }
-        let wire = builder.submitter(self.me().owning_key).build(self.entropy().await?)?;
+        let wire = builder.submitter(self.submitter_for(&keys)).build(self.entropy().await?)?;
         let signatures = self.sign(&wire, keys).await?;
         Ok(SignedTransaction::new(wire, signatures)?)
+    }
+
+    /// Returns the [submitter](TransactionBuilder::submitter) of a transaction that this node signs with
+    /// `keys`. It is the identity key, unless that would reveal the host of fresh keys.
+    pub(crate) fn submitter_for(&self, keys: &[PublicKey]) -> PublicKey {
+        let fresh = keys.first().filter(|_| keys.iter().all(PublicKey::is_fresh));
+        fresh.cloned().unwrap_or_else(|| self.me().owning_key)
     }
 
     /// Soft-locks one unconsumed vault state until the flow finishes, and decodes it.

@@ -145,13 +145,12 @@ impl Context {
         deposits: Vec<Deposit>,
         may_detach: bool,
     ) -> Result<Attempt, FlowError> {
-        let me = self.me().owning_key;
         // No notary decides whether an issuance has happened. If a crash made the flow build another
         // one, a later recovery would restore both. The journal is therefore committed first.
         let is_own_issuance = |it: &Deposit| {
             it.states != StatesToRecord::None
                 && !it.transaction.wire().needs_notary()
-                && it.transaction.is_signed_by_host(&me)
+                && self.has_signed(&it.transaction)
         };
         let wire = tip.wire();
         let notary = wire.notary().or(wire.outputs().first().map(|output| &output.notary));

@@ -16,7 +16,9 @@ impl Context {
         submitter: Option<&PublicKey>,
     ) {
         let participants = transaction.outputs().iter().flat_map(|output| &output.participants);
-        let keys = BTreeSet::from_iter(participants.map(PublicKey::host));
+        // Nobody can claim a fresh key's record. Its host has signed, and so deposited, the transaction.
+        let keys = participants.filter(|key| !key.is_fresh()).map(PublicKey::host);
+        let keys = BTreeSet::from_iter(keys);
         let mut state = self.state.lock();
         for key in keys.into_iter().filter(|key| Some(*key) != submitter) {
             state.record_distribution(Distribution {

@@ -4,7 +4,7 @@ use quorate_identity::X500Name;
 use quorate_ledger::{SignedTransaction, TxId};
 
 use super::{Context, Session};
-use crate::commit::{Finality, Recording, StatesToRecord, TimelineKind};
+use crate::commit::{Finality, StatesToRecord, TimelineKind};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
 
@@ -86,7 +86,7 @@ impl Context {
     /// Records a transaction as in flight with the current step. A recovery of its notary then finds
     /// the notary's signature in it, whatever becomes of this flow.
     pub(crate) fn keep_in_flight(&self, transaction: &SignedTransaction) {
-        let recording = Recording::new(transaction, StatesToRecord::None, Finality::InFlight);
+        let recording = self.recording(transaction, StatesToRecord::None, Finality::InFlight);
         self.state.lock().record_unjournalled(recording);
     }
 }

@@ -8,7 +8,7 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::{Context, unexpected_reply};
 use crate::attachment::{AttachmentHandle, ContentId, DraftPiece};
-use crate::commit::{Finality, Recording, StatesToRecord};
+use crate::commit::{Finality, StatesToRecord};
 use crate::error::FlowError;
 use crate::journal::{HostRequest, Reply, Request};
 use crate::transfer::{AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId};
@@ -116,7 +116,7 @@ impl Context {
         transactions: Vec<SignedTransaction>,
     ) -> Result<(), FlowError> {
         let attachments = self.held_attachments(transactions.iter());
-        let recording = |it| Recording::new(it, StatesToRecord::None, Finality::Final);
+        let recording = |it| self.recording(it, StatesToRecord::None, Finality::Final);
         let recordings = transactions.iter().map(recording).collect();
         let request = Request::Record { recordings, attachments };
         self.perform(request).await

@@ -3,6 +3,7 @@
 #![allow(missing_docs, reason = "the native module documents the same items")]
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::future;
 use std::sync::Arc;
 use std::task::Poll;
@@ -32,6 +33,7 @@ thread_local! {
     pub(crate) static RESPONSE: Cell<Option<Resume>> = const { Cell::new(None) };
     pub(crate) static PROGRESS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     pub(crate) static LOGS: RefCell<Vec<(LogLevel, String)>> = const { RefCell::new(Vec::new()) };
+    static FRESH_KEYS: RefCell<BTreeSet<PublicKey>> = const { RefCell::new(BTreeSet::new()) };
 }
 
 /// Suspends the flow until the node responds to `request`.
@@ -152,6 +154,27 @@ impl Context {
     #[doc(hidden)]
     pub async fn find_account(&self, lookup: AccountLookup) -> Result<Option<Account>, FlowError> {
         call(Call::FindAccount(lookup)).await
+    }
+
+    pub async fn fresh_key(&self, owner: &PublicKey) -> Result<PublicKey, FlowError> {
+        let key: PublicKey = call(Call::FreshKey(owner.clone())).await?;
+        FRESH_KEYS.with_borrow_mut(|keys| keys.insert(key.clone()));
+        Ok(key)
+    }
+
+    pub async fn owner_of(&self, key: &PublicKey) -> Result<Option<PublicKey>, FlowError> {
+        if !key.is_fresh() {
+            return Ok(Some(key.clone()));
+        }
+        let owner: Option<PublicKey> = call(Call::OwnerOf(key.clone())).await?;
+        if owner.as_ref().is_some_and(|owner| self.is_host_of(owner)) {
+            FRESH_KEYS.with_borrow_mut(|keys| keys.insert(key.clone()));
+        }
+        Ok(owner)
+    }
+
+    pub(crate) fn has_fresh_key(&self, key: &PublicKey) -> bool {
+        FRESH_KEYS.with_borrow(|keys| keys.contains(key))
     }
 
     pub async fn check_issuer(&self, app: &str, issuer: &Party) -> Result<(), FlowError> {

@@ -137,6 +137,15 @@ impl Flow for UpgradeContract {
     }
 }
 
+impl Flow for ShareKey {
+    const NAME: &'static str = "quorate.ShareKey";
+    type Output = ();
+
+    async fn call(self, _: Context) -> Result<(), FlowError> {
+        run_natively(self).await
+    }
+}
+
 async fn run_natively<F: Flow>(flow: F) -> Result<F::Output, FlowError> {
     let arguments = serde_json::to_value(flow).expect("plain data always serialises to JSON");
     call_json(Call::StandardFlow(F::NAME.to_owned(), Json(arguments))).await

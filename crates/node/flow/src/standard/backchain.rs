@@ -10,6 +10,8 @@
 //! topological order, and records it only when it accepts the transaction. The receiving flow holds
 //! each attachment until a transaction that references it is recorded.
 //!
+//! A receiver requests a [hidden](crate::Recording::is_hidden) transaction as if it lacked it.
+//!
 //! No transaction is recorded before its parents, or before the whole backchain is verified.
 
 mod download;
@@ -32,7 +34,9 @@ use crate::error::FlowError;
 pub(super) use possession::Sender;
 pub use possession::is_entitled;
 pub use receive::receive_transaction;
-pub(super) use receive::{accept, accept_keeping, receive_and_verify, resolve_backchain};
+pub(super) use receive::{
+    ResolvedOffer, accept, accept_keeping, receive_and_verify, resolve_backchain,
+};
 pub use send::send_transaction;
 pub(super) use send::{ServedBackchain, offer};
 pub use walk::AncestorWalk;

@@ -34,11 +34,13 @@ pub(super) async fn check_offer(
     }
     // The node has consented already, and the settings or the vault may have changed since. Its
     // signature alone does not show that, because notaries and oracles sign tear-offs.
-    if signs_as_party(wire, &me.owning_key) && is_in_flight(ctx, wire.id()).await? {
+    if signs_as_party(ctx, wire) && is_in_flight(ctx, wire.id()).await? {
         return Ok(());
     }
     let keys = own_keys(ctx).await?;
-    let is_own = |state: &TransactionState| keys.iter().any(|it| state.has_host(it));
+    let is_own = |state: &TransactionState| {
+        state.participants.iter().any(|it| keys.contains(it.host()) || ctx.has_fresh_key(it))
+    };
     let own_outputs = wire.outputs().iter().filter(|state| is_own(state));
     for notary in BTreeSet::from_iter(own_outputs.map(|state| &state.notary)) {
         let is_accepted = match &accepted {
@@ -99,10 +101,9 @@ async fn continues_own_states(
     Ok(true)
 }
 
-/// Returns whether a command needs `host` or one of its accounts. The required signers also include
-/// the notary.
-pub(super) fn signs_as_party(wire: &WireTransaction, host: &PublicKey) -> bool {
-    wire.commands().iter().flat_map(|command| &command.signers).any(|key| key.host() == host)
+/// Returns whether one of this node's keys must sign other than as the notary.
+pub(super) fn signs_as_party(ctx: &Context, wire: &WireTransaction) -> bool {
+    wire.party_signers().any(|key| ctx.is_host_of(key))
 }
 
 /// Fails if an output belongs to an account that this node has not created, because no flow could

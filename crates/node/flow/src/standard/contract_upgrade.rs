@@ -21,7 +21,7 @@ use crate::context::{Context, Session};
 use crate::error::{FlowError, HostError};
 use crate::journal::{LockTarget, SignaturePolicy};
 use crate::standard::consent::signs_as_party;
-use crate::standard::signatures::{sign_replacement, split_signers};
+use crate::standard::signatures::{ReplacementSigners, sign_replacement};
 use crate::standard::{
     UpgradeContract, UpgradeResult, collect_signatures, finalise, receive_finality,
 };
@@ -206,23 +206,20 @@ impl Upgrader {
         batch: &[Upgrade],
         sessions: &mut Vec<Session>,
     ) -> Result<Vec<StateRef>, FlowError> {
-        let me = ctx.me().owning_key;
+        let signers = batch.iter().flat_map(|(_, new)| new.signers()).cloned().collect();
+        let signers = ReplacementSigners::find(ctx, signers).await?;
+        let submitter = ctx.submitter_for(&signers.own);
         let now = ctx.now().await?;
-        let wire = contract_upgrade::build(batch, code, now, me, ctx.entropy().await?)
+        let wire = contract_upgrade::build(batch, code, now, submitter, ctx.entropy().await?)
             .map_err(|error| FlowError::internal(error.to_string()))?;
-        let (own, others) = split_signers(ctx, &wire);
-        let mut peers = Vec::new();
-        for key in &others {
-            let peer = ctx.party_of_key(key).await?.name;
-            if let Some(timeout) = self.unresponsive.get(&peer) {
-                return Err(timeout.clone());
-            }
-            peers.push(peer);
+        let peers = signers.peers(ctx).await?;
+        if let Some(timeout) = peers.iter().find_map(|peer| self.unresponsive.get(peer)) {
+            return Err(timeout.clone());
         }
         let inputs = wire.inputs().to_vec();
         let count = batch.len() as u32;
         ctx.lock_states(Criteria::All, LockTarget::References(inputs), count).await?;
-        let signatures = ctx.sign(&wire, own).await?;
+        let signatures = ctx.sign(&wire, signers.own).await?;
         let mut transaction = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::internal(error.to_string()))?;
         if !peers.is_empty() {
@@ -247,19 +244,17 @@ impl Responder for UpgradeContractResponder {
     const INITIATED_BY: &'static str = UpgradeContract::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let initiator = ctx.party(session.counterparty()).await?.owning_key;
-        let check = |transaction: SignedTransaction| {
+        let check = |transaction: SignedTransaction, is_participant: bool| {
             let wire = transaction.wire();
             if !wire.is_contract_upgrade() {
                 return Err(FlowError::failed("the transaction is not a contract upgrade"));
             }
-            let mut states = wire.outputs().iter();
-            if !states.all(|state| state.has_host(&initiator)) {
+            if !is_participant {
                 let reason = "only a participant of a state can request its upgrade";
                 return Err(FlowError::failed(reason));
             }
             // A valid upgrade lists only the signers that the new contract requires.
-            if !signs_as_party(wire, &ctx.me().owning_key) {
+            if !signs_as_party(&ctx, wire) {
                 return Err(FlowError::failed("the upgrade does not need this node's consent"));
             }
             Ok(())

@@ -167,7 +167,8 @@ async fn check_participants_have_sessions(
     let participants: BTreeSet<&PublicKey> = outputs
         .flat_map(|output| &output.participants)
         .map(PublicKey::host)
-        .filter(|key| **key != me.owning_key)
+        // The host of a fresh key has signed the transaction, and so has it already.
+        .filter(|key| **key != me.owning_key && !key.is_fresh())
         .collect();
     for key in participants {
         // A participant that is not in the network map cannot be contacted.
@@ -202,11 +203,10 @@ async fn record_final(
 }
 
 fn final_stage(ctx: &Context, transaction: &SignedTransaction, sessions: &[Session]) -> Stage {
-    let me = ctx.me().owning_key;
     let wire = transaction.wire();
     let participants = wire.outputs().iter().flat_map(|output| &output.participants);
     let signers = wire.commands().iter().flat_map(|command| &command.signers);
-    match sessions.is_empty() && participants.chain(signers).all(|key| *key.host() == me) {
+    match sessions.is_empty() && participants.chain(signers).all(|key| ctx.is_host_of(key)) {
         true if wire.inputs().is_empty() => Stage::IssuedAlone,
         true => Stage::FinalAlone,
         false => Stage::Final,

@@ -13,10 +13,10 @@
 //! | [`notarise`] | the notary service |
 //! | [`send_identities`] | [`receive_identities`] |
 //!
-//! [`StandardApp`] is installed on every node. It provides accounts, notary changes, contract upgrades, the
+//! [`StandardApp`] is installed on every node. It provides accounts, key links, notary changes, contract upgrades, the
 //! system flows and the responder of a validating notary.
 //!
-//! A package can use the functions in the table, [`parties_of`], and the flows [`ChangeNotary`] and
+//! A package can use the functions in the table, [`parties_of`], and the flows [`ChangeNotary`], [`ShareKey`] and
 //! [`UpgradeContract`]. The other functions and flows exist only in a native build.
 
 mod accounts;
@@ -27,6 +27,7 @@ mod contract_upgrade;
 mod delivery;
 mod finality;
 mod identities;
+mod key_links;
 mod notarise;
 mod notary_change;
 mod notary_check;
@@ -41,6 +42,7 @@ use std::sync::Arc;
 
 use quorate_ledger::Contract;
 use quorate_ledger::account::{Account, AccountContract};
+use quorate_ledger::fresh_key::KeyLink;
 
 use crate::api::Flow;
 use crate::commit::Delivery;
@@ -56,7 +58,9 @@ pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{receive_identities, send_identities};
 pub use notarise::notarise;
 pub use notary_check::{CheckNotary, NotaryCheckResult};
-pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};
+pub use portable::{
+    ChangeNotary, ReceivedTransaction, ShareKey, UpgradeContract, UpgradeResult, parties_of,
+};
 pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::collect_signatures;
@@ -101,13 +105,16 @@ impl App for StandardApp {
     }
 
     fn states(&self) -> Vec<StateType> {
-        vec![StateType::of::<Account>().with_table(Account::schema())]
+        vec![
+            StateType::of::<Account>().with_table(Account::schema()),
+            StateType::of::<KeyLink>().with_table(KeyLink::schema()),
+        ]
     }
 
-    /// Only its host can have signed the creation of an account.
+    /// Only its host can have signed the creation of an account or a key link.
     fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
         match recovered.transaction.outputs() {
-            [output] if output.is::<Account>() => Ok(Consent::default()),
+            [output] if output.is::<Account>() || output.is::<KeyLink>() => Ok(Consent::default()),
             _ => Err(FlowError::failed("the transaction does not create an account")),
         }
     }
@@ -126,7 +133,9 @@ impl App for StandardApp {
             .flow_with_schema::<CreateAccount>()
             .flow_with_schema::<ShareAccount>()
             .flow_with_schema::<ListAccounts>()
+            .flow_with_schema::<ShareKey>()
             .flow::<Delivery>()
+            .responder::<key_links::ReceiveKeyLink>()
             .responder::<accounts::ReceiveAccount>()
             .responder::<self_check::Echo>()
             .responder::<notary_change::ChangeNotaryResponder>()

@@ -13,7 +13,7 @@ use crate::standard::ChangeNotary;
 use crate::standard::contract_upgrade::SIGNER_TIMEOUT;
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::notarise::add_signatures;
-use crate::standard::signatures::{collect_signatures, sign_replacement, split_signers};
+use crate::standard::signatures::{ReplacementSigners, collect_signatures, sign_replacement};
 
 /// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
@@ -35,19 +35,21 @@ impl Flow for ChangeNotary {
             .find(|notary| notary.identity.name == self.notary)
             .ok_or_else(|| FlowError::unknown(format_args!("notary '{}'", self.notary)))?;
         let to = &new_notary.identity;
-        let submitter = ctx.me().owning_key;
-        let wire = if has_retired_notary(&ctx, self.states[0], &notaries).await? {
+        let is_succession = has_retired_notary(&ctx, self.states[0], &notaries).await?;
+        let states = if is_succession {
             // The vault cannot decide this, because a forgery may have consumed the states there.
-            let states = ctx.states(self.states).await?;
-            notary_change::build_succession(&states, to, submitter, ctx.entropy().await?)
+            ctx.states(self.states).await?
         } else {
             let count = self.states.len() as u32;
-            let target = LockTarget::References(self.states);
-            let states = ctx.lock_states(Criteria::All, target, count).await?;
-            notary_change::build(&states, to, submitter, ctx.entropy().await?)
+            ctx.lock_states(Criteria::All, LockTarget::References(self.states), count).await?
         };
+        let participants = states.iter().flat_map(|it| &it.state.participants).cloned().collect();
+        let signers = ReplacementSigners::find(&ctx, participants).await?;
+        let mut own = signers.own.clone();
+        let build =
+            if is_succession { notary_change::build_succession } else { notary_change::build };
+        let wire = build(&states, to, ctx.submitter_for(&own), ctx.entropy().await?);
         let wire = wire.map_err(|error| FlowError::failed(error.to_string()))?;
-        let (mut own, others) = split_signers(&ctx, &wire);
         let mut transaction = SignedTransaction::unsigned(wire);
         // The notary's signature would make the change final without spending its inputs. Another
         // participant could refuse the change, sign it in secret, and have each state twice.
@@ -62,9 +64,8 @@ impl Flow for ChangeNotary {
             ctx.verify(&transaction, SignaturePolicy::AllBut(missing)).await?;
         }
         let mut sessions = Vec::new();
-        for key in others {
-            let party = ctx.party_of_key(&key).await?;
-            sessions.push(ctx.session(&party.name).await?.with_timeout(SIGNER_TIMEOUT));
+        for peer in signers.peers(&ctx).await? {
+            sessions.push(ctx.session(&peer).await?.with_timeout(SIGNER_TIMEOUT));
         }
         transaction = collect_signatures(&ctx, &transaction, &sessions).await?;
         let transaction = finalise(&ctx, &transaction, &sessions).await?;
@@ -91,21 +92,20 @@ impl Responder for ChangeNotaryResponder {
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let notaries = ctx.notaries().await?;
-        let initiator = ctx.party(session.counterparty()).await?.owning_key;
-        let check = |transaction: SignedTransaction| {
+        let check = |transaction: SignedTransaction, is_participant: bool| {
             let wire = transaction.wire();
             if !wire.is_notary_change() {
                 return Err(FlowError::failed("the transaction is not a notary change"));
             }
             // A former owner still knows the state's reference, but must not be able to move the
             // state.
-            let mut states = wire.outputs().iter();
-            if !states.all(|state| state.has_host(&initiator)) {
+            if !is_participant {
                 let reason = "only a participant of a state can request a notary change";
                 return Err(FlowError::failed(reason));
             }
-            let me = ctx.me().owning_key;
-            if !wire.outputs().iter().all(|state| state.has_host(&me)) {
+            let is_own =
+                |it: &TransactionState| it.participants.iter().any(|it| ctx.is_host_of(it));
+            if !wire.outputs().iter().all(is_own) {
                 return Err(FlowError::failed(
                     "this node is not a participant of every state; move states with different \
                      participants separately",

@@ -59,6 +59,20 @@ pub struct UpgradeResult {
     pub next: Option<PageCursor>,
 }
 
+/// A flow that lets another member find the [owner](crate::Context::owner_of) of a fresh key. The key is
+/// this node's, or has been made known to it. This cannot be undone.
+///
+/// Run it for each party to a state that several parties share. They could otherwise not reach each other
+/// to change its notary or upgrade its contract.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ShareKey {
+    /// The fresh key.
+    pub key: PublicKey,
+    /// The legal name of the member.
+    pub with: X500Name,
+}
+
 /// A received and verified transaction whose backchain is recorded.
 #[derive(Debug, Clone)]
 pub struct ReceivedTransaction {
@@ -67,11 +81,12 @@ pub struct ReceivedTransaction {
 }
 
 /// Returns the identity keys of all parties to a transaction: its notary, and the hosts of its output
-/// participants and signers.
+/// participants and signers. Fresh keys are left out.
 pub fn parties_of(transaction: &SignedTransaction) -> BTreeSet<PublicKey> {
     let wire = transaction.wire();
     let participants = wire.outputs().iter().flat_map(|state| &state.participants);
     let notary = wire.notary().map(|notary| &notary.owning_key);
     let signers = transaction.required_signers();
-    participants.chain(notary).chain(&signers).map(|key| key.host().clone()).collect()
+    let keys = participants.chain(notary).chain(&signers).filter(|key| !key.is_fresh());
+    keys.map(|key| key.host().clone()).collect()
 }

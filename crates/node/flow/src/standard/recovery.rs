@@ -91,6 +91,8 @@ impl Flow for RecoverFinality {
                 continue;
             }
             ctx.progress(&format!("Recovering transaction {id}."));
+            // This keeps the transaction hidden if it has one of the node's fresh keys.
+            ctx.find_fresh_keys(transaction.required_signers().iter()).await?;
             let states = StatesToRecord::OnlyRelevant;
             let cancelled = cancel(&ctx, &transaction, states, Some(NOTARY_TIMEOUT)).await;
             let (outcome, error) = match cancelled {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_identity::PublicKey;
+use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{SignedTransaction, TransactionSignature, WireTransaction, canonical};
 
 use crate::commit::StatesToRecord;
@@ -10,7 +10,7 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{accept, offer, receive_and_verify};
+use crate::standard::backchain::{ResolvedOffer, accept, offer, receive_and_verify};
 use crate::standard::cancellation::settle;
 use crate::standard::finality::PARTY_TIMEOUT;
 use crate::standard::notarise::add_signatures;
@@ -83,16 +83,32 @@ async fn request_signatures(
     Ok(collected)
 }
 
-/// Returns the signers of a notary change or a contract upgrade that this node hosts, and the
-/// identity keys of the other signers' hosts. Such a transaction keeps all participants, so only it
-/// may be signed with whichever keys it requires.
-pub(super) fn split_signers(
-    ctx: &Context,
-    wire: &WireTransaction,
-) -> (Vec<PublicKey>, BTreeSet<PublicKey>) {
-    let signers = BTreeSet::from_iter(wire.commands().iter().flat_map(|it| &it.signers));
-    let (own, others): (Vec<_>, Vec<_>) = signers.into_iter().partition(|it| ctx.is_host_of(it));
-    (own.into_iter().cloned().collect(), others.into_iter().map(|it| it.host().clone()).collect())
+/// The signers of a notary change or a contract upgrade. Such a transaction keeps all participants, so
+/// only it may be signed with whichever keys it requires.
+pub(super) struct ReplacementSigners {
+    /// The keys that this node hosts.
+    pub(super) own: Vec<PublicKey>,
+    others: Vec<PublicKey>,
+}
+
+impl ReplacementSigners {
+    pub(super) async fn find(ctx: &Context, keys: BTreeSet<PublicKey>) -> Result<Self, FlowError> {
+        ctx.find_fresh_keys(&keys).await?;
+        let (own, others) = keys.into_iter().partition(|key| ctx.is_host_of(key));
+        Ok(Self { own, others })
+    }
+
+    /// Returns the names of the other signers' hosts, each once.
+    pub(super) async fn peers(&self, ctx: &Context) -> Result<Vec<X500Name>, FlowError> {
+        let mut peers = Vec::new();
+        for key in BTreeSet::from_iter(self.others.iter().map(PublicKey::host)) {
+            let name = ctx.host_of_key(key).await?.name;
+            if !peers.contains(&name) {
+                peers.push(name);
+            }
+        }
+        Ok(peers)
+    }
 }
 
 /// Like [`sign_transaction_as`](super::sign_transaction_as), but it does not load the inputs for
@@ -107,39 +123,74 @@ where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
-    sign_offer_with(ctx, session, |_| keys, check).await
+    ctx.find_fresh_keys(&keys).await?;
+    let received = receive_to_sign(ctx, session).await?;
+    sign_received(ctx, session, received, keys, check).await
 }
 
-/// Like [`sign_offer`], for a notary change or a contract upgrade. `check` must refuse all others.
+/// Like [`sign_offer`], for a notary change or a contract upgrade. `check` must refuse all others. It
+/// also learns whether the peer is a participant of every state.
 pub(super) async fn sign_replacement(
     ctx: &Context,
     session: &Session,
-    check: impl FnOnce(SignedTransaction) -> Result<(), FlowError> + Send,
+    check: impl FnOnce(SignedTransaction, bool) -> Result<(), FlowError> + Send,
 ) -> Result<SignedTransaction, FlowError> {
-    let keys = |wire: &WireTransaction| match split_signers(ctx, wire).0 {
-        own if own.is_empty() => vec![ctx.me().owning_key],
-        own => own,
-    };
-    sign_offer_with(ctx, session, keys, |it| std::future::ready(check(it))).await
+    let peer = ctx.party(session.counterparty()).await?.owning_key;
+    let received = receive_to_sign(ctx, session).await?;
+    let wire = received.transaction.wire();
+    let is_participant = (wire.is_notary_change() || wire.is_contract_upgrade())
+        && is_participant_of_all(ctx, wire, &peer).await?;
+    // Only a participant may find out which fresh keys are this node's, and only for those that have
+    // signed for the states. An upgrade's other signers can come from data that the peer has chosen.
+    let participants = wire.outputs().iter().flat_map(|state| &state.participants);
+    let participants = BTreeSet::from_iter(participants.filter(|_| is_participant));
+    let signers = wire.party_signers().filter(|key| !key.is_fresh() || participants.contains(key));
+    let signers = BTreeSet::from_iter(signers.cloned());
+    let mut keys = ReplacementSigners::find(ctx, signers).await?.own;
+    if keys.is_empty() {
+        keys.push(ctx.me().owning_key);
+    }
+    let check = |transaction| std::future::ready(check(transaction, is_participant));
+    sign_received(ctx, session, received, keys, check).await
 }
 
-async fn sign_offer_with<C, F>(
+/// Returns whether each output has a participant that is known to be hosted by `host`.
+async fn is_participant_of_all(
+    ctx: &Context,
+    wire: &WireTransaction,
+    host: &PublicKey,
+) -> Result<bool, FlowError> {
+    let mut others = Vec::from_iter(wire.outputs().iter().filter(|state| !state.has_host(host)));
+    let participants = others.iter().flat_map(|state| &state.participants);
+    let fresh_keys = BTreeSet::from_iter(participants.filter(|key| key.is_fresh()).cloned());
+    for key in fresh_keys {
+        if ctx.linked_owner(&key).await?.is_some_and(|owner| owner.host() == host) {
+            others.retain(|state| !state.participants.contains(&key));
+        }
+    }
+    Ok(others.is_empty())
+}
+
+async fn receive_to_sign(ctx: &Context, session: &Session) -> Result<ResolvedOffer, FlowError> {
+    // Signatures may still be missing, but those that are present must be valid.
+    let policy = |transaction: &SignedTransaction| {
+        SignaturePolicy::AllBut(transaction.missing_signers().into_iter().collect())
+    };
+    receive_and_verify(ctx, session, None, policy).await
+}
+
+async fn sign_received<C, F>(
     ctx: &Context,
     session: &Session,
-    keys: impl FnOnce(&WireTransaction) -> Vec<PublicKey> + Send,
+    received: ResolvedOffer,
+    mut keys: Vec<PublicKey>,
     check: C,
 ) -> Result<SignedTransaction, FlowError>
 where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
-    // Signatures may still be missing, but those that are present must be valid.
-    let received = receive_and_verify(ctx, session, None, |transaction| {
-        SignaturePolicy::AllBut(transaction.missing_signers().into_iter().collect())
-    })
-    .await?;
     let transaction = received.transaction.clone();
-    let mut keys = keys(transaction.wire());
     let initiator = ctx.party(session.counterparty()).await?;
     let missing = transaction.missing_signers();
     // A notary that moves its own states signs only during notarisation.

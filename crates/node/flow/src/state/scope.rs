@@ -10,7 +10,13 @@ use crate::values::AccountScope;
 #[deny(clippy::wildcard_enum_match_arm, reason = "each new request needs a decision")]
 pub(super) fn confine(request: &mut HostRequest, scope: &AccountScope) -> Result<(), FlowError> {
     match request {
-        HostRequest::Sign { by, .. } => by.iter().try_for_each(|key| scope.check_key(key))?,
+        // `Context::sign` accepts only the fresh keys whose owners are in the scope.
+        HostRequest::Sign { by, .. } => {
+            by.iter().filter(|key| !key.is_fresh()).try_for_each(|key| scope.check_key(key))?;
+        }
+        HostRequest::FreshKey { owner, .. } => scope.check_key(owner)?,
+        // These need a key that cannot be guessed.
+        HostRequest::FreshKeyOwners(_) | HostRequest::KeyLink(_) => {}
         HostRequest::Query(query) => scope.narrow(&mut query.criteria),
         HostRequest::Aggregate(query) => scope.narrow(&mut query.criteria),
         HostRequest::Lock(query) => scope.narrow(&mut query.criteria),

@@ -80,7 +80,7 @@ impl StepOutput {
             // The request carries recorded parents. The transaction itself must be in the store,
             // because only a stored one is exempt from later changes of the network parameters.
             HostRequest::Verify { transaction, .. } => is_recorded(transaction.id()),
-            HostRequest::MissingTransactions { ids }
+            HostRequest::MissingTransactions { ids, .. }
             | HostRequest::Unshown { ids, .. }
             | HostRequest::Transactions { ids, .. } => ids.iter().copied().any(is_recorded),
             HostRequest::Account(_) => {

@@ -4,7 +4,6 @@ use std::mem;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::PublicKey;
-use quorate_ledger::TransactionState;
 use quorate_ledger::vault::Criteria;
 use serde::{Deserialize, Serialize};
 
@@ -26,12 +25,21 @@ impl AccountScope {
         &self.0
     }
 
-    /// Returns whether one of the accounts is a participant of `state`.
-    pub fn includes(&self, state: &TransactionState) -> bool {
-        state.participants.iter().any(|key| self.0.contains(key))
+    /// Returns whether one of the accounts, or one of its fresh keys, is a participant of `state`.
+    #[cfg(not(target_family = "wasm"))]
+    pub fn includes(
+        &self,
+        state: &quorate_ledger::TransactionState,
+        fresh_keys: &quorate_identity::FreshKeys,
+    ) -> bool {
+        let is_included = |key: &PublicKey| self.0.contains(key);
+        let mut keys = state.participants.iter();
+        keys.any(|key| {
+            is_included(key) || fresh_keys.owner_of(key).is_some_and(|it| is_included(&it))
+        })
     }
 
-    /// Makes `criteria` match only the states that the scope [includes](Self::includes).
+    /// Makes `criteria` match only the states of the accounts.
     pub fn narrow(&self, criteria: &mut Criteria) {
         // The scope comes first, so that the store evaluates the user's criteria only on its states.
         // The time of a query could otherwise reveal other states.

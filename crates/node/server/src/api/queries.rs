@@ -65,6 +65,7 @@ pub(crate) struct Queries {
     /// The node's identity key, and the secret from which the IDs of its accounts are derived.
     pub(crate) identity: PublicKey,
     pub(crate) account_secret: HmacKey,
+    pub(crate) fresh_keys: quorate_identity::FreshKeys,
     pub(crate) limited_reads: Arc<LimitedReads>,
     pub(crate) instance_info: Arc<InstanceInfo>,
     /// The methods that work in every role. A command's process has none.
@@ -144,6 +145,9 @@ impl Queries {
     ) -> RpcResult<Option<api::VaultUpdates>> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let scope = self.scope_of(caller);
+        let scope = scope
+            .as_ref()
+            .map(|accounts| updates::Scope { accounts, fresh_keys: &self.fresh_keys });
         let batch = updates::read(&self.store, Cursor(after.position), limit, scope.as_ref());
         let batch = self.limited_reads.run(caller, batch).await.map_err(store_error)?;
         // Read the incarnation last, because a read-only node keeps running through a restore.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_flow::App;
-use quorate_identity::{NodeKeys, UnixTime};
+use quorate_identity::{FreshKeys, NodeKeys, UnixTime};
 use quorate_ledger::Timestamp;
 use quorate_messaging::Broker;
 use quorate_node_api::{ConsoleHost, KnownLogins, Oidc, Users};
@@ -252,6 +252,7 @@ impl Node {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
                 stop_when_drained: tokio::sync::watch::Sender::new(false),
                 configuration,
+                fresh_keys: FreshKeys::new(keys.party().owning_key, &deposit_key),
                 keys,
                 deposit_key,
                 bridge_link,

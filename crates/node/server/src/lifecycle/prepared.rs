@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, mutual_rpc_server_config, rpc_server_config};
-use quorate_identity::{DepositKey, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509};
+use quorate_identity::{
+    DepositKey, FreshKeys, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509,
+};
 use quorate_ledger::Timestamp;
 use quorate_node_api::{Caller, ConsoleHost, KnownLogins, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
@@ -45,6 +47,7 @@ pub struct PreparedNode {
     pub keys: NodeKeys,
     /// Encrypts the node's deposits. It is the same on all instances, and after a restore.
     pub deposit_key: DepositKey,
+    pub fresh_keys: FreshKeys,
     /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
     pub(crate) bridge_link: Option<TlsParty>,
     /// The connections to the external brokers. A standby has them too, so that it takes over only
@@ -176,6 +179,7 @@ impl PreparedNode {
             clock: self.clock.clone(),
             identity: self.keys.legal_identity().key().public().clone(),
             account_secret: self.deposit_key.account_id_key(),
+            fresh_keys: self.fresh_keys.clone(),
             limited_reads: Arc::default(),
             instance_info: Arc::clone(&self.instance_info),
             instance_operations: self.instance_operations.clone(),

@@ -221,6 +221,7 @@ async fn record_chain(store: &Store, length: u32) {
             transaction,
             states: StatesToRecord::AllVisible,
             finality: Finality::Final,
+            is_hidden: false,
         });
         if number % 1_000 == 0 || number == length {
             commit(store, std::mem::take(&mut unit)).await;

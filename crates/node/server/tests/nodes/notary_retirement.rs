@@ -239,6 +239,7 @@ async fn forgery_that_was_stored_before_the_retirement_cannot_be_spent() {
         transaction,
         states: StatesToRecord::None,
         finality: Finality::Final,
+        is_hidden: false,
     }));
     let store = connect_store(&world.directory("PartyB")).await;
     commit(&store, unit).await;
@@ -283,7 +284,12 @@ async fn assert_late_recording_is_found(
     let now = store.recording_time().await.unwrap();
     let running = Shutdown::new();
     let recordings = |transaction: &SignedTransaction, finality: Finality| {
-        vec![Recording { transaction: transaction.clone(), states: StatesToRecord::None, finality }]
+        vec![Recording {
+            transaction: transaction.clone(),
+            states: StatesToRecord::None,
+            finality,
+            is_hidden: false,
+        }]
     };
     let mut unit = UnitOfWork::new();
     unit.recordings.extend(recordings(forged, Finality::Final));

@@ -198,7 +198,12 @@ async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
     let transaction = signed(wire.unwrap(), &[&owner, &stolen].map(|it| it.legal_identity().key()));
     let mut unit = UnitOfWork::new();
     let states = StatesToRecord::AllVisible;
-    unit.recordings.push(Recording { transaction, states, finality: Finality::Final });
+    unit.recordings.push(Recording {
+        transaction,
+        states,
+        finality: Finality::Final,
+        is_hidden: false,
+    });
     let store = connect_store(&world.directory("PartyA")).await;
     commit(&store, unit).await;
     store.close().await;

@@ -11,11 +11,11 @@ use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
 use crate::prepare::PreparedRecording;
 use crate::sql::{batch, int, values};
-use crate::unit::Relevance;
 
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}
      WHERE v.state IS NOT NULL");
+// An archive does not say what was hidden. Peers had to send an archived transaction again anyway.
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
     "INSERT INTO archived_transactions (tx_id, archive, visibility, evidence)
@@ -40,10 +40,10 @@ batch!(DELETE_ATTACHMENTS, 0, [id: Bytes],
 
 // A later archive may have raised the visibility. A copy that arrived again may be in flight.
 batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded: Int],
-    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
+    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation, hidden)
      SELECT d.tx, d.content, 1, COALESCE(
              (SELECT a.visibility FROM archived_transactions a WHERE a.tx_id = d.tx), d.sight),
-         d.recorded, $1
+         d.recorded, $1, 1
      FROM {rows} WHERE true
      ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = 1, version = 0
      WHERE transactions.status < 1");
@@ -90,7 +90,10 @@ pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Resul
 }
 
 /// Restores pruned transactions. Returns the number of tombstones that were deleted.
-pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result<u64, Error> {
+pub(super) async fn import(
+    control: &mut Control<'_>,
+    import: &Import
+) -> Result<u64, Error> {
     let operation = "importing archived history";
     let mut recordings = Vec::new();
     for archived in &import.transactions {
@@ -102,8 +105,9 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
                 false => StatesToRecord::AllVisible,
             },
             finality: Finality::Final,
+            is_hidden: true,
         };
-        let prepared = PreparedRecording::new(recording, &Relevance::default(), control.schemas);
+        let prepared = PreparedRecording::new(recording, control.relevance, control.schemas);
         recordings.push((prepared, archived));
     }
     let ids = id_rows(recordings.iter().map(|(prepared, _)| &prepared.tx));

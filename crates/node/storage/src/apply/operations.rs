@@ -15,7 +15,7 @@ use crate::error::{DriverError, Error, ErrorContext};
 use crate::lease::{Fence, begin_operation};
 use crate::row_locks::exclude_writers;
 use crate::sql::{Connection, int, values};
-use crate::unit::{Cleanup, Committed, Operation, Outdated};
+use crate::unit::{Cleanup, Committed, Operation, Outdated, Relevance};
 
 const STORE_PACKAGE: &str = "INSERT INTO app_packages (hash, package) VALUES ($1, $2)
     ON CONFLICT (hash) DO UPDATE SET package = excluded.package";
@@ -39,6 +39,7 @@ fn excludes_writers(operation: &Operation) -> bool {
 pub(super) async fn run(
     batch: &mut Batch<'_>,
     operation: &Operation,
+    relevance: &Relevance,
     committed: &mut Committed,
 ) -> Result<(), BatchError> {
     let connection = &mut *batch.connection;
@@ -54,7 +55,7 @@ pub(super) async fn run(
     let reading = "reading the time";
     let row = connection.fetch_one(reading, "SELECT {now}", values![]).await?;
     let now = row.ok_or_else(DriverError::no_row).context(reading)?.timestamp(0)?;
-    let mut control = Control { connection, schemas: batch.schemas, fence: batch.fence, now };
+    let mut control = Control { connection, schemas: batch.schemas, relevance, fence: batch.fence, now };
     dispatch(&mut control, operation, committed).await
 }
 

@@ -30,23 +30,24 @@ const MAX_PREDICTED_BYTES: usize = 256 * 1024;
 // are not produced again.
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes,
-        COALESCE(t.accepted, 0), t.version
+        COALESCE(t.accepted, 0), t.version, COALESCE(t.hidden, 0)
      FROM {rows} LEFT JOIN transactions t ON t.tx_id = {key d.tx}
      LEFT JOIN archived_transactions a ON a.tx_id = {key d.tx}
      WHERE COALESCE(t.visibility, a.visibility) IS NOT NULL");
 batch!(INSERT_TRANSACTIONS, 2,
-    [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes, agreed: Int, tombstone: Int],
+    [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes, agreed: Int, hide: Int,
+        tombstone: Int],
     "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation, version,
-        client_tag, accepted)
-     SELECT d.tx, d.content, d.state, d.sight, {start}, $1, $2, d.tag, d.agreed FROM {rows}
+        client_tag, accepted, hidden)
+     SELECT d.tx, d.content, d.state, d.sight, {start}, $1, $2, d.tag, d.agreed, d.hide FROM {rows}
      WHERE (SELECT a.visibility FROM archived_transactions a WHERE a.tx_id = d.tx)
          IS NOT DISTINCT FROM d.tombstone
      ON CONFLICT (tx_id) DO NOTHING");
 batch!(UPDATE_TRANSACTIONS, 2,
-    [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes, agreed: Int, old: Int],
+    [tx: Bytes, content: Bytes, state: Int, sight: Int, tag: Bytes, agreed: Int, hide: Int, old: Int],
     "UPDATE transactions SET bytes = d.content, status = d.state, visibility = d.sight,
         recorded_at = {start}, generation = $1, version = $2, accepted = d.agreed,
-        client_tag = COALESCE(client_tag, d.tag)
+        client_tag = COALESCE(client_tag, d.tag), hidden = d.hide
      FROM {rows} WHERE tx_id = {key d.tx} AND version = d.old");
 // A recording that changes nothing still relies on the row, which must not be voided meanwhile.
 batch!(LOCK_TRANSACTIONS, 0, [tx: Bytes, old: Int],
@@ -77,6 +78,7 @@ pub(super) struct TransactionRow {
     visibility: i64,
     /// The outputs that the node has agreed to keep by recording the transaction as in flight.
     accepted: StatesToRecord,
+    is_hidden: bool,
     /// The encoded transaction. It is decoded only if signatures must be merged.
     bytes: Vec<u8>,
     /// The tag to store, unless the row has one.
@@ -138,6 +140,7 @@ impl RecordingReads {
                 status: row.int(1)?,
                 visibility,
                 accepted: row.visibility(4)?,
+                is_hidden: row.int(6)? != 0,
                 bytes: row.opt_bytes(3)?.unwrap_or_default(),
                 client_tag: None,
                 changed: false,
@@ -175,8 +178,7 @@ pub(super) async fn apply(
                 && row.visibility < visibility_code(row.accepted)
             {
                 let transaction = recording.transaction.clone();
-                let rest =
-                    Recording { transaction, states: row.accepted, finality: Finality::Final };
+                let rest = Recording::of_stored(transaction, row.accepted, Finality::Final);
                 let rest = PreparedRecording::new(rest, &unit.relevance, batch.schemas);
                 owed.insert(recording.tx, (index, rest));
             }
@@ -225,7 +227,9 @@ fn write_transactions(
     for (tx, mut row) in stored {
         let tag = row.client_tag.take().map(|tag| tag.as_bytes().to_vec());
         let accepted = visibility_code(row.accepted);
-        let columns = || values![&tx, &row.bytes[..], row.status, row.visibility, tag, accepted];
+        let columns = || {
+            values![&tx, &row.bytes[..], row.status, row.visibility, tag, accepted, row.is_hidden]
+        };
         match (row.stored, row.status) {
             (Stored::Absent { .. }, ABSENT) => {}
             (Stored::Absent { tombstone }, _) => {
@@ -287,10 +291,18 @@ fn merge<'a>(
         status: ABSENT,
         visibility: 0,
         accepted: StatesToRecord::None,
+        is_hidden: false,
         bytes: Vec::new(),
         client_tag: None,
         changed: true,
     });
+    // An offer that is not final may be withdrawn, and other members would then lack the transaction.
+    let is_hidden = match existing.status {
+        ABSENT => recording.is_hidden,
+        _ => existing.is_hidden && (recording.is_hidden || !is_final),
+    };
+    existing.changed |= is_hidden != existing.is_hidden;
+    existing.is_hidden = is_hidden;
     let accepted = recording.states.max(StatesToRecord::OnlyRelevant);
     if !is_final && existing.accepted < accepted {
         existing.accepted = accepted;

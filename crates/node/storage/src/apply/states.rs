@@ -17,7 +17,7 @@ use quorate_ledger::{HashedTxId, StateRef, TxId};
 use super::{Batch, BatchError};
 use crate::error::Error;
 use crate::feed::POSITIONS_PER_BLOCK;
-use crate::participants::account_columns;
+use crate::participants::{self, account_columns, encode_fresh_owners};
 use crate::prepare::PreparedOutput;
 use crate::schemas::Schemas;
 use crate::selection_index::IndexEntry;
@@ -39,6 +39,7 @@ static UPSERT_SQL: LazyLock<String> = LazyLock::new(|| {
         "notary",
         "state",
         "participants",
+        "fresh_owners",
         "account_1",
         "account_2",
         "produced_seq",
@@ -54,12 +55,12 @@ static UPSERT_SQL: LazyLock<String> = LazyLock::new(|| {
     format!(
         "INSERT INTO vault_states (tx_id, idx, status, consumed_seq, consumed_at, consumed_by,
              produced_seq, recorded_at, state_type, contract, notary, state, participants, pool_key,
-             subpool_key, quantity, due_at, due_flow, account_1, account_2)
+             subpool_key, quantity, due_at, due_flow, account_1, account_2, fresh_owners)
          SELECT d.tx, d.number, CASE WHEN d.consumed IS NULL THEN 0 ELSE 1 END,
              {first} + d.consumed, CASE WHEN d.consumed IS NOT NULL THEN {{start}} END, d.consumer,
              {first} + d.produced, CASE WHEN d.produced IS NOT NULL THEN {{start}} END,
              d.kind, d.contract, d.notary, d.content, d.people, d.pool, d.subpool, d.quantity, d.due,
-             d.flow, d.account_1, d.account_2
+             d.flow, d.account_1, d.account_2, d.fresh
          FROM {{rows}} WHERE true
          ON CONFLICT (tx_id, idx) DO UPDATE SET status = 1, consumed_at = {{start}},
              consumed_seq = COALESCE(excluded.produced_seq + {LATE_OFFSET}, excluded.consumed_seq),
@@ -73,7 +74,7 @@ static UPSERT_SQL: LazyLock<String> = LazyLock::new(|| {
 batch!(UPSERT, 1, [
         tx: Bytes, number: Int, consumed: Int, consumer: Bytes, produced: Int, kind: Text,
         contract: Text, notary: Text, content: Bytes, people: Bytes, pool: Int, subpool: Int,
-        quantity: Int, due: Int, flow: Text, account_1: Int, account_2: Int,
+        quantity: Int, due: Int, flow: Text, account_1: Int, account_2: Int, fresh: Bytes,
     ],
     &UPSERT_SQL);
 // A notary's conflict names the consumer only by its hashed id, which the vault stores until the
@@ -146,6 +147,7 @@ pub(super) fn write_steps(
         let output = produced.map(|(_, output)| output);
         let state = output.map(|output| &output.state.state);
         let schedule = output.and_then(|output| output.schedule.as_ref());
+        let keys = output.map(|it| it.fresh_owners.with_participants(&it.state.state));
         let is_relevant = output.is_some_and(|output| output.relevant);
         rows.extend(values![
             &reference.tx,
@@ -157,15 +159,15 @@ pub(super) fn write_steps(
             state.map(|state| state.contract.name.as_str().to_owned()),
             state.map(|state| state.notary.name.as_str().to_owned()),
             output.map(|output| output.bytes.clone()),
-            output.map(|output| output.participants.clone()),
+            keys.as_deref().map(participants::encode),
         ]);
         rows.extend(IndexEntry::columns(output.and_then(|output| output.index_entry)));
         rows.extend(values![
             schedule.map(|it| it.due_at.as_micros()),
             schedule.filter(|_| is_relevant).map(|it| it.flow.clone()),
         ]);
-        let accounts = account_columns(state.map_or(&[], |state| &state.participants));
-        rows.extend(accounts.map(Value::from));
+        rows.extend(account_columns(&keys.unwrap_or_default()).map(Value::from));
+        rows.push(output.and_then(|output| encode_fresh_owners(&output.fresh_owners)).into());
         for (schema, row) in output.iter().flat_map(|output| &output.rows) {
             let rows = mapped.entry(*schema).or_default();
             rows.extend(values![&reference.tx, reference.index]);

@@ -170,6 +170,7 @@ INSERT INTO database_state (singleton, database_id, incarnation, valid_from, new
 -- visibility: which outputs the vault keeps: 0 none, 1 relevant, 2 all.
 -- accepted: the visibility that the node has agreed to by recording it as in flight, or 0.
 -- abandoned: 1 if its flow has ended without a result, so that the node cancels it while in flight.
+-- hidden: 1 while only flows that act for a fresh key have recorded it; see decision 0069.
 -- client_tag: the tag of the client id whose flow made the transaction.
 -- version: identifies the commit that last wrote the row, not counting abandoned.
 CREATE TABLE transactions (
@@ -181,6 +182,7 @@ CREATE TABLE transactions (
     generation BIGINT NOT NULL,
     accepted BIGINT NOT NULL DEFAULT 0,
     abandoned BIGINT NOT NULL DEFAULT 0,
+    hidden BIGINT NOT NULL DEFAULT 0,
     client_tag {bytes},
     version BIGINT NOT NULL DEFAULT 0
 );
@@ -315,6 +317,7 @@ CREATE TABLE archived_transactions (
 -- status: 0 unconsumed, 1 consumed, 2 unconsumed but forged with a retired notary's key.
 -- participants: the hashes of the participants' keys, 32 bytes each.
 -- account_1, account_2: the accounts among them; see the module `participants`.
+-- fresh_owners: the node's own fresh keys among them, each with its owner, or NULL.
 -- pool_key, subpool_key, quantity: set if the state's application schema has a selection index.
 -- due_at: when a scheduled state starts its flow. It is kept afterwards, so that a backfill does
 --     not schedule the state again.
@@ -331,6 +334,7 @@ CREATE TABLE vault_states (
     participants {bytes},
     account_1 BIGINT,
     account_2 BIGINT,
+    fresh_owners {bytes},
     status BIGINT NOT NULL,
     produced_seq BIGINT,
     recorded_at BIGINT,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_identity::PublicKey;
+use quorate_ledger::fresh_key::fresh_keys_of;
 use quorate_ledger::schema::ColumnKind;
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{SignedTransaction, Timestamp, TransactionState, TxId};
@@ -52,7 +53,11 @@ pub(crate) fn totals_statements(
 ) -> Result<Vec<(String, Vec<Value>)>, Error> {
     let [upper, lower] = wide_sum_columns("v.quantity");
     let mut statements = Vec::new();
-    for MappedTable { schema, table, .. } in &schemas.mapped {
+    // The states of an account's fresh keys have a value of their own in its owner column.
+    let mut names = vec![owner.to_string()];
+    names.extend(owner.account().map(|_| fresh_keys_of(owner)));
+    let tables = schemas.mapped.iter().flat_map(|it| names.iter().map(move |name| (it, name)));
+    for (MappedTable { schema, table, .. }, name) in tables {
         let Some(index) = &table.selection else {
             continue;
         };
@@ -70,7 +75,7 @@ pub(crate) fn totals_statements(
             let Some(column) = column.filter(|it| it.kind == ColumnKind::Text) else {
                 continue;
             };
-            let owned = Criteria::column(schema.name, column.name, Cmp::Equal, owner.to_string());
+            let owned = Criteria::column(schema.name, column.name, Cmp::Equal, name.clone());
             Filter::for_query(schemas, &owned)?.select(schemas, &sums, &grouping)
         } else {
             // The index of the owner's column would also cover the node's whole history.

@@ -119,7 +119,15 @@ async fn read_of_sizes_loads_only_small_transactions(#[values(Sqlite, Postgres)]
     let missing = transaction(&[], [coin(1, "GBP", &us())]);
     let ids = [small.id(), large.id(), missing.id()];
     let read = node.store.sizes_and_small_transactions(&ids, small.encoded_len() as u32);
-    let sizes = [&small, &large].map(|it| (it.id(), it.encoded_len() as u64));
+    let sizes = [&small, &large].map(|it| {
+        (
+            it.id(),
+            quorate_storage::TransactionSummary {
+                bytes: it.encoded_len() as u64,
+                is_hidden: false,
+            },
+        )
+    });
     assert_eq!(read.await.unwrap(), (sizes.into(), vec![small]));
 }
 

@@ -281,7 +281,8 @@ pub(crate) fn recording(
     states: StatesToRecord,
     finality: Finality,
 ) -> UnitOfWork {
-    let recordings = vec![Recording { transaction: transaction.clone(), states, finality }];
+    let recordings =
+        vec![Recording { transaction: transaction.clone(), states, finality, is_hidden: false }];
     UnitOfWork { recordings, ..UnitOfWork::default() }
 }
 

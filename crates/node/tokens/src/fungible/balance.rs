@@ -1,7 +1,10 @@
 //! The balances of one owner, computed by an aggregate vault query.
 
+use std::collections::BTreeMap;
+
 use quorate_flow::{Context, FlowError, Holding};
-use quorate_identity::PublicKey;
+use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::fresh_key::fresh_keys_of;
 use quorate_ledger::vault::{
     Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Field, Group,
 };
@@ -22,12 +25,15 @@ const MAX_GROUPS: usize = 36_000;
 pub struct UnitBalance {
     /// The unit.
     pub unit: String,
-    /// The sum of `available` and `locked`.
+    /// The sum of `available`, `locked` and `fresh`.
     pub total: String,
     /// The tokens that a new payment can select at once.
     pub available: String,
     /// The tokens that running flows have soft-locked, including the change that they will return.
     pub locked: String,
+    /// The part under fresh keys, locked or not, if there is one. Only a payment from fresh keys spends it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fresh: Option<String>,
     /// The number of states.
     pub states: u64,
 }
@@ -42,10 +48,27 @@ pub async fn balances<K: FungibleKind>(
     owner: &PublicKey,
     unit: Option<K::Unit>,
 ) -> Result<Vec<UnitBalance>, FlowError> {
+    let notaries = Vec::from_iter(ctx.notaries().await?.into_iter().map(|it| it.identity.name));
+    let mut sums = BTreeMap::new();
+    for (text, is_fresh) in [(owner.to_string(), false), (fresh_keys_of(owner), true)] {
+        for group in read_groups::<K>(ctx, text, unit, notaries.clone()).await? {
+            let added = Sums::add_group(&mut sums, &group, is_fresh);
+            added.ok_or_else(|| FlowError::failed("the vault returned a malformed balance"))?;
+        }
+    }
+    Ok(sums.into_values().map(Sums::<K::Unit>::into_balance).collect())
+}
+
+/// Returns the sums of the rows that have `owner` in the owner's column, by unit and by soft lock.
+async fn read_groups<K: FungibleKind>(
+    ctx: &Context,
+    owner: String,
+    unit: Option<K::Unit>,
+    notaries: Vec<X500Name>,
+) -> Result<Vec<Group>, FlowError> {
     let (schema, unit_column) = (K::NAMES.schema, K::NAMES.unit_column);
     let equals = |column, value: String| Criteria::column(schema, column, Cmp::Equal, value);
-    let notaries = ctx.notaries().await?.into_iter().map(|it| it.identity.name).collect();
-    let mut criteria = equals(OWNER_KEY, owner.to_string()).and(Criteria::Notaries(notaries));
+    let mut criteria = equals(OWNER_KEY, owner).and(Criteria::Notaries(notaries));
     if let Some(unit) = unit {
         criteria = criteria.and(equals(unit_column, unit.to_string()));
     }
@@ -63,47 +86,53 @@ pub async fn balances<K: FungibleKind>(
         query.after = page.last().map(|group| group.key.clone());
         groups.extend(page);
         if is_last {
-            break;
+            return Ok(groups);
         }
         if groups.len() >= MAX_GROUPS {
             return Err(FlowError::internal("the owner has too many units to list; name one"));
         }
     }
-    let units = groups.chunk_by(|a, b| a.key.first() == b.key.first());
-    let balances: Option<_> = units.map(UnitBalance::from_groups::<K::Unit>).collect();
-    balances.ok_or_else(|| FlowError::failed("the vault returned a malformed balance"))
 }
 
-impl UnitBalance {
-    /// Combines the groups of the locked and the unlocked states of one unit.
-    fn from_groups<U: Unit>(groups: &[Group]) -> Option<Self> {
+/// The balance in one unit, in minor units.
+struct Sums<U> {
+    unit: U,
+    available: i128,
+    locked: i128,
+    fresh: i128,
+    states: u64,
+}
+
+impl<U: Unit> Sums<U> {
+    /// Adds a result of [`read_groups`] to the sums of its unit. Returns `None` if it is malformed.
+    fn add_group(all: &mut BTreeMap<String, Self>, group: &Group, is_fresh: bool) -> Option<()> {
         use AggregateValue::{Integer, Text};
-        let mut unit = None;
-        let mut available = 0;
-        let mut locked = 0;
-        let mut states = 0;
-        for group in groups {
-            let ([Text(code), Text(lock)], [Integer(sum), Integer(count)]) =
-                (&group.key[..], &group.values[..])
-            else {
-                return None;
-            };
-            unit = code.parse::<U>().ok();
-            states += u64::try_from(*count).ok()?;
-            match lock.as_str() {
-                Field::LOCKED => locked = *sum,
-                _ => available = *sum,
-            }
+        let ([Text(code), Text(lock)], [Integer(sum), Integer(count)]) =
+            (&group.key[..], &group.values[..])
+        else {
+            return None;
+        };
+        let empty = Self { unit: code.parse().ok()?, available: 0, locked: 0, fresh: 0, states: 0 };
+        let sums = all.entry(code.clone()).or_insert(empty);
+        sums.states += u64::try_from(*count).ok()?;
+        match lock.as_str() {
+            _ if is_fresh => sums.fresh += sum,
+            Field::LOCKED => sums.locked += sum,
+            _ => sums.available += sum,
         }
-        let unit = unit?;
-        let major_units = |quantity| Holding::format_quantity(quantity, unit.decimals());
-        Some(Self {
-            unit: unit.to_string(),
-            total: major_units(available + locked),
-            available: major_units(available),
-            locked: major_units(locked),
-            states,
-        })
+        Some(())
+    }
+
+    fn into_balance(self) -> UnitBalance {
+        let major_units = |quantity| Holding::format_quantity(quantity, self.unit.decimals());
+        UnitBalance {
+            unit: self.unit.to_string(),
+            total: major_units(self.available + self.locked + self.fresh),
+            available: major_units(self.available),
+            locked: major_units(self.locked),
+            fresh: (self.fresh > 0).then(|| major_units(self.fresh)),
+            states: self.states,
+        }
     }
 }
 
@@ -124,8 +153,13 @@ mod tests {
             total: "184467440737095516.21".into(),
             available: "184467440737095516.16".into(),
             locked: "0.05".into(),
+            fresh: None,
             states: 4,
         };
-        assert_eq!(UnitBalance::from_groups::<Symbol<2>>(&groups), Some(expected));
+        let mut sums = BTreeMap::new();
+        for group in &groups {
+            Sums::<Symbol<2>>::add_group(&mut sums, group, false).unwrap();
+        }
+        assert_eq!(sums.remove("GBP").unwrap().into_balance(), expected);
     }
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::{Context, FlowError, LockTarget, Selection, SelectionRequest, Shortage};
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::fresh_key::fresh_keys_of;
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
     SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId,
@@ -28,6 +29,9 @@ use crate::unit::Unit;
 /// Maximum number of states that one selection locks. A payment that needs more merges them first.
 const MAX_COINS: u32 = 500;
 
+/// The same limit for the coins of fresh keys, each of which needs its own signature.
+const MAX_FRESH_COINS: u32 = 50;
+
 /// A state with its reference and the code of its contract.
 #[derive(Clone)]
 struct Coin<K: FungibleKind> {
@@ -38,6 +42,7 @@ struct Coin<K: FungibleKind> {
 
 /// States of one owner that the current flow has soft-locked, or that a peer has sent for a payment.
 pub(super) struct Coins<K: FungibleKind> {
+    /// The key that gets the change. Unless it is a fresh key, it also owns all the states.
     owner: PublicKey,
     /// The notary of all the selected states.
     pub(super) notary: Party,
@@ -65,6 +70,8 @@ pub(super) struct Split<K: FungibleKind> {
 #[derive(Clone, Copy)]
 pub(super) struct CoinFilter<'a> {
     pub(super) owner: &'a PublicKey,
+    /// If `owner` is a fresh key, the key for which it stands. The coins of all its fresh keys are selected.
+    pub(super) fresh_keys_of: Option<&'a PublicKey>,
     /// Selects only coins issued by one of these parties. If empty, any issuer is accepted.
     pub(super) issuers: &'a [Party],
     /// Never selects coins issued by one of these parties.
@@ -89,9 +96,35 @@ impl<K: FungibleKind> Coins<K> {
         filter: CoinFilter<'_>,
         wait: bool,
     ) -> Result<Self, FlowError> {
-        let mut coins = Self::select_or_wait(ctx, amount, filter, wait).await?;
+        let mut coins = match Self::select_or_wait(ctx, amount, filter, wait).await {
+            Ok(coins) => coins,
+            Err(error) => return Err(Box::pin(Self::explain(ctx, error, amount, filter)).await),
+        };
         coins.unify_codes(ctx, amount, filter).await?;
         Ok(coins)
+    }
+
+    /// Adds to a shortage that the owner has further coins under fresh keys, which its balance includes.
+    async fn explain(
+        ctx: &Context,
+        mut error: FlowError,
+        amount: Amount<K::Unit>,
+        filter: CoinFilter<'_>,
+    ) -> FlowError {
+        let fresh = CoinFilter { fresh_keys_of: Some(filter.owner), ..filter };
+        if let FlowError::Coded { message, .. } = &mut error
+            && !filter.owner.is_fresh()
+            && let Ok(notaries) = notaries(ctx, None).await
+            && let Ok(sums) =
+                gathering::balances_by_notary::<K>(ctx, amount, fresh, &notaries).await
+            && !sums.is_empty()
+        {
+            message.push_str(
+                "; more is held under fresh keys: pay with `fromFreshKeys: true`, either the \
+                 recipient or yourself",
+            );
+        }
+        error
     }
 
     async fn select_or_wait(
@@ -129,7 +162,7 @@ impl<K: FungibleKind> Coins<K> {
             schema: K::NAMES.schema.to_owned(),
             column: AMOUNT.to_owned(),
             at_least: amount.quantity,
-            max_states: MAX_COINS,
+            max_states: filter.max_coins(),
             wait,
         };
         let selected = match ctx.select_states(request).await? {
@@ -141,7 +174,8 @@ impl<K: FungibleKind> Coins<K> {
         let notary = notary.or(notaries.first()).ok_or_else(no_notary_error)?;
         Ok(Ok(Self {
             extra_change: selected.extra_change,
-            dust: selected.dust,
+            // A merge would link fresh keys that no payment has needed together.
+            dust: if filter.owner.is_fresh() { Vec::new() } else { selected.dust },
             ..Self::from_states(filter.owner, notary.clone(), selected.states)?
         }))
     }
@@ -338,7 +372,7 @@ impl<K: FungibleKind> Coins<K> {
             outputs.extend(parts.map(|part| token.held_by(&self.owner, part)));
         }
         let builder = self.add_states(builder, &split.inputs, outputs);
-        Ok((builder.merge_command(self.move_command()), split.change))
+        Ok((builder.merge_command(self.move_command(&split.inputs)), split.change))
     }
 
     /// Adds a redemption of `amount` to a transaction, and also returns the change.
@@ -350,10 +384,11 @@ impl<K: FungibleKind> Coins<K> {
         let split = self.split(amount)?;
         let mut builder = self.add_states(builder, &split.inputs, self.owned(&split.remainder));
         for (token, quantity) in &split.spent {
-            builder = builder.add_command(token.redeem_command(*quantity, [self.owner.clone()]));
+            builder =
+                builder.add_command(token.redeem_command(*quantity, self.signers(&split.inputs)));
         }
         if split.remainder.keys().any(|token| !split.spent.contains_key(token)) {
-            builder = builder.merge_command(self.move_command());
+            builder = builder.merge_command(self.move_command(&split.inputs));
         }
         Ok((builder, split.change))
     }
@@ -379,18 +414,26 @@ impl<K: FungibleKind> Coins<K> {
         outputs.fold(builder, TransactionBuilder::add_output)
     }
 
-    fn move_command(&self) -> quorate_ledger::Command {
-        move_command::<K>([self.owner.clone()])
+    /// Returns the keys of the coins among `inputs`, and the key of the change.
+    fn signers(&self, inputs: &[StateRef]) -> BTreeSet<PublicKey> {
+        let others = self.states.iter().filter(|coin| coin.held.owner != self.owner);
+        let spent = others.filter(|coin| inputs.contains(&coin.reference));
+        spent.map(|coin| &coin.held.owner).chain([&self.owner]).cloned().collect()
     }
 
-    /// Builds a transaction, and signs it with the owner's key.
+    fn move_command(&self, inputs: &[StateRef]) -> quorate_ledger::Command {
+        move_command::<K>(self.signers(inputs))
+    }
+
+    /// Builds a transaction that only moves these coins, and signs it with their keys.
     pub(super) async fn build_and_sign(
         &self,
         ctx: &Context,
         builder: TransactionBuilder,
     ) -> Result<SignedTransaction, FlowError> {
         ctx.progress("Signing the transaction.");
-        ctx.build_and_sign_as(builder, vec![self.owner.clone()]).await
+        let keys = builder.commands().iter().flat_map(|it| it.signers.clone()).collect();
+        ctx.build_and_sign_as(builder, keys).await
     }
 }
 
@@ -398,6 +441,7 @@ impl<'a> CoinFilter<'a> {
     pub(super) fn owned_by(owner: &'a PublicKey) -> Self {
         Self {
             owner,
+            fresh_keys_of: None,
             issuers: &[],
             rejected_issuers: &[],
             excluded: &[],
@@ -407,14 +451,19 @@ impl<'a> CoinFilter<'a> {
         }
     }
 
+    fn max_coins(&self) -> u32 {
+        if self.owner.is_fresh() { MAX_FRESH_COINS } else { MAX_COINS }
+    }
+
     /// Returns the criteria for the coins in `unit` under `notaries`.
     fn criteria<K: FungibleKind>(&self, unit: K::Unit, notaries: &[Party]) -> Criteria {
         let names = notaries.iter().map(|notary| notary.name.clone());
         let equals =
             |column, value: String| Criteria::column(K::NAMES.schema, column, Cmp::Equal, value);
+        let owner = self.fresh_keys_of.map_or_else(|| self.owner.to_string(), fresh_keys_of);
         let mut criteria = Criteria::unconsumed()
             .and(equals(K::NAMES.unit_column, unit.to_string()))
-            .and(equals(OWNER_KEY, self.owner.to_string()))
+            .and(equals(OWNER_KEY, owner))
             .and(Criteria::Notaries(names.collect()));
         let issued_by = |issuers: &[Party]| {
             let keys = issuers.iter().map(|issuer| issuer.owning_key.to_string());
@@ -448,7 +497,9 @@ impl<'a> CoinFilter<'a> {
         let issuers: Vec<String> = self.issuers.iter().map(Party::to_string).collect();
         let issuer = (!issuers.is_empty()).then(|| format!(" issued by {}", issuers.join(" or ")));
         let notary = self.notary.map(|notary| format!(" under notary {notary}"));
-        let qualifier = issuer.unwrap_or_default() + &notary.unwrap_or_default();
+        let keys = if self.owner.is_fresh() { " under fresh keys" } else { "" };
+        let qualifier = issuer.unwrap_or_default() + &notary.unwrap_or_default() + keys;
+        let max_coins = self.max_coins();
         let available = Amount::new(shortage.available, amount.unit);
         let locks = describe_locks(noun, amount, shortage);
         let retired = match shortage.has_retired {
@@ -460,7 +511,7 @@ impl<'a> CoinFilter<'a> {
         if available.quantity >= amount.quantity {
             return FlowError::internal(format!(
                 "cannot select {amount} of {noun}{qualifier} from the vault: {available} is \
-                 available, but it is spread over more than {MAX_COINS} states; merge states \
+                 available, but it is spread over more than {max_coins} states; merge states \
                  first by paying smaller amounts to yourself"
             ));
         }

@@ -2,10 +2,12 @@
 
 use std::marker::PhantomData;
 
-use quorate_flow::standard::{finalise, receive_finality_if};
+use quorate_flow::standard::{ResolvedTransaction, finalise, receive_finality_if};
 use quorate_flow::{Context, Flow, FlowError, FlowRegistry, Responder, Session, StatesToRecord};
 use quorate_identity::{PublicKey, X500Name};
-use quorate_ledger::{AccountName, SignedTransaction, StateRef, TransactionBuilder, TxId};
+use quorate_ledger::{
+    AccountName, SignedTransaction, StateRef, TransactionBuilder, TxId, WireTransaction,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -14,13 +16,15 @@ use super::coins::{CoinFilter, Coins};
 use super::payment::{Paid, Payment, check_is_payment, check_issuers};
 use super::state::{FungibleKind, IssuanceReference, Token};
 use crate::amount::{Amount, Decimal};
+use crate::fresh_key;
 
-/// Registers [`Issue`], [`Move`] with its responder, [`Redeem`] and [`Balance`].
+/// Registers [`Issue`], [`Move`] with its responders, [`Redeem`] and [`Balance`].
 pub fn register_flows<K: FungibleKind>(registry: &mut FlowRegistry) {
     registry
         .flow_with_schema::<Issue<K>>()
         .flow_with_schema::<Move<K>>()
         .responder::<ReceiveMove<K>>()
+        .responder::<ReceiveUnderFreshKey<K>>()
         .flow_with_schema::<Redeem<K>>()
         .flow_with_schema::<Balance<K>>();
 }
@@ -109,6 +113,13 @@ pub struct Move<K: FungibleKind> {
     /// The legal names of the issuers whose tokens alone are used. Defaults to all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub issuers: Vec<X500Name>,
+    /// Whether the recipient receives under a fresh key, so that later holders cannot identify it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub to_fresh_key: bool,
+    /// Whether to pay with what the payer holds under fresh keys, instead of under its own key. Later
+    /// holders then cannot identify the payer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_fresh_keys: bool,
 }
 
 /// The result of [`Move`] and [`Redeem`].
@@ -123,9 +134,13 @@ impl<K: FungibleKind> Flow for Move<K> {
     type Output = Spent;
 
     async fn call(self, ctx: Context) -> Result<Spent, FlowError> {
-        let payer = ctx.own_key(self.account.as_ref()).await?;
+        let mut payer = ctx.own_key(self.account.as_ref()).await?;
+        if self.from_fresh_keys {
+            payer = ctx.fresh_key(&payer).await?;
+        }
         let payee = ctx.owner_key(&self.recipient, self.recipient_account.as_ref()).await?;
-        let mut payment = Payment::<K>::new(self.amount.to_amount(self.unit)?, &payer, &payee);
+        let mut payment = Payment::<K>::new(self.amount.to_amount(self.unit)?, &payer, &payee)
+            .to_fresh_keys(self.to_fresh_key);
         for name in &self.issuers {
             payment = payment.issued_by(&ctx.party(name).await?);
         }
@@ -143,12 +158,34 @@ impl<K: FungibleKind> Responder for ReceiveMove<K> {
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let ctx = &ctx;
         let check = |transaction: SignedTransaction| async move {
-            check_is_payment::<K>(transaction.wire(), &ctx.me())?;
-            check_issuers::<K>(ctx, transaction.wire()).await.map(drop)
+            check_received::<K>(ctx, transaction.wire()).await
         };
         receive_finality_if(ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
         Ok(())
     }
+}
+
+/// Like [`ReceiveMove`], for a payment [to a fresh key](Payment::to_fresh_keys).
+pub struct ReceiveUnderFreshKey<K>(PhantomData<K>);
+
+impl<K: FungibleKind> Responder for ReceiveUnderFreshKey<K> {
+    const INITIATED_BY: &'static str = K::NAMES.fresh_move_flow;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let ctx = &ctx;
+        let check = |transaction: ResolvedTransaction| async move {
+            check_received::<K>(ctx, transaction.wire()).await
+        };
+        fresh_key::receive(ctx, &session, check).await
+    }
+}
+
+async fn check_received<K: FungibleKind>(
+    ctx: &Context,
+    transaction: &WireTransaction,
+) -> Result<(), FlowError> {
+    check_is_payment::<K>(transaction, &ctx.me(), |key| ctx.is_host_of(key))?;
+    check_issuers::<K>(ctx, transaction).await.map(drop)
 }
 
 /// A flow that removes tokens from circulation that this node has issued. Another member first pays

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_flow::standard::{ResolvedTransaction, finalise, receive_states, send_states};
+use quorate_flow::standard::{
+    ResolvedTransaction, collect_signatures, finalise, receive_states, send_states,
+};
 use quorate_flow::{Consent, Context, FlowError, Recovered, Session};
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::{ContractState as _, StateRef, TransactionBuilder, TxId, WireTransaction};
@@ -10,6 +12,7 @@ use quorate_ledger::{ContractState as _, StateRef, TransactionBuilder, TxId, Wir
 use super::coins::{CoinFilter, Coins, Transfer};
 use super::state::{Fungible, FungibleKind, Token};
 use crate::amount::Amount;
+use crate::fresh_key;
 use crate::kind::no_notary_error;
 
 /// Maximum number of selections of tokens that one payment tries to send.
@@ -27,6 +30,9 @@ const MAX_PAYMENT_ATTEMPTS: usize = 3;
 /// many states or under several versions of the contract, the flow first moves, merges or upgrades them.
 /// For an application's transaction, it also first splits off the exact amount, so that the change cannot
 /// inherit a peer's backchain. Those transactions stay final if the flow fails.
+///
+/// If the payer is a [fresh key](Context::fresh_key), the payment spends the tokens of all fresh keys of that
+/// key's owner, and no others. The key gets the change, and is the only one that an application signs with.
 ///
 /// If the payer has too little, the error has the code `quorate.NotEnoughTokens`. It is retryable if
 /// other flows have locked the rest. Counterparties receive neither its text nor its code.
@@ -51,6 +57,7 @@ pub struct Payment<K: FungibleKind> {
     issuers: Vec<Party>,
     excluded: Vec<StateRef>,
     notary: Option<X500Name>,
+    is_to_fresh_keys: bool,
 }
 
 /// The tokens that [`Payment::send`] has sent to a peer.
@@ -81,6 +88,7 @@ impl<K: FungibleKind> Payment<K> {
             issuers: Vec::new(),
             excluded: Vec::new(),
             notary: None,
+            is_to_fresh_keys: false,
         }
     }
 
@@ -112,6 +120,14 @@ impl<K: FungibleKind> Payment<K> {
         self
     }
 
+    /// Makes [`Self::pay`] ask each payee's node for a fresh key, and pay that. The node runs
+    /// [`ReceiveUnderFreshKey`](super::ReceiveUnderFreshKey).
+    #[must_use]
+    pub fn to_fresh_keys(mut self, is_enabled: bool) -> Self {
+        self.is_to_fresh_keys = is_enabled;
+        self
+    }
+
     fn total(&self) -> Result<Amount<K::Unit>, FlowError> {
         let mut total = Amount::new(0, self.unit);
         for (_, quantity) in &self.payees {
@@ -124,8 +140,19 @@ impl<K: FungibleKind> Payment<K> {
         Ok(total)
     }
 
-    fn filter(&self) -> CoinFilter<'_> {
+    /// Returns the key for which the payer stands, if it is a fresh key.
+    async fn fresh_owner(&self, ctx: &Context) -> Result<Option<PublicKey>, FlowError> {
+        if !self.payer.is_fresh() {
+            return Ok(None);
+        }
+        let owner = ctx.owner_of(&self.payer).await?.filter(|owner| ctx.is_host_of(owner));
+        let refusal = || FlowError::internal("the payer is not a fresh key of this node");
+        owner.map(Some).ok_or_else(refusal)
+    }
+
+    fn filter<'a>(&'a self, fresh_owner: Option<&'a PublicKey>) -> CoinFilter<'a> {
         CoinFilter {
+            fresh_keys_of: fresh_owner,
             notary: self.notary.as_ref(),
             issuers: &self.issuers,
             excluded: &self.excluded,
@@ -150,7 +177,8 @@ impl<K: FungibleKind> Payment<K> {
     /// Fails if the payer has too little, and with the errors of [`finalise`].
     pub async fn pay(&self, ctx: &Context) -> Result<Paid<K::Unit>, FlowError> {
         let amount = self.total()?;
-        let filter = self.filter();
+        let fresh_owner = self.fresh_owner(ctx).await?;
+        let filter = self.filter(fresh_owner.as_ref());
         let mut coins = Coins::select(ctx, amount, filter, true).await?;
         let mut rejected_issuers = Vec::new();
         for _ in 1..MAX_PAYMENT_ATTEMPTS {
@@ -211,15 +239,27 @@ impl<K: FungibleKind> Payment<K> {
     }
 
     async fn pay_with(&self, ctx: &Context, coins: &Coins<K>) -> Result<Paid<K::Unit>, FlowError> {
-        let builder = TransactionBuilder::new(coins.notary.clone());
-        let (builder, change) = coins.add_payment(builder, self.total()?, &self.payees)?;
-        let signed = coins.build_and_sign(ctx, builder).await?;
-        let mut hosts = BTreeSet::from_iter(self.payees.iter().map(|(key, _)| key.host()));
-        hosts.remove(self.payer.host());
+        let mut payees = self.payees.clone();
         let mut sessions = Vec::new();
-        for host in hosts {
-            let payee = ctx.party_of_key(host).await?;
-            sessions.push(ctx.session_for(&payee.name, K::NAMES.move_flow).await?);
+        if self.is_to_fresh_keys {
+            for (payee, _) in &mut payees {
+                let (session, key) = Box::pin(fresh_key::request(ctx, K::NAMES, payee)).await?;
+                sessions.push(session);
+                *payee = key;
+            }
+        }
+        let builder = TransactionBuilder::new(coins.notary.clone());
+        let (builder, change) = coins.add_payment(builder, self.total()?, &payees)?;
+        let mut signed = coins.build_and_sign(ctx, builder).await?;
+        if self.is_to_fresh_keys {
+            signed = Box::pin(collect_signatures(ctx, &signed, &sessions)).await?;
+        } else {
+            let others = payees.iter().map(|(key, _)| key).filter(|key| !ctx.is_host_of(key));
+            let hosts = BTreeSet::from_iter(others.map(PublicKey::host));
+            for host in hosts {
+                let payee = ctx.party_of_key(host).await?;
+                sessions.push(ctx.session_for(&payee.name, K::NAMES.move_flow).await?);
+            }
         }
         let tx = finalise(ctx, &signed, &sessions).await?.id();
         coins.merge_dust(ctx).await;
@@ -241,7 +281,9 @@ impl<K: FungibleKind> Payment<K> {
     ) -> Result<TransactionBuilder, FlowError> {
         let total = self.total()?;
         let whole = [(self.payer.clone(), total.quantity)];
-        let coins = select_and_split::<K>(ctx, &builder, total, &whole, self.filter()).await?;
+        let fresh_owner = self.fresh_owner(ctx).await?;
+        let filter = self.filter(fresh_owner.as_ref());
+        let coins = select_and_split::<K>(ctx, &builder, total, &whole, filter).await?;
         Ok(coins.add_payment(builder, total, &self.payees)?.0)
     }
 
@@ -258,8 +300,9 @@ impl<K: FungibleKind> Payment<K> {
         notary: &Party,
     ) -> Result<SentPayment<K>, FlowError> {
         let builder = TransactionBuilder::new(notary.clone());
-        let coins =
-            select_and_split::<K>(ctx, &builder, self.total()?, &self.payees, self.filter());
+        let fresh_owner = self.fresh_owner(ctx).await?;
+        let filter = self.filter(fresh_owner.as_ref());
+        let coins = select_and_split::<K>(ctx, &builder, self.total()?, &self.payees, filter);
         let transfers = coins.await?.assign(&self.payees);
         let transfers = transfers.ok_or_else(|| FlowError::internal("the split is not exact"))?;
         send_states(ctx, session, &Vec::from_iter(transfers.iter().map(|(state, _)| *state)))
@@ -397,24 +440,24 @@ pub async fn add_redemption<K: FungibleKind>(
     Ok(coins.add_redemption(builder, amount)?.0)
 }
 
-/// Returns the outputs that belong to `host` or to one of its accounts.
-fn hosted_outputs<K: FungibleKind>(
+/// Returns the outputs whose owners `is_own` accepts.
+fn own_outputs<K: FungibleKind>(
     wire: &WireTransaction,
-    host: &Party,
+    is_own: impl Fn(&PublicKey) -> bool,
 ) -> Result<Vec<Fungible<K>>, FlowError> {
     let mut outputs = wire.outputs_of::<Fungible<K>>()?;
-    outputs.retain(|held| *held.owner.host() == host.owning_key);
+    outputs.retain(|held| is_own(&held.owner));
     Ok(outputs)
 }
 
 /// Checks that this node [accepts the issuer](Context::check_issuer) of each token of this kind that a
-/// transaction gives to it or to one of its accounts, and returns those tokens. Every responder that
+/// transaction gives to [one of its keys](Context::is_host_of), and returns those tokens. Every responder that
 /// can receive tokens must call it.
 pub async fn check_issuers<K: FungibleKind>(
     ctx: &Context,
     transaction: &WireTransaction,
 ) -> Result<Vec<Fungible<K>>, FlowError> {
-    let received = hosted_outputs::<K>(transaction, &ctx.me())?;
+    let received = own_outputs::<K>(transaction, |key| ctx.is_host_of(key))?;
     let issuers: BTreeSet<Party> = received.iter().map(|held| held.issuer.clone()).collect();
     for issuer in &issuers {
         ctx.check_issuer(K::NAMES.app, issuer).await?;
@@ -422,13 +465,15 @@ pub async fn check_issuers<K: FungibleKind>(
     Ok(received)
 }
 
-/// Checks that a transaction only moves tokens, and pays `me` or its accounts in a single unit.
+/// Checks that a transaction only moves tokens, and pays the keys of `me` in a single unit.
 pub(super) fn check_is_payment<K: FungibleKind>(
     wire: &WireTransaction,
     me: &Party,
+    is_own: impl Fn(&PublicKey) -> bool,
 ) -> Result<(), FlowError> {
     K::NAMES.check_only_moves(wire)?;
-    let units = BTreeSet::from_iter(hosted_outputs::<K>(wire, me)?.iter().map(|it| it.amount.unit));
+    let units =
+        BTreeSet::from_iter(own_outputs::<K>(wire, is_own)?.iter().map(|it| it.amount.unit));
     match units.len() {
         0 => Err(FlowError::failed(format!("the transaction does not pay {me}"))),
         1 => Ok(()),
@@ -440,14 +485,15 @@ pub(super) fn check_is_payment<K: FungibleKind>(
 /// issuances, and for what [`ReceiveMove`](super::ReceiveMove) accepts.
 pub fn check_recovered<K: FungibleKind>(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
     let Recovered { transaction, me, .. } = recovered;
-    let received = hosted_outputs::<K>(transaction, me)?;
+    let is_own = |key: &PublicKey| *key.host() == me.owning_key;
+    let received = own_outputs::<K>(transaction, is_own)?;
     // The contract ensures that the issuer has signed the command that issues the tokens.
     let is_own_issuance = !received.is_empty()
         && received.iter().all(|it| it.issuer == *me)
         && transaction.inputs().is_empty()
         && transaction.outputs().iter().all(|it| it.contract.name == Fungible::<K>::CONTRACT);
     if !is_own_issuance {
-        check_is_payment::<K>(transaction, me)?;
+        check_is_payment::<K>(transaction, me, is_own)?;
     }
     Ok(Consent {
         issuers: received.into_iter().map(|it| it.issuer).collect(),

@@ -20,7 +20,8 @@ use crate::unit::Unit;
 
 /// The table's column for the quantity, in minor units.
 pub const AMOUNT: &str = "amount";
-/// The table's column for the text form of the owner's key.
+/// The table's column for the text form of the owner's key. For one of the node's own fresh keys, it has
+/// [`fresh_keys_of`](quorate_ledger::fresh_key::fresh_keys_of) that key's owner.
 pub const OWNER_KEY: &str = "owner_key";
 /// The table's column for the text form of the issuer's key.
 pub const ISSUER_KEY: &str = "issuer_key";
@@ -49,7 +50,7 @@ pub struct Fungible<K: FungibleKind> {
     pub issuer: Party,
     /// The issuer's reference for the issuance to which the tokens belong.
     pub reference: IssuanceReference,
-    /// The key of the node or account that owns the tokens.
+    /// The key of the node or account that owns the tokens, or one of its fresh keys.
     pub owner: PublicKey,
 }
 

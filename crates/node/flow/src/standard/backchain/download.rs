@@ -313,12 +313,12 @@ impl Download {
         Ok(())
     }
 
-    /// Returns those of `ids` that are neither staged nor stored as final.
+    /// Returns those of `ids` that are neither staged nor stored as final, or are hidden from the sender.
     async fn missing(&self, mut ids: Vec<TxId>) -> Result<BTreeSet<TxId>, FlowError> {
         let staged = self.summaries(ids.clone()).await?;
         ids.retain(|id| !staged.contains_key(id));
         if !ids.is_empty() {
-            ids = self.ctx.missing_transactions(ids).await?;
+            ids = self.ctx.missing_for(Some(self.session.counterparty()), ids).await?;
         }
         Ok(ids.into_iter().collect())
     }
@@ -547,6 +547,7 @@ impl Download {
         if self.state.recorded == self.state.verified {
             self.staging.finish();
         }
+        self.session.record_hidden_backchain(transactions.iter().map(SignedTransaction::id));
         self.ctx.record_in_round(transactions).await
     }
 }

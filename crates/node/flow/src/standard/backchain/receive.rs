@@ -96,7 +96,7 @@ pub(in crate::standard) async fn resolve_backchain(
     let is_member = matches!(sender, Sender::Member(_));
     let skips_lookup = is_member && page.is_single_foreign_issuance(&transaction, &ctx.me());
     if !missing.is_empty() && !skips_lookup {
-        missing = ctx.missing_transactions(missing).await?;
+        missing = ctx.missing_for(Some(session.counterparty()), missing).await?;
     }
     let boundary = page.keep_needed(&missing.into_iter().collect());
     let mut possession = Possession::new(ctx, session, sender, &transaction);
@@ -191,7 +191,9 @@ impl ResolvedOffer {
         let sender = (!backchain.is_empty()).then_some(session);
         ctx.deposit_from(sender, backchain.into_iter().chain(own).collect()).await?;
         let id = self.transaction.id();
+        let held = Vec::from_iter(held.iter().map(SignedTransaction::id));
         self.record_backchain(ctx).await?;
+        session.record_hidden_backchain(held.into_iter());
         session.record_distribution(id, Direction::Received, visibility);
         Ok(())
     }

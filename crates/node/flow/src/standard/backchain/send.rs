@@ -27,9 +27,7 @@ pub async fn send_transaction(
     session: &Session,
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
-    if transaction.is_signed_by_host(&ctx.me().owning_key)
-        && !transaction.missing_signers().is_empty()
-    {
+    if ctx.has_signed(transaction) && !transaction.missing_signers().is_empty() {
         ctx.deposit_and_keep(transaction).await?;
     }
     let backchain = offer(ctx, session, transaction).await?;

@@ -64,7 +64,12 @@ pub(super) async fn balances(
     });
     // An asset has one pool for each notary.
     let mut sums = BTreeMap::new();
-    for (holding, pool) in pools.await? {
+    for (mut holding, pool) in pools.await? {
+        if let Some(Holding { owner, .. }) = &mut holding
+            && let Some(named) = node.fresh_keys.owner_of(owner)
+        {
+            *owner = named;
+        }
         if let Some(state) = pool.sample
             && let Some(holding) = holding.filter(|it| owners.contains(&it.owner))
         {

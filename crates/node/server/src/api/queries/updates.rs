@@ -1,11 +1,18 @@
 //! Reads the vault's updates, or those of the accounts of a limited user.
 
 use quorate_flow::AccountScope;
+use quorate_identity::FreshKeys;
 use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_storage::{Error, MAX_UPDATES, Store};
 
 /// The maximum number of batches without a visible update that one call skips.
 const MAX_SKIPPED_BATCHES: usize = 5;
+
+/// The accounts of a limited user, and the secrets with which the node recognises their fresh keys.
+pub(super) struct Scope<'a> {
+    pub(super) accounts: &'a AccountScope,
+    pub(super) fresh_keys: &'a FreshKeys,
+}
 
 /// Some updates, and the cursor that follows them and the hidden updates after them.
 pub(super) struct Batch {
@@ -20,7 +27,7 @@ pub(super) async fn read(
     store: &Store,
     after: Cursor,
     limit: u32,
-    scope: Option<&AccountScope>,
+    scope: Option<&Scope<'_>>,
 ) -> Result<Batch, Error> {
     let mut end = after;
     for _ in 0..MAX_SKIPPED_BATCHES {
@@ -48,9 +55,9 @@ pub(super) async fn read(
 }
 
 /// Removes the states that `scope` does not include, and returns whether any remain.
-fn keep_visible(update: &mut VaultUpdate, scope: &AccountScope) -> bool {
-    update.produced.retain(|it| scope.includes(&it.state));
-    update.consumed.retain(|it| scope.includes(&it.state));
+fn keep_visible(update: &mut VaultUpdate, scope: &Scope<'_>) -> bool {
+    update.produced.retain(|it| scope.accounts.includes(&it.state, scope.fresh_keys));
+    update.consumed.retain(|it| scope.accounts.includes(&it.state, scope.fresh_keys));
     !(update.produced.is_empty() && update.consumed.is_empty())
 }
 
@@ -58,7 +65,7 @@ fn keep_visible(update: &mut VaultUpdate, scope: &AccountScope) -> bool {
 async fn has_visible_part(
     store: &Store,
     mut after: Cursor,
-    scope: &AccountScope,
+    scope: &Scope<'_>,
 ) -> Result<bool, Error> {
     while let Some(mut part) = store.vault_updates_since(after, 1).await?.pop() {
         if keep_visible(&mut part, scope) {

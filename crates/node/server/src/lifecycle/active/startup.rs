@@ -124,7 +124,8 @@ impl<'a> Startup<'a> {
         writers: &'a Tasks,
     ) -> Self {
         let our_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
-        let (writer, service) = prepared.store.writer(fence, Relevance::from_keys(our_keys));
+        let relevance = Relevance::from_keys(our_keys).with_fresh_keys(prepared.fresh_keys.clone());
+        let (writer, service) = prepared.store.writer(fence, relevance);
         let service = service.with_metrics(&prepared.metrics);
         let probe = service.probe();
         let shutdown = core.shutdown().clone();
@@ -266,6 +267,7 @@ impl<'a> Startup<'a> {
         let host = host.refusing_states(!vault_role::takes_states(&prepared.configuration));
         let host = host.with_depositor(depositor);
         let host = host.with_account_secret(prepared.deposit_key.account_id_key());
+        let host = host.with_fresh_keys(prepared.fresh_keys.clone());
         let host = host.refusing_closed_notaries(self.peers.clone());
         let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);

@@ -202,6 +202,7 @@ pub fn relevance(node: &OfflineNode) -> Relevance {
     let keys = &node.prepared.keys;
     let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
     Relevance::from_keys(identities.map(|it| it.key().public().clone()))
+        .with_fresh_keys(node.prepared.fresh_keys.clone())
 }
 
 /// Checks the databases against their high-water marks. A rollback quarantines the database and

@@ -30,7 +30,8 @@ impl<K: FungibleKind> Coins<K> {
         let needed = self.split(total)?.inputs;
         self.states.retain(|coin| needed.contains(&coin.reference));
         // Two coins for one output would shift the positions on which another payer's check relies.
-        if let Some(transfers) = self.assign(payees) {
+        // The application signs only with the owner's key, so the coins of other fresh keys must move to it.
+        if let Some(transfers) = self.assign(payees).filter(|_| self.signers(&needed).len() == 1) {
             let outputs = transfers.iter().map(|(_, it)| (&it.owner, it.token()));
             if BTreeSet::from_iter(outputs).len() == transfers.len() {
                 return Ok(Some(self));
@@ -80,6 +81,6 @@ impl<K: FungibleKind> Coins<K> {
         transfers: Vec<Transfer<K>>,
     ) -> TransactionBuilder {
         let (inputs, outputs): (Vec<_>, Vec<_>) = transfers.into_iter().unzip();
-        self.add_states(builder, &inputs, outputs).merge_command(self.move_command())
+        self.add_states(builder, &inputs, outputs).merge_command(self.move_command(&inputs))
     }
 }

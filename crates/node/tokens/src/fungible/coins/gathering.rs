@@ -15,7 +15,7 @@ use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field};
 use quorate_ledger::{StateAndRef, StateRef};
 
-use super::{Coin, CoinFilter, Coins, MAX_COINS};
+use super::{Coin, CoinFilter, Coins};
 use crate::amount::Amount;
 use crate::fungible::state::{AMOUNT, FungibleKind};
 use crate::kind::{no_notary_error, notaries};
@@ -110,7 +110,7 @@ impl<K: FungibleKind> Coins<K> {
                 schema: K::NAMES.schema.to_owned(),
                 column: AMOUNT.to_owned(),
                 at_least: missing.quantity,
-                max_states: MAX_COINS.saturating_sub(coins.states.len() as u32).max(1),
+                max_states: filter.max_coins().saturating_sub(coins.states.len() as u32).max(1),
                 // A later round waits although it holds coins, or it would fail while the change of
                 // the moved coins are on its way. Such flows hold less than they need, so they block
                 // each other only if the vault cannot pay all of them. The timeout ends that.
@@ -213,7 +213,7 @@ async fn change_notary<K: FungibleKind>(
 }
 
 /// Returns the minor units of matching coins, locked or not, under each of `notaries` that has some.
-async fn balances_by_notary<K: FungibleKind>(
+pub(super) async fn balances_by_notary<K: FungibleKind>(
     ctx: &Context,
     amount: Amount<K::Unit>,
     filter: CoinFilter<'_>,

@@ -11,16 +11,16 @@ use quorate_flow::{Context, FlowError};
 use quorate_identity::Party;
 use quorate_ledger::{StateRef, TransactionBuilder};
 
-use super::{Coin, CoinFilter, Coins, MAX_COINS};
+use super::{Coin, CoinFilter, Coins};
 use crate::amount::Amount;
 use crate::fungible::state::{FungibleKind, Token};
 
-/// Maximum number of times that one payment selects and merges [`MAX_COINS`] states. It bounds the
+/// Maximum number of times that one payment selects and merges as many states as it may. It bounds the
 /// flow's journal.
 const MAX_MERGE_ROUNDS: usize = 20;
 
 impl<K: FungibleKind> Coins<K> {
-    /// Selects `amount` from unlocked coins that are spread over more than [`MAX_COINS`] states, by
+    /// Selects `amount` from unlocked coins that are spread over too many states for one selection, by
     /// merging the largest states until few enough cover it.
     pub(super) async fn select_by_merging(
         ctx: &Context,
@@ -29,6 +29,7 @@ impl<K: FungibleKind> Coins<K> {
         notary: &Party,
     ) -> Result<Self, FlowError> {
         let noun = K::NAMES.noun;
+        let max_coins = filter.max_coins();
         let notaries = std::slice::from_ref(notary);
         let mut coins = Self::from_states(filter.owner, notary.clone(), Vec::new())?;
         for _ in 0..MAX_MERGE_ROUNDS {
@@ -51,17 +52,17 @@ impl<K: FungibleKind> Coins<K> {
             if let Ok(largest) = Self::try_select(ctx, part, filter, notaries, false).await? {
                 coins.states.extend(largest.merge(ctx).await?.states);
             }
-            if coins.states.len() >= MAX_COINS as usize {
+            if coins.states.len() >= max_coins as usize {
                 return Err(FlowError::internal(format!(
                     "cannot select {amount} of {noun}: the vault has enough, but it is spread over \
-                     more than {MAX_COINS} states of different issuers or issuance references, \
+                     more than {max_coins} states of different issuers or issuance references, \
                      which cannot be merged; pay it in smaller parts"
                 )));
             }
         }
         Err(FlowError::internal(format!(
             "cannot select {amount} of {noun}: the vault has enough, but it is still spread over \
-             more than {MAX_COINS} states after {MAX_MERGE_ROUNDS} rounds of merging; repeat the \
+             more than {max_coins} states after {MAX_MERGE_ROUNDS} rounds of merging; repeat the \
              payment to merge more"
         )))
     }
@@ -120,8 +121,9 @@ impl<K: FungibleKind> Coins<K> {
         sums: &BTreeMap<Token<K>, i64>,
     ) -> Result<Vec<Coin<K>>, FlowError> {
         ctx.progress(&format!("Merging small {} states.", K::NAMES.noun));
-        let builder = TransactionBuilder::new(self.notary.clone()).add_command(self.move_command());
         let inputs = Vec::from_iter(self.states.iter().map(|coin| coin.reference));
+        let builder =
+            TransactionBuilder::new(self.notary.clone()).add_command(self.move_command(&inputs));
         let builder = self.add_states(builder, &inputs, self.owned(sums));
         let signed = self.build_and_sign(ctx, builder).await?;
         finalise(ctx, &signed, &[]).await?;
