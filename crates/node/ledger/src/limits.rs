@@ -147,6 +147,8 @@ pub const MAX_DESCRIPTION_BYTES: usize = 4_096;
 pub const MAX_NETWORK_FILE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum size of an encoded signed network map, in bytes.
 pub const MAX_NETWORK_MAP_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of key successions that a network can ever have.
+pub const MAX_KEY_SUCCESSIONS: usize = 1_000;
 /// Maximum number of node infos in a network map.
 pub const MAX_MAP_NODES: usize = 10_000;
 /// Maximum number of CRLs in a network map.

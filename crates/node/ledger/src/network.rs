@@ -30,10 +30,12 @@ use crate::{
 };
 
 mod former_notary;
+mod key_succession;
 mod map;
 mod notary_info;
 
 pub use former_notary::{FormerNotary, NotaryListError};
+pub use key_succession::{KeySuccession, KeySuccessionError, KeySuccessions, SignedKeySuccession};
 pub use map::{MapId, MapReceipt, NetworkMapContent, SignedNetworkMap, SignedParametersAck};
 pub use notary_info::NotaryInfo;
 

@@ -35,6 +35,7 @@ pub(crate) enum SignaturePurpose {
     ParametersUpdate,
     NetworkMap,
     ParametersAck,
+    KeySuccession,
 }
 
 impl SignaturePurpose {
@@ -49,6 +50,7 @@ impl SignaturePurpose {
             Self::ParametersUpdate => "quorate parameters update 1\n",
             Self::NetworkMap => "quorate network map 1\n",
             Self::ParametersAck => "quorate parameters acknowledgement 1\n",
+            Self::KeySuccession => "quorate key succession 1\n",
         }
     }
 
