@@ -557,6 +557,7 @@ impl Change<'_> {
             parameters: current,
             update,
             crls: self.state.crls.iter().map(canonical::encode).collect(),
+            key_successions: self.state.key_successions.clone(),
         };
         let map = self
             .registry

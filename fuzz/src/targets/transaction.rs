@@ -166,6 +166,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         update: Some(update.clone()),
         crls: vec![b"CRL".to_vec()],
         former_members: [name("Former")].into(),
+        key_successions: Vec::new(),
     };
     let seeds = [
         (b'w', wire.encode()),

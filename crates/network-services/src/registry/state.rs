@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{CertificatePath, Crl, Identity, SecureHash, TrustStore, UnixTime};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::{SignedNetworkParameters, SignedParametersUpdate};
+use quorate_ledger::network::{
+    SignedKeySuccession, SignedNetworkParameters, SignedParametersUpdate,
+};
 
 use crate::error::Error;
 use crate::signers::Signers;
@@ -39,6 +41,7 @@ pub(super) struct State {
     /// Maps up to this serial are no evidence of a rollback. They have left the history, or the
     /// operator has accepted their loss.
     pub(super) void_serial: u64,
+    pub(super) key_successions: Vec<SignedKeySuccession>,
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -155,7 +158,7 @@ mod tests {
     #[test]
     fn stored_format_is_stable() {
         let golden = "00 00000000 00000000 00000000 00 00000000 0101000000ab \
-                      010100000000000000 010200000000000000 00 00 0300000000000000";
+                      010100000000000000 010200000000000000 00 00 0300000000000000 00000000";
         let golden = hex::decode(golden.replace(' ', "")).unwrap();
         let state = State::decode(&golden).unwrap();
         assert_eq!(state.map, Some(vec![0xab]));

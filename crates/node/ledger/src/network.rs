@@ -35,7 +35,9 @@ mod map;
 mod notary_info;
 
 pub use former_notary::{FormerNotary, NotaryListError};
-pub use key_succession::{KeySuccession, KeySuccessionError, KeySuccessions, SignedKeySuccession};
+pub use key_succession::{
+    KeySuccession, KeySuccessionError, KeySuccessionRequest, KeySuccessions, SignedKeySuccession,
+};
 pub use map::{MapId, MapReceipt, NetworkMapContent, SignedNetworkMap, SignedParametersAck};
 pub use notary_info::NotaryInfo;
 
@@ -134,18 +136,27 @@ crate::reference::serde_as_text!(NetworkHostAndPort);
 
 /// A party together with the certificate path that proves its identity.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-#[serde(transparent)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PartyAndCertificate {
     path: CertificatePath,
+    /// The party's owning key, if a key succession has replaced it with the certified key.
+    replaced_key: Option<PublicKey>,
 }
 
 impl PartyAndCertificate {
     /// Creates the party that the leaf certificate of `path` identifies.
     pub fn new(path: CertificatePath) -> Self {
-        Self { path }
+        Self { path, replaced_key: None }
     }
 
-    /// Returns the name and key from the leaf certificate, without validating the path.
+    /// Claims that the certified key signs for `owning_key`. [`KeySuccessions::admits`] checks that.
+    #[must_use]
+    pub fn signing_for(self, owning_key: &PublicKey) -> Self {
+        let is_replaced = owning_key != self.signing_key();
+        Self { replaced_key: is_replaced.then(|| owning_key.clone()), ..self }
+    }
+
+    /// Returns the name and the owning key, without validating the path.
     pub fn party(&self) -> Party {
         Party::new(self.name().clone(), self.owning_key().clone())
     }
@@ -155,8 +166,13 @@ impl PartyAndCertificate {
         self.path.name()
     }
 
-    /// Returns the party's public key.
+    /// Returns the key by which the ledger names the party.
     pub fn owning_key(&self) -> &PublicKey {
+        self.replaced_key.as_ref().unwrap_or(self.signing_key())
+    }
+
+    /// Returns the certified key.
+    pub fn signing_key(&self) -> &PublicKey {
         self.path.public_key()
     }
 
@@ -375,7 +391,7 @@ impl SignedNodeInfo {
     /// HSM fails to sign.
     pub fn sign(info: &NodeInfo, keys: &[&SigningKey]) -> Result<Self, NetworkError> {
         info.validate_fields().map_err(NetworkError::NodeInfo)?;
-        let expected = info.identities.iter().map(PartyAndCertificate::owning_key);
+        let expected = info.identities.iter().map(PartyAndCertificate::signing_key);
         if !expected.eq(keys.iter().map(|key| key.public())) {
             return Err(NetworkError::Keys(info.identities[0].name().clone()));
         }
@@ -387,7 +403,7 @@ impl SignedNodeInfo {
     }
 
     /// Verifies that every identity has signed the node info and is certified under `trust` at
-    /// time `now`, and returns the node info.
+    /// time `now`, and returns the node info. The caller must also check [`KeySuccessions::admits`].
     ///
     /// # Errors
     /// Returns an error if the content, a signature or a certificate path is invalid. No part of

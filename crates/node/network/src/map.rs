@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use quorate_identity::{Crl, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::{NetworkError, SignedNodeInfo};
+use quorate_ledger::network::{KeySuccessions, NetworkError, SignedKeySuccession, SignedNodeInfo};
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -36,6 +36,7 @@ mod announced;
 mod directory;
 pub mod files;
 mod histories;
+mod key_successions;
 mod listing;
 mod own_info;
 mod parameters;
@@ -52,6 +53,8 @@ pub use files::{
     ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX, NetworkFileError,
     PARAMETERS_UPDATE_FILE, node_info_file,
 };
+pub use key_successions::AddKeySuccessionsError;
+use key_successions::KeySuccessionFile;
 pub use listing::MapListing;
 use own_info::Write;
 pub use own_info::{LocalNodeInfo, LocalNodeInfoError, PublishedNodeInfo};
@@ -100,6 +103,9 @@ pub enum NetworkMapError {
          network, or run the build of quorate that wrote it"
     )]
     Parameters(#[source] NetworkFileError),
+    /// The file with the known key successions is unreadable or damaged.
+    #[error("cannot use the stored key successions")]
+    KeySuccessions(#[source] NetworkFileError),
     /// The node info directory cannot be created or read.
     #[error("cannot create or read the directory {}; check its owner and permissions",
         .path.display())]
@@ -119,6 +125,10 @@ enum MapRequest {
     SetListing(MapListing, oneshot::Sender<()>),
     Import(Vec<SignedNodeInfo>, oneshot::Sender<Vec<ImportResult>>),
     AddCrls(Vec<Crl>, oneshot::Sender<()>),
+    AddKeySuccessions(
+        Vec<SignedKeySuccession>,
+        oneshot::Sender<Result<(), AddKeySuccessionsError>>,
+    ),
     SetRevoked(BTreeSet<String>, oneshot::Sender<()>),
 }
 
@@ -143,6 +153,19 @@ impl MapHandle {
     /// Runs `NetworkMap::add_crls` on the map's task, and returns once it has finished.
     pub async fn add_crls(&self, crls: Vec<Crl>) {
         self.request(|reply| MapRequest::AddCrls(crls, reply)).await;
+    }
+
+    /// Verifies those of `successions` that follow the known ones, stores them durably, and returns once
+    /// a snapshot has them. Cancellation-safe.
+    ///
+    /// # Errors
+    /// Returns an error, and adopts none, if they are invalid or cannot be stored.
+    pub async fn add_key_successions(
+        &self,
+        successions: Vec<SignedKeySuccession>,
+    ) -> Result<(), AddKeySuccessionsError> {
+        let added = self.request(|reply| MapRequest::AddKeySuccessions(successions, reply)).await;
+        added.unwrap_or(Err(AddKeySuccessionsError::Stopping))
     }
 
     /// Excludes the nodes whose node info files have these names, whatever this map's own files
@@ -177,6 +200,7 @@ pub struct NetworkMap {
     /// The names of the node info files that some instance of this node has found empty.
     revoked_files: BTreeSet<String>,
     revocations: Revocations,
+    key_successions: KeySuccessionFile,
     import_requests: mpsc::Receiver<MapRequest>,
     /// Cloned to create handles for importing node infos. It also keeps the import channel open.
     handle: MapHandle,
@@ -249,12 +273,14 @@ impl NetworkMap {
                  the network");
         }
         let revocations = Revocations::new(own.keys.trust(), now.wall);
+        let key_successions =
+            KeySuccessionFile::load(base_directory).map_err(NetworkMapError::KeySuccessions)?;
         let mut known_keys = KnownKeys::default();
         let mut notices = BTreeSet::new();
         let snapshot = build_snapshot(
             &directory,
             std::iter::empty(),
-            (&BTreeSet::new(), &revocations),
+            (&BTreeSet::new(), &revocations, key_successions.known()),
             &parameters,
             (&published, &announced),
             &mut known_keys,
@@ -266,6 +292,7 @@ impl NetworkMap {
         let mut map = Self {
             directory,
             revocations,
+            key_successions,
             parameters,
             agreed,
             own: published,
@@ -427,7 +454,7 @@ impl NetworkMap {
         let snapshot = Arc::new(build_snapshot(
             &self.directory,
             self.from_peers.values().chain(candidates),
-            (&self.revoked_files, &self.revocations),
+            (&self.revoked_files, &self.revocations, self.key_successions.known()),
             &self.parameters,
             (&self.own, &self.announced),
             &mut self.known_keys,
@@ -473,6 +500,13 @@ impl NetworkMap {
                         self.add_crls(&crls);
                         let _ = reply.send(());
                     }
+                    Some(MapRequest::AddKeySuccessions(successions, reply)) => {
+                        let added = self.key_successions.add(&successions, self.directory.trust());
+                        if matches!(added, Ok(true)) {
+                            self.publish(&[]);
+                        }
+                        let _ = reply.send(added.map(drop));
+                    }
                     Some(MapRequest::SetRevoked(files, reply)) => {
                         if files != self.revoked_files {
                             self.revoked_files = files;
@@ -496,7 +530,7 @@ fn poll_time(clock: &Clock) -> PollTime {
 fn build_snapshot<'a>(
     directory: &'a NodeInfoDirectory,
     from_peers: impl Iterator<Item = &'a Arc<VerifiedNodeInfo>>,
-    (revoked, revocations): (&BTreeSet<String>, &Revocations),
+    (revoked, revocations, key_successions): (&BTreeSet<String>, &Revocations, &KeySuccessions),
     parameters: &'a ParametersWatcher,
     (own, announced): (&PublishedNodeInfo, &AnnouncedAddresses),
     known_keys: &mut KnownKeys,
@@ -517,8 +551,11 @@ fn build_snapshot<'a>(
         .filter(|node| in_files.contains(node.name()) || !directory.has_file_of(node.name()))
         .map(|node| (SERVICE_SOURCE, node));
     let candidates = directory.verified().chain(from_peers).chain(listed);
+    let (candidates, unauthorised): (Vec<_>, Vec<_>) =
+        candidates.partition(|(_, node)| key_successions.admits(&node.info));
     let (nodes, mut notices) = select_node_infos(
         candidates
+            .into_iter()
             .filter(|candidate| !is_revoked(candidate) && !revocations.excludes(&candidate.1.info)),
         &own.info.identities[0].party(),
         parameters.known().current.minimum_platform_version,
@@ -531,10 +568,15 @@ fn build_snapshot<'a>(
             info.name()
         )
     }));
+    notices.extend(unauthorised.into_iter().map(|(source, node)| {
+        let name = node.name();
+        format!("ignoring {source}: the key successions give {name} another signing key")
+    }));
     let own = VerifiedNodeInfo { info: own.info.clone(), signed: own.signed.clone() };
     let (snapshot, snapshot_notices) =
         NetworkSnapshot::build(own, nodes, parameters.known().clone(), revocations.names());
-    let snapshot = snapshot.with_announced(announced.current());
+    let snapshot =
+        snapshot.with_announced(announced.current()).with_key_successions(key_successions.clone());
     notices.extend(snapshot_notices);
     let notices: BTreeSet<String> = notices.into_iter().collect();
     for notice in notices.difference(reported) {

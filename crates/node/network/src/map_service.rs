@@ -34,7 +34,9 @@ use tokio::sync::watch;
 
 pub use self::cache::clearing_unit;
 pub use self::follower::MapFollower;
-use super::map::{AddressConflict, MapListing, NetworkSnapshot, VerifiedParameters};
+use super::map::{
+    AddKeySuccessionsError, AddressConflict, MapListing, NetworkSnapshot, VerifiedParameters,
+};
 use super::services::NetworkServices;
 
 /// The timeout of each request to the service.
@@ -73,6 +75,9 @@ pub enum MapServiceError {
          `quorate node generate-node-info`"
     )]
     UnknownOwnInfo,
+    /// The key successions in the map are invalid or cannot be stored.
+    #[error(transparent)]
+    KeySuccessions(#[from] AddKeySuccessionsError),
     /// The cache cannot be read.
     #[error(transparent)]
     Store(#[from] quorate_storage::Error),

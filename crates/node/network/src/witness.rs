@@ -541,7 +541,8 @@ impl Witnesses {
                 let Some(party) = network.party(&signer) else {
                     continue;
                 };
-                let authentic = authenticate(&witness, &party.owning_key);
+                let key = network.key_successions().signing_key_of(&party.owning_key);
+                let authentic = authenticate(&witness, key);
                 let Some(mut positions) = authentic.filter(|_| is_own || workers.contains(&signer))
                 else {
                     log_invalid(member, &witness);

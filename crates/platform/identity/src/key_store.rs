@@ -265,6 +265,13 @@ impl KeyStore {
         self.insert_entry(alias, entry);
     }
 
+    pub(crate) fn insert_identities(&mut self, identities: &[(&str, &Identity)]) {
+        for (alias, identity) in identities {
+            let private_key = identity.key().pair().map(KeyPair::to_pkcs8);
+            self.insert(alias, identity.path().to_ders(), private_key);
+        }
+    }
+
     /// Stores `entry` under `alias`, replacing any existing entry.
     pub fn insert_entry(&mut self, alias: &str, entry: Entry) {
         self.entries.insert(alias.to_owned(), entry);
@@ -588,7 +595,16 @@ impl KeyStoreReader {
         self.store.entries.contains_key(alias)
     }
 
-    fn certificate_path(&self, alias: &str) -> Result<CertificatePath, KeyStoreError> {
+    pub(crate) fn key_pair(&self, alias: &str) -> Result<KeyPair, KeyStoreError> {
+        let path = self.path.clone();
+        let alias = alias.to_owned();
+        let Some(pkcs8) = self.store.private_key(&alias) else {
+            return Err(KeyStoreError::MissingEntry { path, alias });
+        };
+        KeyPair::from_pkcs8(pkcs8).map_err(|source| KeyStoreError::Key { path, alias, source })
+    }
+
+    pub(crate) fn certificate_path(&self, alias: &str) -> Result<CertificatePath, KeyStoreError> {
         let path = self.path.clone();
         let alias = alias.to_owned();
         let Some(ders) = self.store.certificates(&alias) else {
@@ -612,11 +628,7 @@ impl KeyStoreReader {
         let path = self.path.clone();
         let alias = alias.to_owned();
         let key = match (self.store.private_key(&alias), hsm_lookup) {
-            (Some(pkcs8), None) => {
-                KeyPair::from_pkcs8(pkcs8).map(SigningKey::from).map_err(|source| {
-                    KeyStoreError::Key { path: path.clone(), alias: alias.clone(), source }
-                })?
-            }
+            (Some(_), None) => self.key_pair(&alias)?.into(),
             (None, Some(find)) => find(certificates.public_key()).map_err(|source| {
                 KeyStoreError::Hsm { path: path.clone(), alias: alias.clone(), source }
             })?,
@@ -642,10 +654,7 @@ pub(crate) fn write_identities(
     identities: &[(&str, &Identity)],
 ) -> Result<(), KeyStoreError> {
     let mut store = KeyStore::read_or_new(path, password)?;
-    for (alias, identity) in identities {
-        let private_key = identity.key().pair().map(KeyPair::to_pkcs8);
-        store.insert(alias, identity.path().to_ders(), private_key);
-    }
+    store.insert_identities(identities);
     store.write(path, password)
 }
 

@@ -9,9 +9,10 @@
 use std::path::Path;
 
 use crate::ca::{CertificateAuthority, IssueError};
-use crate::certificate::{CertRole, Certificate, UnixTime};
+use crate::certificate::{CertRole, Certificate, CertificatePath, UnixTime};
+use crate::deposit_key::DepositKey;
 use crate::identity::Identity;
-use crate::key_store::{self, HsmKeyLookup, KeyStoreError, KeyStoreReader};
+use crate::key_store::{self, HsmKeyLookup, KeyStore, KeyStoreError, KeyStoreReader};
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::X500Name;
 use crate::party::Party;
@@ -120,11 +121,29 @@ impl KeyProvider for FileKeyProvider {
     }
 }
 
+/// Returns the alias in the node key store of the legal identity that was replaced as the `index`th,
+/// from 0.
+#[must_use]
+pub fn replaced_alias(index: usize) -> String {
+    format!("replaced-identity-{index}")
+}
+
+/// A legal identity key that a key succession has replaced (decision 0069).
+#[derive(Debug, Clone)]
+pub struct ReplacedIdentity {
+    /// Its last certificates, which are revoked.
+    pub path: CertificatePath,
+    /// Holds the secret of its [`DepositKey`]. It is the key itself, unless that was in an HSM.
+    pub secret: KeyPair,
+}
+
 /// All private keys and certificates of one node, and the root certificates that the node trusts.
 #[derive(Debug, Clone)]
 pub struct NodeKeys {
     node_ca: Identity,
     legal_identity: Identity,
+    /// Oldest first.
+    replaced: Vec<ReplacedIdentity>,
     tls: Identity,
     notary_service: Option<Identity>,
     trust: TrustStore,
@@ -185,6 +204,7 @@ impl NodeKeys {
         Ok(Self {
             legal_identity: node_ca.issue_end_entity(CertRole::LegalIdentity, identity, now)?,
             tls: node_ca.issue_end_entity(CertRole::Tls, tls, now)?,
+            replaced: Vec::new(),
             notary_service: None,
             trust,
             node_ca,
@@ -196,6 +216,13 @@ impl NodeKeys {
     #[must_use]
     pub fn with_notary_service(mut self, service: Identity) -> Self {
         self.notary_service = Some(service);
+        self
+    }
+
+    /// Sets the node's earlier legal identities, oldest first.
+    #[must_use]
+    pub fn with_replaced(mut self, replaced: Vec<ReplacedIdentity>) -> Self {
+        self.replaced = replaced;
         self
     }
 
@@ -222,10 +249,40 @@ impl NodeKeys {
         self.legal_identity.name()
     }
 
-    /// Returns the node as a party: its legal name and legal identity key.
+    /// Returns the node as a party: its legal name and its [owning key](Self::owning_key).
     #[must_use]
     pub fn party(&self) -> Party {
-        self.legal_identity.party()
+        Party::new(self.name().clone(), self.owning_key().clone())
+    }
+
+    /// Returns the key by which the ledger names the node. It is the node's first legal identity key.
+    #[must_use]
+    pub fn owning_key(&self) -> &PublicKey {
+        self.owning_path().public_key()
+    }
+
+    /// Returns the last certificates of the [owning key](Self::owning_key).
+    #[must_use]
+    pub fn owning_path(&self) -> &CertificatePath {
+        self.replaced.first().map_or(self.legal_identity.path(), |first| &first.path)
+    }
+
+    /// Returns the owning keys of the node and of its notary service, if it has one.
+    pub fn owning_keys(&self) -> impl Iterator<Item = &PublicKey> {
+        let service = self.notary_service.as_ref().map(|it| it.key().public());
+        std::iter::once(self.owning_key()).chain(service)
+    }
+
+    /// Returns the node's earlier legal identities, oldest first.
+    #[must_use]
+    pub fn replaced(&self) -> &[ReplacedIdentity] {
+        &self.replaced
+    }
+
+    /// Returns the secrets of the node's earlier legal identities, oldest first. A thief has them too.
+    #[must_use]
+    pub fn earlier_secrets(&self) -> Vec<DepositKey> {
+        self.replaced.iter().map(|it| DepositKey::from_key_pair(&it.secret)).collect()
     }
 
     /// Returns the node CA, which may only certify the node's own name.
@@ -234,7 +291,8 @@ impl NodeKeys {
         &self.node_ca
     }
 
-    /// Returns the identity with which the node signs ledger transactions.
+    /// Returns the identity with which the node signs ledger transactions. After a key succession, its
+    /// key differs from the [owning key](Self::owning_key).
     #[must_use]
     pub fn legal_identity(&self) -> &Identity {
         &self.legal_identity
@@ -351,7 +409,13 @@ impl NodeKeys {
         if let Some(service) = &self.notary_service {
             node.push((KeyPurpose::NotaryService.alias(), service));
         }
-        key_store::write_identities(&directory.join(NODE_KEY_STORE), key_store_password, &node)
+        let path = directory.join(NODE_KEY_STORE);
+        let mut store = KeyStore::read_or_new(&path, key_store_password)?;
+        store.insert_identities(&node);
+        for (index, ReplacedIdentity { path, secret }) in self.replaced.iter().enumerate() {
+            store.insert_key(&replaced_alias(index), secret.to_pkcs8(), path.to_ders());
+        }
+        store.write(&path, key_store_password)
     }
 
     /// Loads the node's two key stores and its trust store from `directory`. Call
@@ -396,9 +460,30 @@ impl NodeKeys {
         Ok(Self {
             node_ca: identity(&node, KeyPurpose::NodeCa)?,
             legal_identity: identity(&node, KeyPurpose::LegalIdentity)?,
+            replaced: read_replaced(&node)?,
             tls,
             notary_service,
             trust,
         })
     }
+}
+
+/// Reads the earlier legal identities from the node key store in `directory`, oldest first.
+///
+/// # Errors
+/// Returns an error if the file or one of these entries cannot be read.
+pub fn load_replaced(
+    directory: &Path,
+    password: &str,
+) -> Result<Vec<ReplacedIdentity>, KeyStoreError> {
+    read_replaced(&KeyStoreReader::open(&directory.join(NODE_KEY_STORE), password)?)
+}
+
+fn read_replaced(store: &KeyStoreReader) -> Result<Vec<ReplacedIdentity>, KeyStoreError> {
+    let aliases = (0..).map(replaced_alias).take_while(|alias| store.contains(alias));
+    let read = |alias: String| {
+        let path = store.certificate_path(&alias)?;
+        Ok(ReplacedIdentity { path, secret: store.key_pair(&alias)? })
+    };
+    aliases.map(read).collect()
 }

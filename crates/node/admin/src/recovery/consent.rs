@@ -20,7 +20,7 @@ use super::totals::{describe_refusal, own_outputs};
 /// verifies only required signatures, so any other may be forged. A signature is not consent,
 /// because the node may have signed only a tear-off.
 pub(super) fn has_signed(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
-    let key = node.prepared.keys.legal_identity().key().public();
+    let key = node.prepared.keys.owning_key();
     let mut signers = transaction.wire().commands().iter().flat_map(|command| &command.signers);
     signers.any(|signer| signer.host() == key && transaction.is_signed_by(signer))
         || has_signed_with_fresh_key(node, transaction)
@@ -36,7 +36,7 @@ fn has_signed_with_fresh_key(node: &OfflineNode, transaction: &SignedTransaction
 /// Returns whether this node has had a verified transaction notarised. The notary accepts only the
 /// submitter's request, which the node signs only for a transaction that it holds in full.
 pub(super) fn has_submitted(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
-    let key = node.prepared.keys.legal_identity().key().public();
+    let key = node.prepared.keys.owning_key();
     transaction.wire().submitter() == Some(key)
         && has_signed(node, transaction)
         && transaction.missing_signers().is_empty()
@@ -86,7 +86,7 @@ fn app_objection(
     transaction: &WireTransaction,
 ) -> Option<String> {
     let name = app.name();
-    let me = &node.prepared.keys.legal_identity().party();
+    let me = &node.prepared.keys.party();
     let empty = serde_json::json!({});
     let settings = node.prepared.configuration.app_settings.get(name).unwrap_or(&empty);
     let check = || app.check_recovered(Recovered { transaction, me, settings });

@@ -383,7 +383,7 @@ impl<'a> DepositRecovery<'a> {
         recipients: &BTreeSet<X500Name>,
     ) -> Vec<Distribution> {
         let prepared = &self.ledger.node.prepared;
-        let me = prepared.keys.legal_identity().key().public();
+        let me = prepared.keys.owning_key();
         let wire = transaction.wire();
         let (direction, keys): (_, BTreeSet<_>) = match wire.submitter() {
             None => (Direction::Sent, BTreeSet::new()),

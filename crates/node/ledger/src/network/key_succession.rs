@@ -7,6 +7,7 @@ use quorate_identity::{
     Identity, LinkSecret, Party, PublicKey, SecureHash, Signature, SigningError, TrustStore,
 };
 
+use super::NodeInfo;
 use crate::canonical::{self, DecodeError, serde_as_base64};
 use crate::limits::MAX_KEY_SUCCESSIONS;
 use crate::signature::SignaturePurpose;
@@ -27,6 +28,35 @@ pub struct KeySuccession {
     pub signing_key: PublicKey,
     /// Lets every member recognise the fresh keys that the party made under its previous signing key.
     pub link_secret: LinkSecret,
+}
+
+/// A member's request for a key succession. It proves nothing, so the operator confirms its
+/// [hash](Self::hash) with the member outside the network.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct KeySuccessionRequest {
+    /// See [`KeySuccession::party`].
+    pub party: Party,
+    /// See [`KeySuccession::signing_key`].
+    pub signing_key: PublicKey,
+    /// See [`KeySuccession::link_secret`].
+    pub link_secret: LinkSecret,
+}
+
+impl KeySuccessionRequest {
+    /// Returns the hash of the encoded request.
+    pub fn hash(&self) -> SecureHash {
+        SecureHash::sha256(&self.encode())
+    }
+
+    /// Returns the versioned canonical encoding, which is the content of the request's file.
+    pub fn encode(&self) -> Vec<u8> {
+        canonical::encode_v1(self)
+    }
+
+    /// Decodes a request.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        canonical::decode_v1("key succession request", bytes, MAX_SIGNED_BYTES)
+    }
 }
 
 /// A key succession with the signature of a root CA. JSON has the base64 form of [`Self::encode`].
@@ -65,7 +95,8 @@ impl SignedKeySuccession {
         canonical::decode_v1("key succession", bytes, MAX_SIGNED_BYTES)
     }
 
-    fn is_signed_by_root(&self, trust: &TrustStore) -> bool {
+    /// Returns whether one of the roots of `trust` has signed.
+    pub fn is_signed_by_root(&self, trust: &TrustStore) -> bool {
         let mut keys = trust.roots().iter().filter_map(|root| root.public_key());
         keys.any(|key| key.verify(&message(&self.content), &self.signature).is_ok())
     }
@@ -147,6 +178,31 @@ impl KeySuccessions {
             }
             Some(_) => Self::from_stored(self.0.iter().chain(later).cloned().collect()),
         }
+    }
+
+    /// Returns the versioned canonical encoding, which is the content of a `key-successions` file.
+    pub fn encode(&self) -> Vec<u8> {
+        canonical::encode_v1(&self.0.to_vec())
+    }
+
+    /// Decodes key successions and checks their order, but not their signatures.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        const WHAT: &str = "key successions";
+        let all = canonical::decode_v1(WHAT, bytes, MAX_KEY_SUCCESSIONS * MAX_SIGNED_BYTES)?;
+        Self::from_stored(all).map_err(|reason| DecodeError::invalid(WHAT, reason))
+    }
+
+    /// Returns whether each identity of a node info is certified for the key that now signs for it.
+    pub fn admits(&self, node: &NodeInfo) -> bool {
+        node.identities.iter().all(|identity| {
+            match self.replacement_of(identity.owning_key(), self.count()) {
+                Some(latest) => {
+                    latest.party == identity.party()
+                        && latest.signing_key == *identity.signing_key()
+                }
+                None => identity.owning_key() == identity.signing_key(),
+            }
+        })
     }
 
     /// Returns their number, which a new transaction states.

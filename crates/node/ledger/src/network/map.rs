@@ -11,14 +11,14 @@ use quorate_identity::{
 };
 
 use super::{
-    FieldError, NetworkError, PartyAndCertificate, SignedNetworkParameters, SignedParametersUpdate,
-    verify_path, verify_signature,
+    FieldError, NetworkError, PartyAndCertificate, SignedKeySuccession, SignedNetworkParameters,
+    SignedParametersUpdate, verify_path, verify_signature,
 };
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     limits::{
-        MAX_MAP_CRLS, MAX_MAP_NODES, MAX_MAP_POLL_MILLIS, MAX_NETWORK_FILE_BYTES,
-        MAX_NETWORK_MAP_BYTES, MIN_MAP_POLL_MILLIS,
+        MAX_KEY_SUCCESSIONS, MAX_MAP_CRLS, MAX_MAP_NODES, MAX_MAP_POLL_MILLIS,
+        MAX_NETWORK_FILE_BYTES, MAX_NETWORK_MAP_BYTES, MIN_MAP_POLL_MILLIS,
     },
     signature::SignaturePurpose,
     time::Timestamp,
@@ -50,6 +50,8 @@ pub struct NetworkMapContent {
     /// The members that an earlier map listed and this one does not. They may hold transactions
     /// that a recovery needs, and a restored database may never have known them.
     pub former_members: BTreeSet<X500Name>,
+    /// All key successions, oldest first. Their authority is the root's signature, not the map's.
+    pub key_successions: Vec<SignedKeySuccession>,
 }
 
 impl NetworkMapContent {
@@ -62,6 +64,7 @@ impl NetworkMapContent {
         check_limit(self.node_infos.len(), "node infos", MAX_MAP_NODES)?;
         check_limit(self.former_members.len(), "former members", MAX_MAP_NODES)?;
         check_limit(self.crls.len(), "CRLs", MAX_MAP_CRLS)?;
+        check_limit(self.key_successions.len(), "key successions", MAX_KEY_SUCCESSIONS)?;
         match self.poll_interval_millis {
             MIN_MAP_POLL_MILLIS..=MAX_MAP_POLL_MILLIS => Ok(()),
             millis => Err(FieldError::PollInterval(millis)),

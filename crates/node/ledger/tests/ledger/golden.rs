@@ -166,6 +166,7 @@ fn network_parameters() {
         update: Some(signed),
         crls: vec![b"CRL".to_vec()],
         former_members: [party("Alice").name].into(),
+        key_successions: Vec::new(),
     };
     let map = SignedNetworkMap::sign(&map, &self::identity()).unwrap();
     insta::assert_snapshot!("signed_network_map", dump(&map.encode()));

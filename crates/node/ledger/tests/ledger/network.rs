@@ -277,6 +277,7 @@ fn map_verifies_only_from_the_map_signer_until_it_expires() {
         update: None,
         crls: vec![Vec::new(); MAX_MAP_CRLS],
         former_members: [].into(),
+        key_successions: Vec::new(),
     };
     let sign = |signer| SignedNetworkMap::sign(&content, signer).unwrap().encode();
     let verify = |bytes: &[u8], now| SignedNetworkMap::decode(bytes).unwrap().verify(&trust, now);

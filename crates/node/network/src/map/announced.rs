@@ -46,6 +46,7 @@ fn list(addresses: &[NetworkHostAndPort]) -> String {
 
 /// Follows the node infos that this node's key has signed.
 pub(super) struct AnnouncedAddresses {
+    /// The name and the current signing key, because a thief may have signed under an earlier one.
     party: Party,
     configured: Vec<NetworkHostAndPort>,
     /// The node info file in the base directory.
@@ -82,8 +83,10 @@ impl AnnouncedAddresses {
         directory: &NodeInfoDirectory,
         listing: Option<&MapListing>,
     ) -> bool {
-        let is_own =
-            |info: &NodeInfo| info.legal_identity().is_some_and(|it| it.party() == self.party);
+        let is_own = |info: &NodeInfo| {
+            let own = (&self.party.name, &self.party.owning_key);
+            info.legal_identity().is_some_and(|it| (it.name(), it.signing_key()) == own)
+        };
         let fingerprint = FileFingerprint::of(&self.path);
         if std::mem::replace(&mut self.fingerprint, fingerprint) != fingerprint {
             // The node's own file is not verified, so that it still counts after it has expired.

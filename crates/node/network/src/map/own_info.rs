@@ -92,9 +92,10 @@ impl LocalNodeInfo<'_> {
             }
         }
         let identities = self.identities().into_iter();
+        let identities = identities.map(PartyAndCertificate::from).zip(self.keys.owning_keys());
         NodeInfo {
             addresses,
-            identities: identities.map(PartyAndCertificate::from).collect(),
+            identities: identities.map(|(identity, key)| identity.signing_for(key)).collect(),
             platform_version: PLATFORM_VERSION,
             serial,
         }

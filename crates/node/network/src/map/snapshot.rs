@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_flow::{BackchainLimits, FlowTimeout, NetworkView};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::network::{
-    NetworkHostAndPort, NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo,
+    KeySuccessions, NetworkHostAndPort, NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo,
 };
 use quorate_messaging::{HostAndPort, MAX_ADDRESSES_PER_PEER};
 use tokio::sync::watch;
@@ -34,6 +34,7 @@ pub struct NetworkSnapshot {
     providers: BTreeMap<X500Name, Vec<X500Name>>,
     known: KnownParameters,
     revoked: Vec<X500Name>,
+    key_successions: KeySuccessions,
     /// The addresses at which the network knows this node, if any node info of it is known.
     announced: Option<Vec<NetworkHostAndPort>>,
 }
@@ -139,6 +140,7 @@ impl NetworkSnapshot {
             parties,
             providers,
             known,
+            key_successions: KeySuccessions::default(),
             announced: None,
         };
         (snapshot, notices)
@@ -146,6 +148,16 @@ impl NetworkSnapshot {
 
     pub(super) fn with_announced(self, addresses: Option<&[NetworkHostAndPort]>) -> Self {
         Self { announced: addresses.map(<[_]>::to_vec), ..self }
+    }
+
+    pub(super) fn with_key_successions(self, key_successions: KeySuccessions) -> Self {
+        Self { key_successions, ..self }
+    }
+
+    /// Returns the key successions that this instance knows. A later snapshot never has fewer.
+    #[must_use]
+    pub fn key_successions(&self) -> &KeySuccessions {
+        &self.key_successions
     }
 
     /// Returns whether a file or the service has a valid node info of this node.

@@ -50,6 +50,8 @@ pub struct MapFollower {
     record: Record,
     /// The CRLs of the last map, kept so that a malformed one is logged once.
     crls: Vec<Vec<u8>>,
+    /// Why the key successions of the last map were not adopted, kept so that it is logged once.
+    succession_failure: Option<String>,
     receipts: Receipts,
     metrics: MapMetrics,
     published: watch::Sender<MapState>,
@@ -100,6 +102,7 @@ impl MapFollower {
             members,
             record,
             crls: Vec::new(),
+            succession_failure: None,
             receipts: Receipts::default(),
             metrics: MapMetrics::new(metrics),
         })
@@ -113,7 +116,7 @@ impl MapFollower {
     /// available, and then spawns the task that keeps polling.
     pub async fn start(mut self, map: MapHandle, tasks: &Tasks) -> MapService {
         let started = Instant::now();
-        self.add_crls(&Arc::clone(&self.state.map), &map).await;
+        self.add_revocations(&Arc::clone(&self.state.map), &map).await;
         self.poll(&map, STARTUP_TIMEOUT).await;
         let _ = timeout(REQUEST_TIMEOUT, self.members.download()).await;
         self.apply(&map).await;
@@ -162,7 +165,7 @@ impl MapFollower {
         let received = received.unwrap_or(Err(MapServiceError::Timeout(limit)));
         if let Ok(received) = &received {
             // This is safe even for a replayed map, because no CRL undoes a revocation.
-            self.add_crls(received, map).await;
+            self.add_revocations(received, map).await;
         }
         // Compare first with the held map. Another instance may have stored a later map while the
         // response was under way, which does not make the response a replay.
@@ -174,7 +177,7 @@ impl MapFollower {
         if let Some(stored) = self.record.map()
             && self.context.supersedes(&stored, &self.state.map)
         {
-            self.add_crls(&stored, map).await;
+            self.add_revocations(&stored, map).await;
             self.state.map = stored;
         }
         self.members.set_listed(&self.state.map.content.node_infos);
@@ -213,7 +216,8 @@ impl MapFollower {
         Ok(())
     }
 
-    async fn add_crls(&mut self, from: &HeldMap, map: &MapHandle) {
+    /// Passes on the CRLs and the key successions.
+    async fn add_revocations(&mut self, from: &HeldMap, map: &MapHandle) {
         let decode = |bytes: &Vec<u8>| {
             let crl = canonical::decode::<Crl>("CRL", bytes, MAX_NETWORK_MAP_BYTES);
             if let Err(error) = &crl
@@ -229,6 +233,11 @@ impl MapFollower {
         let crls = from.content.crls.iter().filter_map(decode).collect();
         map.add_crls(crls).await;
         self.crls.clone_from(&from.content.crls);
+        if !from.content.key_successions.is_empty() {
+            let added = map.add_key_successions(from.content.key_successions.clone()).await;
+            let message = "cannot adopt the key successions of the network map";
+            report(&mut self.succession_failure, &added.map_err(Into::into), message);
+        }
     }
 
     /// Uses the node infos that another instance has fetched.

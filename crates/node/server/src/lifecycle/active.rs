@@ -233,7 +233,7 @@ impl<'a> ActiveNode<'a> {
             queries: prepared.queries(),
             restored_ids: RestoredIds::load(
                 prepared.store.covered(),
-                prepared.deposit_key.client_tag_key(),
+                prepared.first_secret().client_tag_key(),
             )
             .await?,
             acceptor,

@@ -252,7 +252,8 @@ impl Node {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
                 stop_when_drained: tokio::sync::watch::Sender::new(false),
                 configuration,
-                fresh_keys: FreshKeys::new(keys.party().owning_key, &deposit_key),
+                fresh_keys: FreshKeys::new(keys.owning_key().clone(), &deposit_key)
+                    .with_earlier(&keys.earlier_secrets()),
                 keys,
                 deposit_key,
                 bridge_link,

@@ -131,6 +131,13 @@ impl ServingOperations {
 }
 
 impl PreparedNode {
+    /// Returns the secret of the node's first identity key. Account IDs and client tags depend on it,
+    /// and must outlast a key succession.
+    pub fn first_secret(&self) -> DepositKey {
+        let first = self.keys.earlier_secrets().into_iter().next();
+        first.unwrap_or_else(|| self.deposit_key.clone())
+    }
+
     /// Returns the space for the members' deposits, if this is a notary's node.
     pub(crate) fn deposit_space(&self) -> Option<&Arc<DepositSpace>> {
         let notary = self.configuration.notary.as_ref()?;
@@ -177,8 +184,8 @@ impl PreparedNode {
             agreement: self.agreement.clone(),
             applications: Arc::clone(&self.applications),
             clock: self.clock.clone(),
-            identity: self.keys.legal_identity().key().public().clone(),
-            account_secret: self.deposit_key.account_id_key(),
+            identity: self.keys.owning_key().clone(),
+            account_secret: self.first_secret().account_id_key(),
             fresh_keys: self.fresh_keys.clone(),
             limited_reads: Arc::default(),
             instance_info: Arc::clone(&self.instance_info),

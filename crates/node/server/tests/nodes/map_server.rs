@@ -117,6 +117,7 @@ impl MapServer {
                 update: None,
                 crls: Vec::new(),
                 former_members: [].into(),
+                key_successions: Vec::new(),
             },
             signer: CertificateAuthority::development().network_map().clone(),
             infos: BTreeMap::new(),

@@ -90,10 +90,7 @@ pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Resul
 }
 
 /// Restores pruned transactions. Returns the number of tombstones that were deleted.
-pub(super) async fn import(
-    control: &mut Control<'_>,
-    import: &Import
-) -> Result<u64, Error> {
+pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result<u64, Error> {
     let operation = "importing archived history";
     let mut recordings = Vec::new();
     for archived in &import.transactions {

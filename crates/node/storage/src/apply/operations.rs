@@ -55,7 +55,8 @@ pub(super) async fn run(
     let reading = "reading the time";
     let row = connection.fetch_one(reading, "SELECT {now}", values![]).await?;
     let now = row.ok_or_else(DriverError::no_row).context(reading)?.timestamp(0)?;
-    let mut control = Control { connection, schemas: batch.schemas, relevance, fence: batch.fence, now };
+    let mut control =
+        Control { connection, schemas: batch.schemas, relevance, fence: batch.fence, now };
     dispatch(&mut control, operation, committed).await
 }
 

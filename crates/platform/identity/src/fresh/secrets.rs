@@ -53,7 +53,11 @@ impl fmt::Debug for LinkSecret {
 ///
 /// A fresh key stands for an *owner*: the node's identity key or the key of one of its accounts.
 #[derive(Clone)]
-pub struct FreshKeys(Arc<Secrets>);
+pub struct FreshKeys {
+    current: Arc<Secrets>,
+    /// Those under the node's replaced identity keys.
+    earlier: Arc<[Secrets]>,
+}
 
 struct Secrets {
     host: PublicKey,
@@ -62,30 +66,56 @@ struct Secrets {
     link: LinkSecret,
 }
 
-impl FreshKeys {
-    /// Derives the secrets of the node with the identity key `host`.
-    #[must_use]
-    pub fn new(host: PublicKey, secret: &DepositKey) -> Self {
+impl Secrets {
+    fn new(host: PublicKey, secret: &DepositKey) -> Self {
         let label = UnboundKey::new(&AES_256_GCM_SIV, &*secret.derive(b"fresh key labels"));
-        Self(Arc::new(Secrets {
+        Self {
             host,
             seed: HmacKey::new(&*secret.derive(b"fresh key seeds")),
             label: LessSafeKey::new(label.expect("the key has 32 bytes")),
             link: LinkSecret(*secret.derive(b"fresh key links")),
-        }))
+        }
+    }
+
+    fn owner_of(&self, key: &PublicKey) -> Option<PublicKey> {
+        let Secrets { host, label, link, .. } = self;
+        let Handle(handle) = key.handle().filter(|_| link.matches(host, key))?;
+        let (nonce, sealed) = handle[..TAG_OFFSET].split_first_chunk::<NONCE_LEN>()?;
+        let mut sealed = sealed.to_vec();
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let opened = label.open_in_place(nonce, Aad::from(key.bytes()), &mut sealed).ok()?;
+        Some(match AccountId(<[u8; 16]>::try_from(&*opened).ok()?) {
+            NO_ACCOUNT => host.clone(),
+            id => host.for_account(id),
+        })
+    }
+}
+
+impl FreshKeys {
+    /// Derives the secrets of the node with the owning key `host`.
+    #[must_use]
+    pub fn new(host: PublicKey, secret: &DepositKey) -> Self {
+        Self { current: Arc::new(Secrets::new(host, secret)), earlier: Arc::default() }
+    }
+
+    /// Also recognises the keys that the node made under its `earlier` secrets.
+    #[must_use]
+    pub fn with_earlier(self, earlier: &[DepositKey]) -> Self {
+        let earlier = earlier.iter().map(|it| Secrets::new(self.current.host.clone(), it));
+        Self { earlier: earlier.collect(), ..self }
     }
 
     /// Returns the secret that lets another member recognise these keys.
     #[must_use]
     pub fn link_secret(&self) -> &LinkSecret {
-        &self.0.link
+        &self.current.link
     }
 
     /// Returns a fresh key for `owner`, or `None` unless that is the node's identity key or one of its
     /// account keys. `entropy` must be random, and used only once.
     #[must_use]
     pub fn create(&self, owner: &PublicKey, entropy: &[u8; 32]) -> Option<PublicKey> {
-        let Secrets { host, label, link, .. } = &*self.0;
+        let Secrets { host, label, link, .. } = &*self.current;
         if owner.host() != host {
             return None;
         }
@@ -104,34 +134,26 @@ impl FreshKeys {
     /// Returns the owner of `key`, or `None` unless it is a fresh key of this node.
     #[must_use]
     pub fn owner_of(&self, key: &PublicKey) -> Option<PublicKey> {
-        let Secrets { host, label, link, .. } = &*self.0;
-        let Handle(handle) = key.handle().filter(|_| link.matches(host, key))?;
-        let (nonce, sealed) = handle[..TAG_OFFSET].split_first_chunk::<NONCE_LEN>()?;
-        let mut sealed = sealed.to_vec();
-        let nonce = Nonce::assume_unique_for_key(*nonce);
-        let opened = label.open_in_place(nonce, Aad::from(key.bytes()), &mut sealed).ok()?;
-        Some(match AccountId(<[u8; 16]>::try_from(&*opened).ok()?) {
-            NO_ACCOUNT => host.clone(),
-            id => host.for_account(id),
-        })
+        self.current.owner_of(key).or_else(|| self.earlier.iter().find_map(|it| it.owner_of(key)))
     }
 
-    /// Returns the means of signing for `key`, or `None` unless it is a fresh key of this node.
+    /// Returns the means of signing for `key`, or `None` unless it is a fresh key of this node that no
+    /// key succession has replaced.
     #[must_use]
     pub fn signing_key(&self, key: &PublicKey) -> Option<SigningKey> {
-        self.owner_of(key)?;
+        self.current.owner_of(key)?;
         let pair = self.key_pair(key.handle()?.0.first_chunk()?);
         Some(SigningKey::fresh(key.clone(), pair))
     }
 
     fn key_pair(&self, nonce: &[u8; NONCE_LEN]) -> KeyPair {
-        KeyPair::ed25519_from_seed(&Zeroizing::new(*self.0.seed.hash(nonce).as_bytes()))
+        KeyPair::ed25519_from_seed(&Zeroizing::new(*self.current.seed.hash(nonce).as_bytes()))
     }
 }
 
 impl fmt::Debug for FreshKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FreshKeys").field("host", &self.0.host).finish_non_exhaustive()
+        f.debug_struct("FreshKeys").field("host", &self.current.host).finish_non_exhaustive()
     }
 }
 
@@ -163,6 +185,19 @@ mod tests {
         }
         assert_eq!(keys.create(&other_host, &[3; 32]), None);
         assert_eq!(keys.owner_of(&host), None);
+    }
+
+    #[test]
+    fn replaced_fresh_key_is_recognised_but_does_not_sign() {
+        let host = node(1).0;
+        let secrets = [1, 2].map(|seed| DepositKey::from_secret(&[seed; 32]));
+        let before = FreshKeys::new(host.clone(), &secrets[0]);
+        let after = FreshKeys::new(host.clone(), &secrets[1]).with_earlier(&secrets[..1]);
+        let old = before.create(&host, &[3; 32]).unwrap();
+        let new = after.create(&host, &[3; 32]).unwrap();
+        assert_eq!(after.owner_of(&old), Some(host.clone()));
+        assert!(after.signing_key(&old).is_none() && after.signing_key(&new).is_some());
+        assert!(before.owner_of(&new).is_none() && !before.link_secret().matches(&host, &new));
     }
 
     #[test]

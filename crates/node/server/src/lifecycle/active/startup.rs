@@ -123,7 +123,7 @@ impl<'a> Startup<'a> {
         core: &'a Tasks,
         writers: &'a Tasks,
     ) -> Self {
-        let our_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
+        let our_keys = prepared.keys.owning_keys().cloned();
         let relevance = Relevance::from_keys(our_keys).with_fresh_keys(prepared.fresh_keys.clone());
         let (writer, service) = prepared.store.writer(fence, relevance);
         let service = service.with_metrics(&prepared.metrics);
@@ -223,7 +223,7 @@ impl<'a> Startup<'a> {
         let prepared = self.prepared;
         let writer = &self.writer;
         let core = self.core;
-        machine.set_client_tag_key(prepared.deposit_key.client_tag_key());
+        machine.set_client_tag_key(prepared.first_secret().client_tag_key());
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
         let network = Arc::clone(&flow_snapshot.borrow());
@@ -252,7 +252,7 @@ impl<'a> Startup<'a> {
             prepared.store.clone(),
             writer.clone(),
             signing_keys(&prepared.keys).cloned().collect(),
-            prepared.keys.legal_identity().key().public().clone(),
+            prepared.keys.owning_key().clone(),
             prepared.contracts(writer, &self.peers),
             prepared.network.clone(),
             notary_handle,
@@ -266,7 +266,7 @@ impl<'a> Startup<'a> {
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
         let host = host.refusing_states(!vault_role::takes_states(&prepared.configuration));
         let host = host.with_depositor(depositor);
-        let host = host.with_account_secret(prepared.deposit_key.account_id_key());
+        let host = host.with_account_secret(prepared.first_secret().account_id_key());
         let host = host.with_fresh_keys(prepared.fresh_keys.clone());
         let host = host.refusing_closed_notaries(self.peers.clone());
         let host = host.with_forgeries(prepared.forgeries());

@@ -199,9 +199,7 @@ pub async fn with_lease<T, E: From<RecoveryError>>(
 
 /// Returns the filter for the states that belong in the node's vault.
 pub fn relevance(node: &OfflineNode) -> Relevance {
-    let keys = &node.prepared.keys;
-    let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
-    Relevance::from_keys(identities.map(|it| it.key().public().clone()))
+    Relevance::from_keys(node.prepared.keys.owning_keys().cloned())
         .with_fresh_keys(node.prepared.fresh_keys.clone())
 }
 
