@@ -1,6 +1,7 @@
 //! `quorate network`: the network operator's commands.
 
 mod bootstrap;
+mod key_successions;
 mod members;
 mod parameters;
 mod requests;
@@ -59,6 +60,8 @@ enum Command {
     Revoke(members::RevokeArguments),
     /// Publish a CRL of the root CA, or of another CA above the doorman
     ImportCrl(members::ImportCrlArguments),
+    /// Check and publish the replacement of a member's stolen identity key
+    KeySuccessions(key_successions::Arguments),
     /// Serve the map again after the database has lost commits. First repeat the lost revocations
     /// and parameter changes
     Resume(ServiceLocation),
@@ -107,6 +110,7 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         Command::Members(arguments) => members::list(arguments).await,
         Command::Revoke(arguments) => members::revoke(arguments).await,
         Command::ImportCrl(arguments) => members::import_crl(arguments).await,
+        Command::KeySuccessions(arguments) => key_successions::run(arguments).await,
         Command::Resume(location) => location.run(resume).await,
     }
 }

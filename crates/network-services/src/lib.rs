@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`server`] | The HTTP API, its limits, periodic re-signing, health checks and metrics |
 //! | [`parameters`] | The first network parameters, proposals and the flag day |
+//! | [`key_successions`] | Checking and publishing the replacements of stolen identity keys |
 //! | [`members`] | Published node infos, acknowledgements and revocation |
 //! | [`doorman`] | Certificate requests and the operator's decisions |
 //! | `registry` | Transactions that commit a change together with the map and CRLs that follow from it |
@@ -29,6 +30,7 @@ mod ca_keys;
 pub mod config;
 pub mod doorman;
 mod error;
+pub mod key_successions;
 pub mod members;
 pub mod parameters;
 mod registry;

@@ -12,7 +12,7 @@ use quorate_storage::network::{Filter, Node, Request, Status};
 
 use crate::doorman::{classify, new_id};
 use crate::error::Error;
-use crate::registry::{Change, Published, Registry};
+use crate::registry::{Change, FirstUse, Published, Registry};
 
 /// Publishing an unchanged node info is recorded at most this often. Node infos are public, so any
 /// client can repeat one.
@@ -74,7 +74,10 @@ pub(crate) async fn publish(
     for identity in &info.identities {
         revoke_if_missed(registry, &published, issued_path(identity.path())?).await?;
     }
-    let name = &issued_path(info.identities[0].path())?.name().clone();
+    check_signing_keys(&published, &info)?;
+    let identity = &info.identities[0];
+    let node_ca = issued_path(identity.path())?;
+    let name = node_ca.name();
     let stored = registry.read().await?.node(name).await?;
     check_newer(&info, stored.as_ref())?;
     if stored.is_some_and(|(node, _)| {
@@ -97,6 +100,11 @@ pub(crate) async fn publish(
         accepted_parameters: stored.and_then(|(node, _)| node.accepted_parameters),
     };
     change.session.put_node(&node, signed).await?;
+    change.record_use(FirstUse {
+        node_ca: node_ca.public_key().clone(),
+        party: identity.party(),
+        signing_key: identity.signing_key().clone(),
+    });
     change.commit().await?;
     tracing::info!(serial = info.serial, "{name} has published its node info");
     Ok(())
@@ -128,6 +136,16 @@ async fn revoke_if_missed(
     change.commit().await?;
     tracing::warn!("revoked an unrecorded certificate of {name}, because its key is revoked");
     Err(Error::Forbidden(format!("the certificate of {name} is revoked")))
+}
+
+fn check_signing_keys(published: &Published, info: &NodeInfo) -> Result<(), Error> {
+    if published.key_successions()?.admits(info) {
+        return Ok(());
+    }
+    Err(Error::Forbidden(format!(
+        "the published key successions give {} another signing key than its node info has",
+        info.identities[0].name()
+    )))
 }
 
 fn check_newer(info: &NodeInfo, stored: Option<&(Node, SignedNodeInfo)>) -> Result<(), Error> {
@@ -168,6 +186,7 @@ pub(crate) async fn check_certified(
 ) -> Result<NodeInfo, Error> {
     let info = signed.verify(&change.before.trust, change.now.into());
     let info = info.map_err(Error::forbidden)?;
+    check_signing_keys(&change.before, &info)?;
     for identity in &info.identities {
         let name = identity.name();
         let path = issued_path(identity.path())?;
@@ -229,7 +248,9 @@ pub(crate) async fn acknowledge(
     }
     let name = member.name();
     let check_sender = |stored: Option<(Node, SignedNodeInfo)>| match stored {
-        Some((node, info)) if info.unverified()?.identities[0].party() == member.party() => {
+        Some((node, info))
+            if info.unverified()?.identities[0].signing_key() == member.signing_key() =>
+        {
             Ok((node, info))
         }
         _ => Err(Error::Forbidden(format!(
@@ -290,7 +311,10 @@ pub async fn revoke(registry: &Registry, name: &X500Name, force: bool) -> Result
     Ok(Revoked { certificates: paths.len(), without_crl: paths.iter().filter(is_accepted).count() })
 }
 
-async fn provides_notary(change: &mut Change<'_>, name: &X500Name) -> Result<bool, Error> {
+pub(crate) async fn provides_notary(
+    change: &mut Change<'_>,
+    name: &X500Name,
+) -> Result<bool, Error> {
     let mut names = vec![name.clone()];
     if let Some((_, signed)) = change.session.node(name).await? {
         names.extend(signed.unverified()?.parties().map(|party| party.name));

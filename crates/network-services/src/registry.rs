@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use quorate_identity::{
-    CertRole, Certificate, CertificatePath, Crl, Revocation, SecureHash, TrustStore, UnixTime,
+    CertRole, Certificate, CertificatePath, Crl, Party, PublicKey, Revocation, SecureHash,
+    TrustStore, UnixTime,
 };
 use quorate_ledger::network::{
-    MapId, MapReceipt, NetworkMapContent, SignedNetworkMap, SignedNetworkParameters,
-    SignedParametersUpdate,
+    KeySuccessions, MapId, MapReceipt, NetworkMapContent, SignedNetworkMap,
+    SignedNetworkParameters, SignedParametersUpdate,
 };
 use quorate_ledger::{Timestamp, canonical};
 use quorate_runtime::Clock;
@@ -25,7 +26,7 @@ use quorate_runtime::tasks::{blocking, lock};
 use quorate_storage::network::{Filter, NetworkStore, Node, Session, Status};
 
 use self::mark::Mark;
-pub(crate) use self::state::Parameters;
+pub(crate) use self::state::{FirstUse, Parameters};
 use self::state::{State, key_hash};
 use crate::config::{Configuration, SIGNATURES_PER_VALIDITY};
 use crate::error::Error;
@@ -75,6 +76,10 @@ impl Published {
 
     pub(crate) fn parameters(&self) -> Option<&Parameters> {
         self.state.parameters.as_ref()
+    }
+
+    pub(crate) fn key_successions(&self) -> Result<KeySuccessions, Error> {
+        KeySuccessions::from_stored(self.state.key_successions.clone()).map_err(Error::invalid)
     }
 
     /// Returns the newest CRL of the CA `issuer`.
@@ -438,6 +443,27 @@ impl Change<'_> {
         Ok(())
     }
 
+    pub(crate) fn set_key_successions(&mut self, all: &KeySuccessions) {
+        self.state.key_successions = all.as_slice().to_vec();
+        self.renew_signatures();
+    }
+
+    pub(crate) fn first_use(&self, node_ca: &PublicKey) -> Option<&FirstUse> {
+        self.state.first_uses.iter().find(|it| it.node_ca == *node_ca)
+    }
+
+    /// Returns the first member that has published `owning_key` as its own.
+    pub(crate) fn first_owner(&self, owning_key: &PublicKey) -> Option<&Party> {
+        self.state.first_uses.iter().map(|it| &it.party).find(|it| it.owning_key == *owning_key)
+    }
+
+    /// Records `used`, unless its node CA has been used before.
+    pub(crate) fn record_use(&mut self, used: FirstUse) {
+        if self.first_use(&used.node_ca).is_none() {
+            self.state.first_uses.push(used);
+        }
+    }
+
     /// Makes the commit sign new CRLs and a new map, and check all node infos against the CRLs.
     pub(crate) fn renew_signatures(&mut self) {
         self.state.crls_due = None;
@@ -457,7 +483,8 @@ impl Change<'_> {
             self.state.map_due = None;
         }
         let map = self.sign_map().await?;
-        if map.is_some() || has_new_crls {
+        let has_new_uses = self.state.first_uses.len() > self.before.state.first_uses.len();
+        if map.is_some() || has_new_crls || has_new_uses {
             self.session.put_state(self.state.encode()).await?;
         }
         self.session.commit().await?;
@@ -510,12 +537,15 @@ impl Change<'_> {
         let now = UnixTime::from(self.now);
         let trust = self.state.trust(&self.registry.signers, now);
         let is_trusted = |path: &CertificatePath| trust.check_revocation(path, now).is_ok();
+        let successions = KeySuccessions::from_stored(self.state.key_successions.clone());
+        let successions = successions.map_err(Error::invalid)?;
         for node in self.session.nodes().await? {
             let Some((_, signed)) = self.session.node(&node.name).await? else {
                 continue;
             };
-            let identities = signed.unverified()?.identities;
-            if !identities.iter().all(|it| is_trusted(it.path())) {
+            let info = signed.unverified()?;
+            if !info.identities.iter().all(|it| is_trusted(it.path())) || !successions.admits(&info)
+            {
                 self.session.delete_node(&node.name).await?;
             }
         }

@@ -1,4 +1,5 @@
-//! The offline root CA, which certifies and revokes the keys of [`crate::signers`].
+//! The offline root CA, which certifies and revokes the keys of [`crate::signers`], and signs key
+//! successions.
 //!
 //! Its whole state is one directory, so it needs neither a database nor a network. All functions
 //! block.
@@ -8,8 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_identity::{
-    Certificate, CertificateName, CertificatePath, Crl, CrlError, Csr, Identity, IssueError,
-    Revocation, UnixTime, X500Name,
+    Certificate, CertificateName, CertificatePath, Crl, CrlError, Csr, Identity, IssueError, Party,
+    Revocation, SigningError, UnixTime, X500Name,
+};
+use quorate_ledger::DecodeError;
+use quorate_ledger::network::{
+    KeySuccessionError, KeySuccessionRequest, KeySuccessions, SignedKeySuccession,
 };
 
 use crate::ca_keys::{CaKeys, CaKeysError, SignerOptions, lock};
@@ -22,6 +27,9 @@ pub const CERTIFICATE_FILE: &str = "network-root.pem";
 
 /// The name of the root's latest CRL, which is also the record of its revocations.
 pub const CRL_FILE: &str = "root.crl";
+
+/// The name of the list of all key successions, which the operator publishes.
+pub const KEY_SUCCESSIONS_FILE: &str = "key-successions";
 
 /// The reason why an operation of the root CA failed.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +49,18 @@ pub enum RootError {
     /// The previous CRL cannot be continued.
     #[error("{} is not a CRL of this root; restore it from a backup", .0.display())]
     PreviousCrl(PathBuf, #[source] CrlError),
+    /// The earlier key successions cannot be continued.
+    #[error("{} is damaged; replace it with the file of that name from a node", .0.display())]
+    PreviousSuccessions(PathBuf, #[source] DecodeError),
+    /// An earlier key succession gives the key to this other party.
+    #[error("the key in the request belongs to {0}; reject the request")]
+    OtherOwner(Party),
+    /// The request cannot follow the earlier key successions.
+    #[error(transparent)]
+    Succession(#[from] KeySuccessionError),
+    /// The HSM has failed to sign a key succession.
+    #[error(transparent)]
+    Signing(#[from] SigningError),
     /// The root's key or files cannot be accessed.
     #[error(transparent)]
     Keys(#[from] CaKeysError),
@@ -145,6 +165,40 @@ impl Root {
         let crl = Crl::issue(&self.identity, &revoked, number, now, next_update)?;
         write_public(&self.directory.join(CRL_FILE), &crl.to_pem())?;
         Ok(crl)
+    }
+
+    /// Adds a key succession for `request` to [`KEY_SUCCESSIONS_FILE`], unless that already has one.
+    /// Otherwise, or without a request, signs the last one again, which a new root must do.
+    ///
+    /// # Errors
+    /// Returns an error if the request contradicts an earlier one, or if signing or writing fails.
+    pub fn replace_key(
+        &self,
+        request: Option<KeySuccessionRequest>,
+    ) -> Result<KeySuccessions, RootError> {
+        let file = self.directory.join(KEY_SUCCESSIONS_FILE);
+        let earlier = match fs::read(&file).map(|bytes| KeySuccessions::decode(&bytes)) {
+            Ok(Ok(earlier)) => earlier,
+            Ok(Err(source)) => return Err(RootError::PreviousSuccessions(file, source)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => KeySuccessions::default(),
+            Err(source) => return Err(CaKeysError::Io(file, source).into()),
+        };
+        let mut all = earlier.as_slice().to_vec();
+        let last = match request.filter(|new| all.iter().all(|it| it.content().request() != *new)) {
+            Some(request) => {
+                let replaced = earlier.replacement_of(&request.party.owning_key, earlier.count());
+                if let Some(other) = replaced.filter(|it| it.party != request.party) {
+                    return Err(RootError::OtherOwner(other.party.clone()));
+                }
+                Some(earlier.next(request))
+            }
+            None => all.pop().map(|last| last.content().clone()),
+        };
+        all.extend(last.map(|it| SignedKeySuccession::sign(it, &self.identity)).transpose()?);
+        let all = KeySuccessions::from_stored(all)?;
+        quorate_atomic_file::replace(&file, &all.encode(), 0o644)
+            .map_err(|source| CaKeysError::Io(file, source))?;
+        Ok(all)
     }
 
     fn previous_crl(&self) -> Result<Option<Crl>, RootError> {

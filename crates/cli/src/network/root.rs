@@ -5,12 +5,16 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
-use quorate_identity::{Certificate, Csr, UnixTime, X500Name};
-use quorate_network_services::root::{CERTIFICATE_FILE, CRL_FILE, Root, write_public};
+use quorate_identity::{Certificate, Csr, SecureHash, UnixTime, X500Name};
+use quorate_ledger::network::KeySuccessionRequest;
+use quorate_network_services::root::{
+    CERTIFICATE_FILE, CRL_FILE, KEY_SUCCESSIONS_FILE, Root, write_public,
+};
 use quorate_network_services::signers::SignerOptions;
 use quorate_node_config::load_hsm_file;
 use quorate_runtime::Secret;
 
+use super::key_successions::{describe_keys, read_request};
 use super::read_document;
 use crate::node::configuration::load_options;
 use crate::node::trust::describe;
@@ -43,6 +47,17 @@ pub(super) enum Command {
         days: i64,
         /// PEM files whose first certificate is revoked. Without any, the CRL is only renewed
         certificates: Vec<PathBuf>,
+    },
+    /// Sign a key succession, which gives all states of a member to its new identity key
+    ReplaceKey {
+        #[command(flatten)]
+        location: Location,
+        /// The member's request. Without one, the last key succession is only signed again
+        #[arg(requires = "hash")]
+        request: Option<PathBuf>,
+        /// The hash of the request, which the member has confirmed outside the network
+        #[arg(long, requires = "request")]
+        hash: Option<SecureHash>,
     },
 }
 
@@ -108,6 +123,21 @@ pub(super) fn run(command: Command) -> Result<ExitCode> {
                 "Wrote {}, which expires at {}. Publish a copy with `quorate network import-crl`.",
                 location.dir.join(CRL_FILE).display(),
                 crl.next_update()
+            );
+        }
+        Command::ReplaceKey { location, request, hash } => {
+            let request = request.as_deref().map(read_request).transpose()?;
+            ensure!(
+                request.as_ref().map(KeySuccessionRequest::hash) == hash,
+                "the request has another hash than the member has confirmed; do not sign it"
+            );
+            for succession in location.open()?.replace_key(request)?.as_slice() {
+                let content = succession.content();
+                show!("Key succession {}: {}", content.number, describe_keys(&content.request()));
+            }
+            show!(
+                "Wrote {}. Publish a copy with `quorate network key-successions import`.",
+                location.dir.join(KEY_SUCCESSIONS_FILE).display()
             );
         }
     }

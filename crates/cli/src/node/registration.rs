@@ -11,8 +11,8 @@ use quorate_identity::{CertRole, CertificatePath, key_file};
 use quorate_ledger::Timestamp;
 use quorate_node::NewKeyRecord;
 use quorate_node_config::NodeConfiguration;
-use quorate_node_keys::BACKUP_SUFFIX;
 use quorate_node_keys::registration::{Mode, Registration, Request};
+use quorate_node_keys::{BACKUP_SUFFIX, succession};
 use quorate_node_network::doorman::{DoormanClient, DoormanError, RequestStatus};
 use quorate_runtime::Clock;
 use quorate_runtime::backoff::Backoff;
@@ -40,6 +40,10 @@ pub(super) struct Arguments {
     /// Replace the node CA and TLS keys after their revocation. The legal identity key is kept
     #[arg(long, group = "mode")]
     replace_keys: bool,
+    /// Like --replace-keys, and also replace a stolen legal identity key. The network's root must then
+    /// sign a key succession
+    #[arg(long, group = "mode")]
+    replace_identity: bool,
     /// The notary's key and certificates, exported from another worker as PKCS#12 or PEM
     #[arg(long, value_name = "FILE", group = "mode")]
     notary_key: Option<PathBuf>,
@@ -67,8 +71,14 @@ pub(super) async fn run(
     let mode = match (arguments.renew, arguments.replace_keys) {
         (true, _) => Mode::Renew,
         (_, true) => Mode::ReplaceKeys,
+        _ if arguments.replace_identity => Mode::ReplaceIdentity,
         _ => Mode::Initial,
     };
+    ensure!(
+        mode != Mode::ReplaceIdentity || configuration.notary.is_none(),
+        "a notary's node cannot replace its identity key; retire the notary, or replace this worker \
+         with one of another name"
+    );
     let mut doorman = None;
     if arguments.csr_out.is_none() && arguments.certificates.is_empty() {
         let services = configuration.network_services.as_ref().context(
@@ -168,6 +178,7 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
     let is_needed = registration.is_needed();
     let keys = registration.install(crate::now())?;
     let name = keys.name();
+    let request_file = succession::request_file(directory, &keys);
     let directory = directory.display();
     if !is_needed {
         show!("{name} is already registered. To change that, pass --renew or --replace-keys.");
@@ -176,7 +187,13 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
     show!("Registered {name} under the root {}.", describe(keys.root()));
     show!("The earliest certificate expiry is {}.", keys.expires_at());
     show!("Back up {directory}, and copy it to the node's other instances, if it has any.");
-    if mode != Mode::Initial {
+    if mode == Mode::ReplaceIdentity
+        && let Some(request) = succession::requests(&keys).pop()
+    {
+        show!("Send {} to the network's operator.", request_file.display());
+        show!("Confirm its hash to the operator by another channel: {}", request.hash());
+        show!("After the operator has published the key succession, run `quorate node recover`.");
+    } else if mode != Mode::Initial {
         show!("Restart each instance. The previous key stores are kept as *{BACKUP_SUFFIX}.");
     }
     Ok(())

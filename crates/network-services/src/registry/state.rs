@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::{CertificatePath, Crl, Identity, SecureHash, TrustStore, UnixTime};
+use quorate_identity::{
+    CertificatePath, Crl, Identity, Party, PublicKey, SecureHash, TrustStore, UnixTime,
+};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::{
     SignedKeySuccession, SignedNetworkParameters, SignedParametersUpdate,
@@ -19,6 +21,14 @@ pub(crate) struct Parameters {
     pub(crate) update: Option<SignedParametersUpdate>,
     /// The highest epoch ever signed. The epoch of a cancelled proposal is never used again.
     pub(crate) last_epoch: u32,
+}
+
+/// The legal identity in the first node info that was published under a node CA's key.
+#[derive(Debug, Clone, BorshSerialize, BorshDeserialize)]
+pub(crate) struct FirstUse {
+    pub(crate) node_ca: PublicKey,
+    pub(crate) party: Party,
+    pub(crate) signing_key: PublicKey,
 }
 
 #[derive(Debug, Clone, Default, BorshSerialize, BorshDeserialize)]
@@ -42,6 +52,8 @@ pub(super) struct State {
     /// operator has accepted their loss.
     pub(super) void_serial: u64,
     pub(super) key_successions: Vec<SignedKeySuccession>,
+    /// Oldest first. Each needs an approved request, so a member cannot make the list grow.
+    pub(super) first_uses: Vec<FirstUse>,
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -158,7 +170,7 @@ mod tests {
     #[test]
     fn stored_format_is_stable() {
         let golden = "00 00000000 00000000 00000000 00 00000000 0101000000ab \
-                      010100000000000000 010200000000000000 00 00 0300000000000000 00000000";
+                      010100000000000000 010200000000000000 00 00 0300000000000000 00000000 00000000";
         let golden = hex::decode(golden.replace(' ', "")).unwrap();
         let state = State::decode(&golden).unwrap();
         assert_eq!(state.map, Some(vec![0xab]));

@@ -332,9 +332,10 @@ pub async fn recover_node(
     transfer::serve(&mut router, &prepared.applications, store);
     node.serve(router);
     node.peers().track(&options.pending);
-    let result = match options.dry_run {
-        true => Box::pin(predict(&node, options, on_progress)).await,
-        false => Box::pin(recover(&node, options, on_progress)).await,
+    let result = match Box::pin(restore::rejoin(&node)).await {
+        Ok(()) if options.dry_run => Box::pin(predict(&node, options, on_progress)).await,
+        Ok(()) => Box::pin(recover(&node, options, on_progress)).await,
+        Err(error) => Err(error),
     };
     node.close().await;
     store.close().await;
@@ -363,6 +364,9 @@ async fn recover(
         true => "`quorate node recover --fetch-only` is running or was interrupted",
         false => "`quorate node recover` is running or was interrupted",
     };
+    if options.fetch_only && node.prepared.has_new_key().await? {
+        return Err(RecoveryError::NotReset);
+    }
     restore::under_quarantine(node, reason, async |writer| {
         let has_other_reason = store.quarantine_status().await?.as_deref() != Some(reason);
         let ended_flows = match options.fetch_only {
@@ -437,6 +441,7 @@ async fn fetch(
             member.run_pass(on_progress).await?;
         }
         deposits.record(on_progress).await?;
+        deposits.record_replaced(&options.accepted, on_progress).await?;
         if recovered(&members) + deposits.report.recovered == before {
             break;
         }
@@ -444,6 +449,7 @@ async fn fetch(
     let mut held = consent::review_stored(ledger, &findings.held, &options.accepted).await?;
     let (members, returned): (_, Vec<_>) =
         members.into_iter().map(MemberRecovery::into_report).unzip();
+    held.extend(deposits.held.into_iter().filter(|(id, _)| !findings.declined.contains(id)));
     held.extend(returned.into_iter().flatten());
     deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
     deposits.report.unrepaired.extend(findings.unrepaired.iter().cloned());

@@ -102,6 +102,8 @@ pub(crate) enum Cause<'a> {
 #[derive(Clone)]
 pub struct DepositContext {
     pub key: DepositKey,
+    /// The number of identity keys that the node has replaced, each with an earlier `key`.
+    pub replaced_keys: usize,
     pub store: Store,
     pub writer: Writer,
     pub peers: PeerClient,

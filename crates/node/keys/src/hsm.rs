@@ -59,8 +59,12 @@ impl KeyAliases {
     /// Returns the HSM label of the deposit secret. No configured alias can contain a dot.
     #[must_use]
     pub fn deposit_secret(&self) -> String {
-        format!("{}.deposit", self.get(KeyPurpose::LegalIdentity))
+        deposit_secret_of(self.get(KeyPurpose::LegalIdentity))
     }
+}
+
+fn deposit_secret_of(identity_label: &str) -> String {
+    format!("{identity_label}.deposit")
 }
 
 /// Logged-in connections to the configured HSMs. If no HSM is configured, keys are stored in files.
@@ -102,6 +106,18 @@ impl HsmKeyProvider {
         };
         let secret = hsm.hmac(&self.aliases.deposit_secret(), DEPOSIT_KEY_CONTEXT)?;
         Ok(secret.as_deref().map(DepositKey::from_secret))
+    }
+
+    /// Returns the secret from which the deposit key of `identity` is derived, whatever its label.
+    pub(crate) fn secret_of(&self, identity: &PublicKey) -> Result<Option<[u8; 32]>, HsmError> {
+        let Some(hsm) = self.hsm_for(KeyPurpose::LegalIdentity) else {
+            return Ok(None);
+        };
+        let Some(key) = hsm.keys()?.into_iter().find(|it| it.public == *identity) else {
+            return Ok(None);
+        };
+        let secret = hsm.hmac(&deposit_secret_of(&key.label), DEPOSIT_KEY_CONTEXT)?;
+        Ok(secret.and_then(|secret| secret.try_into().ok()))
     }
 
     /// Generates the deposit secret if the key for `purpose` needs one, and returns whether it did.

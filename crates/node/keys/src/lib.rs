@@ -12,6 +12,7 @@
 pub mod hsm;
 pub mod registration;
 pub mod stored;
+pub mod succession;
 
 use std::fs::{self, File};
 use std::io;
@@ -69,6 +70,11 @@ pub struct KeyOptions<'a> {
 /// Formats an identity as its legal name and abbreviated public key.
 pub fn describe_identity(identity: &Identity) -> String {
     describe_subject(identity.path().leaf())
+}
+
+/// Like [`describe_identity`], with the node's owning key, which a key succession does not change.
+pub fn describe_owner(keys: &NodeKeys) -> String {
+    describe_subject(keys.owning_path().leaf())
 }
 
 /// Like [`describe_identity`], for the identity that owns a certificate.

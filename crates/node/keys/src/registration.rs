@@ -16,17 +16,18 @@ use std::path::PathBuf;
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::key_store::{Entry, read_trust_store};
 use quorate_identity::node_keys::{
-    KeyProvider as _, KeyPurpose, NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE,
+    KeyProvider as _, KeyPurpose, NODE_KEY_STORE, ReplacedIdentity, SSL_KEY_STORE, TRUST_STORE,
+    load_replaced,
 };
 use quorate_identity::{
-    CertRole, CertificatePath, Csr, Identity, KeyPair, KeyStore, NodeKeys, PublicKey,
+    CertRole, CertificatePath, Csr, Identity, KeyPair, KeyStore, NodeKeys, PublicKey, RemoteError,
     SignatureScheme, SigningKey, TrustStore, UnixTime, X500Name, validate_path,
 };
 
 pub use self::error::RegistrationError;
 use super::{
     CertificatesDirectory, IDENTITY_SCHEME, KeyOptions, PENDING_REGISTRATION, back_up,
-    load_or_create,
+    load_or_create, succession,
 };
 
 type Result<T, E = RegistrationError> = std::result::Result<T, E>;
@@ -37,7 +38,7 @@ const LOCK_FILE: &str = ".registration.lock";
 const NODE_REQUEST_FILE: &str = "certificate-request-id.txt";
 const NOTARY_REQUEST_FILE: &str = "notary-request-id.txt";
 
-/// What a registration does with existing keys. None changes a legal identity or notary key.
+/// What a registration does with existing keys. None changes a notary key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Requests certificates only for the keys that the node does not have yet.
@@ -46,6 +47,8 @@ pub enum Mode {
     Renew,
     /// Replaces the node CA and TLS keys.
     ReplaceKeys,
+    /// Also replaces the legal identity key, and writes the request for its key [`succession`].
+    ReplaceIdentity,
 }
 
 impl Mode {
@@ -54,7 +57,12 @@ impl Mode {
             Self::Initial => PENDING_REGISTRATION,
             Self::Renew => "pending-renewal.json",
             Self::ReplaceKeys => "pending-key-replacement.json",
+            Self::ReplaceIdentity => "pending-identity-replacement.json",
         }
+    }
+
+    fn replaces_keys(self) -> bool {
+        matches!(self, Self::ReplaceKeys | Self::ReplaceIdentity)
     }
 }
 
@@ -144,7 +152,10 @@ impl<'a> Registration<'a> {
             dir,
             _lock: lock,
         };
-        if NodeKeys::exists_in(options.directory) {
+        if mode == Mode::ReplaceIdentity {
+            // This fails before the doorman is asked, if the old secret is missing.
+            this.outgoing_identity()?;
+        } else if NodeKeys::exists_in(options.directory) {
             // Without this entry, `install` would give the node a different identity.
             let identity = this.installed_identity(KeyPurpose::LegalIdentity)?;
             identity.ok_or(RegistrationError::NoIdentity)?;
@@ -155,9 +166,16 @@ impl<'a> Registration<'a> {
         if is_new {
             // The request IDs of an abandoned registration must not be resumed.
             this.remove(&[NODE_REQUEST_FILE, NOTARY_REQUEST_FILE])?;
-            if mode == Mode::ReplaceKeys {
+            if mode.replaces_keys() {
                 this.check_key_is_new(KeyPurpose::NodeCa, NODE_KEY_STORE, "clientCaKeyAlias")?;
                 this.check_key_is_new(KeyPurpose::Tls, SSL_KEY_STORE, "tlsKeyAlias")?;
+            }
+            if mode == Mode::ReplaceIdentity {
+                let purpose = KeyPurpose::LegalIdentity;
+                this.check_key_is_new(purpose, NODE_KEY_STORE, "identityKeyAlias")?;
+                let private_key = this.key(purpose, None)?.pair().map(KeyPair::to_pkcs8);
+                let entry = Entry { certificates: Vec::new(), private_key };
+                this.pending.insert_entry(purpose.alias(), entry);
             }
         }
         if this.is_needed() {
@@ -191,7 +209,7 @@ impl<'a> Registration<'a> {
                 return Err(RegistrationError::OtherNotaryKey);
             }
         }
-        let is_replaced = self.mode == Mode::ReplaceKeys && purpose == KeyPurpose::NodeCa;
+        let is_replaced = self.mode.replaces_keys() && purpose == KeyPurpose::NodeCa;
         let kept = installed.filter(|_| !is_replaced);
         if kept.is_some() && self.mode != Mode::Renew {
             return Ok(());
@@ -265,6 +283,37 @@ impl<'a> Registration<'a> {
         };
         let key = self.key(purpose, Some(entry))?;
         Ok(Some(Identity::new(key, path_of(entry)?).map_err(Box::new)?))
+    }
+
+    /// Returns what the node must keep of its installed legal identity when that is replaced.
+    fn outgoing_identity(&self) -> Result<ReplacedIdentity> {
+        let entry = self.installed.entry(KeyPurpose::LegalIdentity.alias());
+        let entry = entry.ok_or(RegistrationError::NoIdentity)?;
+        let path = path_of(entry)?;
+        let secret = match &entry.private_key {
+            Some(pkcs8) => KeyPair::from_pkcs8(pkcs8)?,
+            None => {
+                let secret = self.dir.key_provider.secret_of(path.public_key());
+                let secret = secret.map_err(RemoteError::from)?;
+                KeyPair::ed25519_from_seed(&secret.ok_or(RegistrationError::OldSecretMissing)?)
+            }
+        };
+        Ok(ReplacedIdentity { path, secret })
+    }
+
+    /// Returns the legal identity key to install, and the earlier identities.
+    fn identity_keys(&self) -> Result<(SigningKey, Vec<ReplacedIdentity>)> {
+        let purpose = KeyPurpose::LegalIdentity;
+        let Some(installed) = self.installed.entry(purpose.alias()) else {
+            return Ok((self.key(purpose, None)?, Vec::new()));
+        };
+        let mut replaced = load_replaced(self.dir.options.directory, self.dir.passwords.0)?;
+        let key = self.key(purpose, self.pending.entry(purpose.alias()).or(Some(installed)))?;
+        // An interrupted run may have installed the new key already.
+        if key.public() != path_of(installed)?.public_key() {
+            replaced.push(self.outgoing_identity()?);
+        }
+        Ok((key, replaced))
     }
 
     /// Returns the notary's key if [`Self::open`] has just generated it.
@@ -366,14 +415,16 @@ impl<'a> Registration<'a> {
             Some(_) => read_trust_store(&self.path(TRUST_STORE), dir.passwords.1)?,
             None => self.roots.clone(),
         };
+        let (identity_key, replaced) = self.identity_keys()?;
         let mut keys = NodeKeys::issue(
             identity(KeyPurpose::NodeCa)?.expect("a missing node CA is always requested"),
-            self.key(KeyPurpose::LegalIdentity, legal_identity)?,
+            identity_key,
             self.key(KeyPurpose::Tls, None)?,
             trust,
             now,
         )
-        .map_err(|source| dir.issue_error(source))?;
+        .map_err(|source| dir.issue_error(source))?
+        .with_replaced(replaced);
         if let Some(service) = identity(KeyPurpose::NotaryService)? {
             keys = keys.with_notary_service(service);
         }
@@ -386,6 +437,13 @@ impl<'a> Registration<'a> {
         fail::fail_point!("registration::before_key_stores");
         dir.save(&keys)?;
         fail::fail_point!("registration::after_key_stores");
+        if self.mode == Mode::ReplaceIdentity
+            && let Some(request) = succession::requests(&keys).pop()
+        {
+            let file = succession::request_file(dir.options.directory, &keys);
+            quorate_atomic_file::replace(&file, &request.encode(), SECRET_MODE)
+                .map_err(|source| dir.directory_error(source))?;
+        }
         Ok(keys)
     }
 
@@ -436,7 +494,7 @@ fn lock(dir: &CertificatesDirectory<'_>) -> Result<File> {
 
 fn check_mode(dir: &CertificatesDirectory<'_>, mode: Mode) -> Result<()> {
     let path = |file| dir.options.directory.join(file);
-    for other in [Mode::Initial, Mode::Renew, Mode::ReplaceKeys] {
+    for other in [Mode::Initial, Mode::Renew, Mode::ReplaceKeys, Mode::ReplaceIdentity] {
         if other != mode && path(other.pending_store()).exists() {
             return Err(RegistrationError::Unfinished(path(other.pending_store())));
         }

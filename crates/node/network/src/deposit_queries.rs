@@ -160,15 +160,22 @@ impl DepositServer {
             )));
         }
         let quota = self.space.quota();
+        let mut replaced = 0;
+        if let Some(earlier) = self.space.replaced_parcels(&self.store, &member).await? {
+            replaced = earlier.bytes();
+            if let Some(unit) = earlier.unrecorded {
+                self.writer.commit(unit).await.map_err(QueryFailure::internal)?;
+            }
+        }
         let account = match parcels.is_empty() {
             true => self.store.deposit_account(&member).await?,
-            false => self.append(member, parcels, quota).await?,
+            false => self.append(member, parcels, quota.saturating_add(replaced)).await?,
         };
         Ok(Receipt {
             database: account.database,
             end: account.end,
             retention_seconds: self.retention.as_secs(),
-            used: account.used(),
+            used: account.used().saturating_sub(replaced),
             quota,
         })
     }

@@ -4,19 +4,36 @@
 //! parcels of departed members, and those above a quota that has shrunk. No quota is larger than
 //! that reserve, so one member alone cannot overfill it. If several do, all quotas shrink until the
 //! total fits again.
+//!
+//! The parcels that a member deposited before its latest key succession count like those of a departed
+//! member, because a thief may have filled its quota.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_identity::X500Name;
-use quorate_storage::Store;
+use quorate_storage::{DepositAccount, Store, UnitOfWork};
 use tokio::sync::watch;
 
 use crate::map::NetworkSnapshot;
 
 /// The total divided by this number is the reserve.
 const RESERVE_DIVISOR: u64 = 4;
+
+/// The positions of a member's parcels from before its latest key succession.
+pub(crate) struct ReplacedParcels {
+    start: u64,
+    end: u64,
+    /// Records `end`. It must be committed before the member's next parcel.
+    pub(crate) unrecorded: Option<UnitOfWork>,
+}
+
+impl ReplacedParcels {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.end.saturating_sub(self.start)
+    }
+}
 
 /// The quota of every member on one worker.
 pub struct DepositSpace {
@@ -34,7 +51,7 @@ impl DepositSpace {
         network: watch::Receiver<Arc<NetworkSnapshot>>,
     ) -> Self {
         let space = Self { total, notary, network, quota: AtomicU64::new(0) };
-        space.divide(BTreeMap::new());
+        space.divide(BTreeMap::new(), 0);
         space
     }
 
@@ -49,10 +66,42 @@ impl DepositSpace {
         &self,
         store: &Store,
     ) -> Result<Option<(X500Name, u64)>, quorate_storage::Error> {
-        Ok(self.divide(store.deposit_sizes().await?.into_iter().collect()))
+        let mut sizes = BTreeMap::from_iter(store.deposit_sizes().await?);
+        let mut replaced = 0;
+        for (member, size) in &mut sizes {
+            if let Some(earlier) = self.replaced_parcels(store, member).await? {
+                let bytes = earlier.bytes().min(*size);
+                *size -= bytes;
+                replaced += bytes;
+            }
+        }
+        Ok(self.divide(sizes, replaced))
     }
 
-    fn divide(&self, mut sizes: BTreeMap<X500Name, u64>) -> Option<(X500Name, u64)> {
+    /// Returns the parcels of `member` that precede its latest key succession, if it has one.
+    pub(crate) async fn replaced_parcels(
+        &self,
+        store: &Store,
+        member: &X500Name,
+    ) -> Result<Option<ReplacedParcels>, quorate_storage::Error> {
+        let number = self.network.borrow().key_successions().latest_of(member);
+        if number == 0 {
+            return Ok(None);
+        }
+        let name = format!("depositsReplaced {member}");
+        let stored = store.setting(&name).await?;
+        let stored = stored.and_then(|text| serde_json::from_str::<(u32, u64)>(&text).ok());
+        let DepositAccount { start, end, .. } = store.deposit_account(member).await?;
+        Ok(Some(match stored.filter(|(stored, _)| *stored >= number) {
+            Some((_, end)) => ReplacedParcels { start, end, unrecorded: None },
+            None => {
+                let unit = UnitOfWork::setting(name, serde_json::to_string(&(number, end)).ok());
+                ReplacedParcels { start, end, unrecorded: Some(unit) }
+            }
+        }))
+    }
+
+    fn divide(&self, mut sizes: BTreeMap<X500Name, u64>, replaced: u64) -> Option<(X500Name, u64)> {
         let network = Arc::clone(&self.network.borrow());
         let mut members = Vec::new();
         for name in network.member_names() {
@@ -65,7 +114,8 @@ impl DepositSpace {
         }
         members.sort_by_key(|(_, used)| *used);
         let used = Vec::from_iter(members.iter().map(|(_, used)| *used));
-        self.quota.store(quota(self.total, &used, sizes.values().sum()), Ordering::Relaxed);
+        let departed = replaced + sizes.values().sum::<u64>();
+        self.quota.store(quota(self.total, &used, departed), Ordering::Relaxed);
         members.pop().map(|(name, used)| (name.clone(), used))
     }
 }

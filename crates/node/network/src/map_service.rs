@@ -208,6 +208,18 @@ impl MapService {
         map.node_infos.keys().chain(&map.former_members).cloned().collect()
     }
 
+    /// Publishes the node's own node info until the map lists the node. Cancellation-safe.
+    pub async fn publish_until_listed(&self, network: watch::Receiver<Arc<NetworkSnapshot>>) {
+        let mut state = self.state.clone();
+        let name = self.context.keys.name();
+        let is_listed = |state: &MapState| state.map.content.node_infos.contains_key(name);
+        tokio::select! {
+            biased;
+            () = async { drop(state.wait_for(is_listed).await) } => {}
+            () = publisher::run(self.clone(), network) => {}
+        }
+    }
+
     /// Spawns the tasks that store the map and publish the node's own node info in `network`. Every
     /// active instance runs them, because each may have other certificates. Nothing is published
     /// before `may_publish` completes.

@@ -7,6 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use quorate_identity::node_keys::replaced_alias;
 use quorate_identity::node_keys::{KeyPurpose, NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE};
 use quorate_node_config::{DatabaseConfiguration, NodeConfiguration, RpcTls};
 use quorate_node_keys::{describe_subject, stored};
@@ -193,16 +194,18 @@ impl Identities {
     ) -> Result<Self, BackupError> {
         let certificates = stored::certificates(file, &configuration.key_store_password);
         let certificates = certificates.map_err(Box::new)?;
-        let find = |purpose: KeyPurpose| {
-            let found = certificates.iter().find(|(name, _)| name == purpose.alias());
+        let find = |alias: &str| {
+            let found = certificates.iter().find(|(name, _)| name == alias);
             found.map(|(_, certificate)| certificate)
         };
-        let legal = find(KeyPurpose::LegalIdentity)
+        // The database names the owning key, which is the first identity key.
+        let legal = find(&replaced_alias(0))
+            .or_else(|| find(KeyPurpose::LegalIdentity.alias()))
             .filter(|certificate| *certificate.subject() == configuration.my_legal_name)
             .ok_or_else(|| BackupError::OtherName(file.to_owned()))?;
         Ok(Self {
             legal: describe_subject(legal),
-            notary_service: find(KeyPurpose::NotaryService).map(describe_subject),
+            notary_service: find(KeyPurpose::NotaryService.alias()).map(describe_subject),
         })
     }
 

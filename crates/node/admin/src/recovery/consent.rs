@@ -1,20 +1,26 @@
 //! Decides whether a recovered transaction may give this node states.
 //!
 //! A member's claim that the node had accepted a transaction proves nothing. Consent comes from the
-//! node's deposit or its request to the notary, from its applications or from the operator.
+//! node's deposit or its request to the notary, from its applications or from the operator. Nothing that
+//! a replaced key has signed is consent, because a thief may have signed it (decision 0069).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_flow::{App, Finality, Recording, Recovered, Settings, StatesToRecord};
+use quorate_ledger::account::Account;
 use quorate_ledger::contract_policy::PLATFORM_APP;
-use quorate_ledger::{SignedTransaction, TxId, WireTransaction};
+use quorate_ledger::fresh_key::KeyLink;
+use quorate_ledger::{ContractState as _, SignedTransaction, TxId, WireTransaction};
 use quorate_node::OfflineNode;
 use quorate_node::restore::RecoveryError;
 use quorate_storage::UnitOfWork;
 
 use super::ledger::Ledger;
 use super::totals::{describe_refusal, own_outputs};
+
+const STALE_ISSUANCE: &str = "no notary has signed this issuance, and the key of a signer has since \
+    been replaced, so a thief may have made it";
 
 /// Returns whether a command requires the signature of this node or an account, and the transaction has it. A recovery
 /// verifies only required signatures, so any other may be forged. A signature is not consent,
@@ -38,8 +44,33 @@ fn has_signed_with_fresh_key(node: &OfflineNode, transaction: &SignedTransaction
 pub(super) fn has_submitted(node: &OfflineNode, transaction: &SignedTransaction) -> bool {
     let key = node.prepared.keys.owning_key();
     transaction.wire().submitter() == Some(key)
+        && is_under_current_key(node, transaction.wire())
         && has_signed(node, transaction)
         && transaction.missing_signers().is_empty()
+}
+
+/// Returns whether only the node's current key can have signed for it in a transaction.
+fn is_under_current_key(node: &OfflineNode, wire: &WireTransaction) -> bool {
+    let latest =
+        node.prepared.network.borrow().key_successions().latest_of(node.prepared.keys.name());
+    wire.key_successions() >= latest
+}
+
+/// Returns whether a verified transaction creates an account or a key link that the node itself would
+/// create in the same way.
+fn is_own_account_or_link(node: &OfflineNode, wire: &WireTransaction) -> bool {
+    let prepared = &node.prepared;
+    let [output] = wire.outputs() else { return false };
+    if output.contract.name != Account::CONTRACT {
+        return false;
+    }
+    if let Ok(KeyLink { key, owner }) = output.read() {
+        return prepared.fresh_keys.owner_of(&key) == Some(owner);
+    }
+    let secret = prepared.first_secret().account_id_key();
+    output
+        .read::<Account>()
+        .is_ok_and(|it| Account::derive(prepared.keys.owning_key(), &secret, it.name.clone()) == it)
 }
 
 /// Describes the states of a verified transaction and why they lack consent, if they do. `accepted`
@@ -49,13 +80,19 @@ pub(super) fn objection(
     accepted: &BTreeSet<TxId>,
     transaction: &SignedTransaction,
 ) -> Option<String> {
+    let wire = transaction.wire();
+    if accepted.contains(&transaction.id()) {
+        return None;
+    }
+    let is_stale = node.prepared.network.borrow().key_successions().is_stale(wire);
+    if is_stale && !is_own_account_or_link(node, wire) {
+        return Some(describe_refusal(node, wire, STALE_ISSUANCE));
+    }
     if has_submitted(node, transaction)
-        || has_signed_with_fresh_key(node, transaction)
-        || accepted.contains(&transaction.id())
+        || (is_under_current_key(node, wire) && has_signed_with_fresh_key(node, transaction))
     {
         return None;
     }
-    let wire = transaction.wire();
     if let Some(reason) = notary_objection(node, wire) {
         return Some(describe_refusal(node, wire, &reason));
     }

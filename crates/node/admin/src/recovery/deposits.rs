@@ -2,6 +2,9 @@
 //!
 //! The node verified and accepted each transaction before it encrypted it, so no contract runs again.
 //! That also covers a contract whose module only a hostile member could supply.
+//!
+//! A thief can have made the parcels under a replaced key (decision 0069). Their transactions are
+//! verified like a member's and need consent, and everything else in them but client tags is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +12,8 @@ use std::time::Duration;
 
 use quorate_flow::standard::dependencies_of;
 use quorate_flow::{Audience, Deposit, Direction, Distribution, Finality, StatesToRecord};
-use quorate_identity::{Party, X500Name};
+use quorate_identity::{DepositKey, Party, X500Name};
+use quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
 use quorate_ledger::{SignedTransaction, Timestamp, TxId};
 use quorate_node::Findings;
 use quorate_node::restore::RecoveryError::{self, TemporaryDirectory};
@@ -21,6 +25,8 @@ use quorate_runtime::tasks::error_chain;
 use quorate_storage::{DatabaseIncarnation, Draft, Holding, UnitOfWork};
 
 use super::ledger::{Ledger, private_directory};
+use super::member::MAX_HELD;
+use super::recorder::{Added, Recorder};
 use super::repairs::Repairs;
 use super::spool::Spool;
 use super::totals::describe_refusal;
@@ -32,14 +38,25 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BATCH_TRANSACTIONS: usize = 200;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
+/// The key under which a parcel was sealed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Key {
+    Current,
+    Replaced,
+}
+
 pub(super) struct DepositRecovery<'a> {
     ledger: &'a Ledger<'a>,
-    spool: Spool,
+    /// One for each [`Key`].
+    spools: [Spool; 2],
+    replaced_keys: Vec<DepositKey>,
     repairs: Repairs,
     /// The id and the incarnation of each worker's database.
     databases: BTreeMap<X500Name, DatabaseIncarnation>,
     /// The lost transactions whose states the node had agreed to keep.
     pub(super) consented: BTreeSet<TxId>,
+    /// The transactions under a replaced key that lack consent, each with the reason.
+    pub(super) held: BTreeMap<TxId, String>,
     pub(super) report: DepositReport,
 }
 
@@ -52,10 +69,11 @@ impl<'a> DepositRecovery<'a> {
         worker_timeout: Duration,
         on_progress: OnProgress<'_>,
     ) -> Result<Self, RecoveryError> {
-        let spool = Spool::new(private_directory()?);
         let mut recovery = Self {
             ledger,
-            spool,
+            spools: [Spool::new(private_directory()?), Spool::new(private_directory()?)],
+            replaced_keys: ledger.node.prepared.keys.earlier_secrets(),
+            held: BTreeMap::new(),
             repairs: Repairs::new(findings.unread_since),
             databases: BTreeMap::new(),
             consented: BTreeSet::new(),
@@ -86,8 +104,14 @@ impl<'a> DepositRecovery<'a> {
         if !recovery.report.unrepaired.is_empty() {
             recovery.save_unrepaired(&workers).await?;
         }
-        recovery.complete_and_tag(on_progress).await?;
+        for key in [Key::Current, Key::Replaced] {
+            recovery.complete_and_tag(key, on_progress).await?;
+        }
         Ok(recovery)
+    }
+
+    fn spool(&mut self, key: Key) -> &mut Spool {
+        &mut self.spools[key as usize]
     }
 
     /// Stores the finding at once. After an interruption, the database may no longer be empty.
@@ -122,6 +146,7 @@ impl<'a> DepositRecovery<'a> {
         let known = known_position(&node.prepared.store, worker).await?;
         let mut failure = None;
         let mut first_parcel = None;
+        let mut has_current_parcel = false;
         let mut from = 0;
         loop {
             let page = match node.peers().ask(worker, ListParcels { from }, QUERY_TIMEOUT).await {
@@ -144,16 +169,23 @@ impl<'a> DepositRecovery<'a> {
                 from = position + 1;
                 let Some(Parcel { pieces, .. }) = parcel::open(&node.prepared.deposit_key, &sealed)
                 else {
-                    failure = Some(format!(
-                        "a parcel of {stored_at} is damaged, or was encrypted with another key store"
-                    ));
+                    if self.replaced_keys.is_empty() || has_current_parcel {
+                        failure = Some(format!(
+                            "a parcel of {stored_at} is damaged, or was encrypted with another key store"
+                        ));
+                    } else {
+                        self.read_replaced(&sealed).await?;
+                    }
                     continue;
                 };
+                has_current_parcel = true;
                 for piece in pieces {
-                    items.extend(self.spool.assemble(piece).map_err(TemporaryDirectory)?);
+                    items.extend(
+                        self.spool(Key::Current).assemble(piece).map_err(TemporaryDirectory)?,
+                    );
                 }
             }
-            self.keep_missing(items).await?;
+            self.keep_missing(Key::Current, items).await?;
         }
         // This comes last, so that it also shows a restore during the reading.
         let receipt = match node.peers().ask(worker, StoreParcels::default(), QUERY_TIMEOUT).await {
@@ -169,7 +201,35 @@ impl<'a> DepositRecovery<'a> {
         Ok(failure)
     }
 
-    async fn keep_missing(&mut self, items: Vec<Item>) -> Result<(), RecoveryError> {
+    /// Reads a parcel from before a key succession. Malformed content is skipped, because a thief could
+    /// otherwise block every recovery.
+    async fn read_replaced(&mut self, sealed: &[u8]) -> Result<(), RecoveryError> {
+        let opened = self.replaced_keys.iter().find_map(|key| parcel::open(key, sealed));
+        let spool = self.spool(Key::Replaced);
+        let mut items = Vec::new();
+        for piece in opened.map(|it| it.pieces).unwrap_or_default() {
+            match spool.assemble(piece) {
+                Ok(item) => items.extend(item),
+                Err(error) if error.raw_os_error().is_none() => {}
+                Err(error) => return Err(TemporaryDirectory(error)),
+            }
+        }
+        // A later item must not displace a genuine one.
+        items.retain_mut(|item| match item {
+            Item::Transaction(Deposit { transaction, states, .. }) => {
+                *states = (*states).min(StatesToRecord::OnlyRelevant);
+                *transaction = transaction.without_unrequired_signatures();
+                transaction.check_signatures_valid().is_ok()
+            }
+            Item::Attachment(piece) => {
+                piece.size <= MAX_ATTACHMENT_BYTES as u64 && spool.attachment(piece.id).is_none()
+            }
+            Item::Repaired(_) => false,
+        });
+        self.keep_missing(Key::Replaced, items).await
+    }
+
+    async fn keep_missing(&mut self, key: Key, items: Vec<Item>) -> Result<(), RecoveryError> {
         let mut deposits = Vec::new();
         for item in items {
             match item {
@@ -177,7 +237,7 @@ impl<'a> DepositRecovery<'a> {
                 Item::Repaired(mark) => self.repairs.add(mark),
                 Item::Attachment(piece) => {
                     if self.ledger.attachment_sizes(&[piece.id]).await?.is_empty() {
-                        self.spool.add_attachment(piece).map_err(TemporaryDirectory)?;
+                        self.spool(key).add_attachment(piece).map_err(TemporaryDirectory)?;
                     }
                 }
             }
@@ -196,7 +256,7 @@ impl<'a> DepositRecovery<'a> {
                 None => !self.is_void(&deposit.transaction).await?,
             };
             if is_missing {
-                self.spool.add(deposit).map_err(TemporaryDirectory)?;
+                self.spool(key).add(deposit).map_err(TemporaryDirectory)?;
             }
         }
         Ok(())
@@ -218,20 +278,24 @@ impl<'a> DepositRecovery<'a> {
     }
 
     /// Adds the notaries' signatures, and stores the client tags of the lost flows.
-    async fn complete_and_tag(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
-        let order = self.spool.in_order();
+    async fn complete_and_tag(
+        &mut self,
+        key: Key,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), RecoveryError> {
+        let order = self.spool(key).in_order();
         let mut rest = order.as_slice();
         let mut tags = BTreeMap::new();
         let mut silent = BTreeSet::new();
         while !rest.is_empty() {
             let done = (order.len() - rest.len()) as u64;
             on_progress("Checking deposits with the notary", done, order.len() as u64);
-            let mut batch = self.next_batch(&mut rest)?;
+            let mut batch = self.next_batch(key, &mut rest)?;
             self.add_signatures(&mut batch, &mut silent).await;
             let untagged = self.untagged(&batch).await?;
             for deposit in batch {
                 let id = deposit.transaction.id();
-                if deposit.states != StatesToRecord::None {
+                if key == Key::Current && deposit.states != StatesToRecord::None {
                     self.consented.insert(id);
                 }
                 let rank = self.rank(&deposit.transaction);
@@ -240,7 +304,7 @@ impl<'a> DepositRecovery<'a> {
                 {
                     tags.insert(tag, (rank, id));
                 }
-                self.spool.add(deposit).map_err(TemporaryDirectory)?;
+                self.spool(key).add(deposit).map_err(TemporaryDirectory)?;
             }
         }
         let tags = Vec::from_iter(tags.into_iter().map(|(tag, (_, id))| (tag, id)));
@@ -305,7 +369,7 @@ impl<'a> DepositRecovery<'a> {
         on_progress: OnProgress<'_>,
     ) -> Result<(), RecoveryError> {
         self.report.unrecovered = Examples::default();
-        let order = self.spool.in_order();
+        let order = self.spool(Key::Current).in_order();
         let mut rest = order.as_slice();
         while !rest.is_empty() {
             on_progress(
@@ -313,9 +377,75 @@ impl<'a> DepositRecovery<'a> {
                 (order.len() - rest.len()) as u64,
                 order.len() as u64,
             );
-            let batch = self.next_batch(&mut rest)?;
+            let batch = self.next_batch(Key::Current, &mut rest)?;
             self.record_batch(batch).await?;
         }
+        Ok(())
+    }
+
+    /// Like [`Self::record`], for the parcels under replaced keys. `accepted` is the operator's consent.
+    ///
+    /// A transaction that lacks a signature is skipped. After the cut-off, it can never become final.
+    pub(super) async fn record_replaced(
+        &mut self,
+        accepted: &BTreeSet<TxId>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), RecoveryError> {
+        let Some(worker) = self.databases.keys().next().cloned() else { return Ok(()) };
+        let order = self.spool(Key::Replaced).in_order();
+        let mut rest = order.as_slice();
+        let no_consent = BTreeSet::new();
+        while !rest.is_empty() {
+            let done = (order.len() - rest.len()) as u64;
+            on_progress("Verifying deposits under the old key", done, order.len() as u64);
+            let mut batch = self.next_batch(Key::Replaced, &mut rest)?;
+            batch.retain(|it| it.transaction.missing_signers().is_empty());
+            let held = self.holdings(batch.iter().map(|it| it.transaction.id()).collect()).await?;
+            let mut recorder = Recorder::new(self.ledger, accepted, &no_consent, &worker);
+            for deposit in batch {
+                let before = held.get(&deposit.transaction.id());
+                if before.is_none_or(|it| !it.is_final || it.states < deposit.states) {
+                    self.add_replaced(&mut recorder, deposit, before).await?;
+                }
+            }
+            recorder.commit().await?;
+        }
+        Ok(())
+    }
+
+    async fn add_replaced(
+        &mut self,
+        recorder: &mut Recorder<'_>,
+        Deposit { transaction, states, client_tag, .. }: Deposit,
+        before: Option<&Holding>,
+    ) -> Result<(), RecoveryError> {
+        let id = transaction.id();
+        let added = match self.restore_attachments(Key::Replaced, &transaction).await? {
+            Some(problem) => Err(problem),
+            None => {
+                let added = recorder.add(&transaction, &[], false, states, before).await?;
+                added.map_err(|rejection| error_chain(&rejection))
+            }
+        };
+        match added {
+            Ok(Added::Recorded { .. }) => {
+                self.report.recovered += u64::from(before.is_none_or(|it| !it.is_final));
+                recorder.add_client_tag(id, client_tag);
+            }
+            Ok(Added::Held(objection)) if self.held.len() < MAX_HELD => {
+                self.held.insert(id, format!("{objection}, deposited under the old key"));
+            }
+            Ok(Added::Held(objection)) => self.report.unrecovered.add((id, objection)),
+            // A later call tries it again.
+            Err(problem) => {
+                if states != StatesToRecord::None {
+                    let reason = describe_refusal(self.ledger.node, transaction.wire(), &problem);
+                    self.report.unrecovered.add((id, reason));
+                }
+                return Ok(());
+            }
+        }
+        self.spool(Key::Replaced).remove(id);
         Ok(())
     }
 
@@ -340,7 +470,7 @@ impl<'a> DepositRecovery<'a> {
                 Some(parent) => {
                     Some(format!("transaction {parent} of its backchain is not available"))
                 }
-                None => self.restore_attachments(&transaction).await?,
+                None => self.restore_attachments(Key::Current, &transaction).await?,
             };
             if let Some(problem) = problem {
                 if is_final && states != StatesToRecord::None {
@@ -369,7 +499,7 @@ impl<'a> DepositRecovery<'a> {
                 held.contains_key(&id),
             ));
             unit.deliveries.extend(deliveries);
-            self.spool.remove(id);
+            self.spool(Key::Current).remove(id);
         }
         self.ledger.writer.commit(unit).await?;
         Ok(())
@@ -409,11 +539,12 @@ impl<'a> DepositRecovery<'a> {
     /// Stores the missing attachments of a transaction, or describes one that is not available.
     async fn restore_attachments(
         &self,
+        key: Key,
         transaction: &SignedTransaction,
     ) -> Result<Option<String>, RecoveryError> {
         for &id in transaction.wire().attachments() {
             if self.ledger.attachment_sizes(&[id]).await?.is_empty() {
-                let Some(paths) = self.spool.attachment(id) else {
+                let Some(paths) = self.spools[key as usize].attachment(id) else {
                     return Ok(Some(format!("its attachment {id} is not available")));
                 };
                 let writer = self.ledger.writer;
@@ -430,14 +561,14 @@ impl<'a> DepositRecovery<'a> {
         Ok(None)
     }
 
-    fn next_batch(&self, rest: &mut &[TxId]) -> Result<Vec<Deposit>, RecoveryError> {
+    fn next_batch(&self, key: Key, rest: &mut &[TxId]) -> Result<Vec<Deposit>, RecoveryError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while batch.len() < MAX_BATCH_TRANSACTIONS
             && bytes < MAX_BATCH_BYTES
             && let Some(id) = rest.split_off_first()
         {
-            let deposit = self.spool.get(*id).map_err(TemporaryDirectory)?;
+            let deposit = self.spools[key as usize].get(*id).map_err(TemporaryDirectory)?;
             bytes += deposit.transaction.encoded_len();
             batch.push(deposit);
         }

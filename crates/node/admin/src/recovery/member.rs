@@ -48,7 +48,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_UNRECOVERED: u64 = 10_000;
 
 /// The maximum number of held transactions that are listed for one member.
-const MAX_HELD: usize = 1_000;
+pub(super) const MAX_HELD: usize = 1_000;
 
 /// The maximum number of segments of one backchain. Each has more than [`MAX_DEPENDENCIES`]
 /// transactions or [`MAX_DEPENDENCY_BYTES`], so this covers any backchain that a flow may transfer.

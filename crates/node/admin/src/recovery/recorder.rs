@@ -157,8 +157,13 @@ impl<'a> Recorder<'a> {
     pub(super) fn add_exchange(&mut self, record: Distribution, client_tag: Option<ClientTag>) {
         let tagged = client_tag.map(|tag| (tag, record.tx));
         self.batch.recovered_client_tags.extend(tagged);
-        self.batch.client_tags.extend(client_tag.map(|tag| (record.tx, tag)));
+        self.add_client_tag(record.tx, client_tag);
         self.batch.distributions.push(record);
+    }
+
+    /// Stores the client tag with the transaction that was just added.
+    pub(super) fn add_client_tag(&mut self, id: TxId, client_tag: Option<ClientTag>) {
+        self.batch.client_tags.extend(client_tag.map(|tag| (id, tag)));
     }
 
     pub(super) async fn commit_if_full(&mut self) -> Result<(), RecoveryError> {

@@ -44,7 +44,7 @@ impl Spool {
         fs::write(self.path(format!("{hash}.{index}")), bytes)?;
         let arrived = self.parts.entry(hash).or_default();
         arrived.insert(index);
-        if arrived.len() < count as usize {
+        if arrived.range(..count).count() < count as usize {
             return Ok(None);
         }
         self.parts.remove(&hash);

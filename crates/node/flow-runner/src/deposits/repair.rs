@@ -60,11 +60,14 @@ struct Confirmed {
     end: u64,
     /// The workers of all notaries. One that leaves takes its copies along.
     workers: BTreeSet<X500Name>,
+    /// The parcels under a replaced key prove nothing, so they count as lost.
+    replaced_keys: usize,
 }
 
 impl Confirmed {
     fn is_intact_in(&self, later: &Self) -> bool {
         self.database == later.database
+            && self.replaced_keys == later.replaced_keys
             && self.end <= later.end
             && self.workers.is_subset(&later.workers)
     }
@@ -260,7 +263,8 @@ pub async fn run(context: DepositContext, quota_percent: IntGauge) {
     }
 }
 
-/// Deposits the whole retention period again if a worker is new, was restored or has left.
+/// Deposits the whole retention period again if a worker is new, was restored or has left, or after a
+/// key succession.
 async fn repair_lost(
     context: &DepositContext,
     worker: &X500Name,
@@ -269,14 +273,22 @@ async fn repair_lost(
 ) -> Result<(), RepairError> {
     let DepositContext { store, writer, .. } = context;
     let name = confirmed_setting(worker);
-    let current =
-        Confirmed { database: receipt.database, end: receipt.end, workers: workers.clone() };
+    let current = Confirmed {
+        database: receipt.database,
+        end: receipt.end,
+        workers: workers.clone(),
+        replaced_keys: context.replaced_keys,
+    };
     let mut unit = UnitOfWork::setting(name.clone(), serde_json::to_string(&current).ok());
     let unfinished = parse::<Cursor>(store.setting(&cursor_setting(worker)).await?.as_deref());
     match (parse::<Confirmed>(store.setting(&name).await?.as_deref()), unfinished) {
         (Some(last), None) if last == current => return Ok(()),
         (Some(last), None) if last.is_intact_in(&current) => {}
         (last, unfinished) => {
+            if last.as_ref().is_some_and(|it| it.replaced_keys != current.replaced_keys) {
+                // The mark must be deposited again too.
+                unit.settings.push((mark_setting(worker), None));
+            }
             let has_run = last.is_some() || unfinished.is_some();
             let resumed = unfinished.filter(|it| it.reached.is_intact_in(&current));
             if has_run && resumed.is_none() {

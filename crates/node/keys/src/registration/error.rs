@@ -48,7 +48,7 @@ pub enum RegistrationError {
     /// The mode needs an existing legal identity.
     #[error(
         "the node has no legal identity key; restore nodekeystore.json from a backup. A new node \
-         needs an empty certificates directory, and neither --renew nor --replace-keys"
+         needs an empty certificates directory, and no option that renews or replaces keys"
     )]
     NoIdentity,
     /// The trust store in this directory has none of the given roots.
@@ -78,6 +78,12 @@ pub enum RegistrationError {
          for the new key"
     )]
     SameHsmKey(&'static str),
+    /// The HSM lacks the identity key that is to be replaced, or its deposit secret.
+    #[error(
+        "the HSM lacks the old identity key or its deposit secret, without which the node would lose \
+         its accounts and fresh keys; restore both, and delete them only after this command"
+    )]
+    OldSecretMissing,
     /// A reply has the wrong role or root, or violates another rule.
     #[error("the certificate chain is invalid; check the root certificate with the operator")]
     InvalidPath(#[from] Box<PathError>),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{
     Identity, LinkSecret, Party, PublicKey, SecureHash, Signature, SigningError, TrustStore,
+    X500Name,
 };
 
 use super::NodeInfo;
@@ -28,6 +29,14 @@ pub struct KeySuccession {
     pub signing_key: PublicKey,
     /// Lets every member recognise the fresh keys that the party made under its previous signing key.
     pub link_secret: LinkSecret,
+}
+
+impl KeySuccession {
+    /// Returns the request that this key succession grants.
+    pub fn request(&self) -> KeySuccessionRequest {
+        let Self { party, signing_key, link_secret, .. } = self.clone();
+        KeySuccessionRequest { party, signing_key, link_secret }
+    }
 }
 
 /// A member's request for a key succession. It proves nothing, so the operator confirms its
@@ -203,6 +212,19 @@ impl KeySuccessions {
                 None => identity.owning_key() == identity.signing_key(),
             }
         })
+    }
+
+    /// Returns the statement that would grant `request` as the next key succession.
+    pub fn next(&self, request: KeySuccessionRequest) -> KeySuccession {
+        let KeySuccessionRequest { party, signing_key, link_secret } = request;
+        let previous = self.0.last().map_or(SecureHash::ZERO, SignedKeySuccession::hash);
+        KeySuccession { number: self.count() + 1, previous, party, signing_key, link_secret }
+    }
+
+    /// Returns the number of the latest key succession of the member `name`, or 0.
+    pub fn latest_of(&self, name: &X500Name) -> u32 {
+        let latest = self.0.iter().rfind(|it| it.content.party.name == *name);
+        latest.map_or(0, |it| it.content.number)
     }
 
     /// Returns their number, which a new transaction states.

@@ -5,6 +5,7 @@ pub(super) mod crls;
 pub(super) mod deposit_warning;
 pub(super) mod grant_warning;
 pub(super) mod key_health;
+pub(super) mod key_successions;
 mod peer_health;
 pub(super) mod ping;
 pub(super) mod retired_notaries;

@@ -184,6 +184,7 @@ impl Node {
         };
         // Apply the stored CRLs before the first map is verified, because its signer may be revoked.
         let crls = super::checks::crls::load(&store).await?;
+        let key_successions = super::checks::key_successions::load(&store).await?;
         for crl in &crls {
             // The network map receives the same CRLs below, and logs any error.
             let _ = keys.trust().add_crl(crl, UnixTime(clock.now_seconds()));
@@ -230,6 +231,7 @@ impl Node {
         let map_handle = map.handle();
         map.with_poll_interval(configuration.node_info_poll_interval).spawn_watcher(&tasks);
         map_handle.add_crls(crls).await;
+        super::checks::key_successions::apply(&key_successions, &map_handle).await;
         agreement.apply(&accepted).await;
         let follow = agreement.clone().follow(tasks.shutdown().clone());
         tasks.spawn("accepted network parameters", follow);

@@ -18,7 +18,7 @@ use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_flow_runner::deposits::DepositFailures;
 use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::http::HttpEffect;
-use quorate_node_keys::describe_identity;
+use quorate_node_keys::{describe_identity, describe_owner};
 use quorate_node_network::agreement::AgreementFollower;
 use quorate_node_network::deposit_space::DepositSpace;
 use quorate_node_network::map::{MapHandle, NetworkSnapshot};
@@ -313,12 +313,11 @@ pub(crate) async fn unrecorded_identities(
     keys: &NodeKeys,
 ) -> Result<Vec<(&'static str, String)>, NodeError> {
     let ours = [
-        (IDENTITY_SETTING, Some(keys.legal_identity())),
-        (NOTARY_SERVICE_SETTING, keys.notary_service()),
+        (IDENTITY_SETTING, Some(describe_owner(keys))),
+        (NOTARY_SERVICE_SETTING, keys.notary_service().map(describe_identity)),
     ];
     let mut unrecorded = Vec::new();
-    for (setting, identity) in ours {
-        let ours = identity.map(describe_identity);
+    for (setting, ours) in ours {
         match (store.setting(setting).await?, ours) {
             (None, Some(ours)) => unrecorded.push((setting, ours)),
             (Some(database), ours) if ours.as_ref() != Some(&database) => {

@@ -1,5 +1,6 @@
 //! Updates an active instance's network map from the settings that all instances of the node share
-//! in the database: CRLs, local revocations, node infos that peers sent, and accepted parameters.
+//! in the database: CRLs, key successions, local revocations, node infos that peers sent, and accepted
+//! parameters.
 //!
 //! The operator revokes a node by emptying its node info file. Each instance has its own files, so
 //! the instance that finds an empty file records the revocation, and withdraws it when that file is
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::error::NodeError;
-use crate::lifecycle::checks::crls;
+use crate::lifecycle::checks::{crls, key_successions};
 use crate::lifecycle::prepared::PreparedNode;
 
 /// The prefix of the settings that record revocations. The name of the node info file follows it.
@@ -74,7 +75,7 @@ impl SharedSettings {
         let mut foreign = writer.changes(Topic::Settings);
         let mut empty_files = settings.map.empty_files();
         let mut network = prepared.network.clone();
-        let mut crl_version = settings.trust.crl_version();
+        let mut version = settings.version();
         settings.reload().await?;
         crate::lifecycle::commands::departures::watch_returns(prepared, tasks);
         let this = Arc::clone(&settings);
@@ -84,12 +85,12 @@ impl SharedSettings {
                 tokio::select! {
                     Ok(()) = foreign.changed() => {}
                     Ok(()) = empty_files.changed() => {}
-                    Ok(()) = network.changed() => if crl_version == this.trust.crl_version() {
+                    Ok(()) = network.changed() => if version == this.version() {
                         continue;
                     },
                     else => return,
                 }
-                crl_version = this.trust.crl_version();
+                version = this.version();
                 while let Err(error) = this.reload().await {
                     let error = error_chain(&error);
                     tracing::warn!(error, "cannot reload the node's shared settings, retrying");
@@ -101,6 +102,11 @@ impl SharedSettings {
             shutdown.run(follow).await;
         });
         Ok(settings)
+    }
+
+    /// Returns a value that changes when this instance learns something that it must store.
+    fn version(&self) -> (u64, u32) {
+        (self.trust.crl_version(), self.agreement.network.borrow().key_successions().count())
     }
 
     /// Applies all settings that were committed before this call. Cancellation-safe.
@@ -124,6 +130,12 @@ impl SharedSettings {
             loaded.crls = stored;
         }
         crls::save(&self.trust, &loaded.crls, &self.writer).await?;
+        let known = self.agreement.network.borrow().key_successions().clone();
+        let stored = key_successions::load(&self.store).await?;
+        if stored.len() > known.as_slice().len() {
+            key_successions::apply(&stored, &self.map).await;
+        }
+        key_successions::save(&known, stored.len(), &self.writer).await?;
         self.agreement.reload().await?;
         Ok(())
     }

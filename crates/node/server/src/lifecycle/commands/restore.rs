@@ -20,6 +20,7 @@ use quorate_identity::X500Name;
 use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_flow_runner::dispatch::is_notarisation;
+use quorate_node_keys::succession;
 use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
@@ -35,6 +36,9 @@ use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
 
 /// The number of flows or inbox messages per query and per commit.
 const PAGE_SIZE: u32 = 1_000;
+
+/// How long the network map service may take to list a node under its new key.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The database setting that is present from the reset until the recovery has finished.
 const RESET_SETTING: &str = "recoveryReset";
@@ -78,6 +82,16 @@ pub enum RecoveryError {
          node recover` without --fetch-only"
     )]
     NotReset,
+    /// The node's key store and the network's key successions do not match.
+    #[error(
+        "the network's key successions do not match this node's identity keys; ask the network's \
+         operator to publish one for each certificates/key-succession-N.request, in order, or use \
+         the node's latest certificates directory"
+    )]
+    KeySuccession,
+    /// The network map service has not listed the node under its new key.
+    #[error("cannot publish the node info with the new identity key; see the log, and try again")]
+    NotListed,
     /// A recovery cannot keep its temporary files.
     #[error("cannot use temporary files; set TMPDIR to a writable directory with free space")]
     TemporaryDirectory(#[source] std::io::Error),
@@ -137,7 +151,25 @@ pub async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, Rec
         node.close().await;
         return Err(RecoveryError::Notary);
     }
+    // Without its own key successions, a recovery would trust what the thief has signed.
+    let known = node.prepared.network.borrow().key_successions().clone();
+    if !succession::is_granted(&node.prepared.keys, &known) {
+        node.close().await;
+        return Err(RecoveryError::KeySuccession);
+    }
     Ok(node)
+}
+
+/// Publishes the node info of a node that has replaced its identity key, unless the network map lists
+/// the node. Members respond only to listed nodes, and the quarantine keeps an instance from publishing.
+pub async fn rejoin(node: &OfflineNode) -> Result<(), RecoveryError> {
+    let PreparedNode { map_service, keys, network, .. } = &node.prepared;
+    let Some(service) = map_service.as_ref().filter(|_| !keys.replaced().is_empty()) else {
+        return Ok(());
+    };
+    let listed =
+        tokio::time::timeout(REJOIN_TIMEOUT, service.publish_until_listed(network.clone()));
+    listed.await.map_err(|_| RecoveryError::NotListed)
 }
 
 /// Takes the lease of the node's own database, quarantines the database for `reason`, and runs
@@ -313,7 +345,7 @@ where
     E: From<quorate_storage::Error> + From<CommitError>,
 {
     let store = &prepared.store;
-    if is_reset(store).await? {
+    if is_reset(store).await? && !prepared.has_new_key().await? {
         return Ok(0);
     }
     // This comes first, because peers would drop messages of the old epochs as duplicates.
@@ -331,7 +363,8 @@ where
     Box::pin(signatures.save::<E>(store, writer)).await?;
     let ended = end_flows::<E>(store, writer).await?;
     reject_initiations::<E>(store, writer).await?;
-    let unit = UnitOfWork::setting(RESET_SETTING, Some("done".to_owned()));
+    let mut unit = UnitOfWork::setting(RESET_SETTING, Some("done".to_owned()));
+    prepared.record_key(&mut unit);
     fail::fail_point!("recovery::before_reset_record");
     writer.commit(unit).await?;
     fail::fail_point!("recovery::after_reset_record");

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node_keys::describe_identity;
+use quorate_node_keys::describe_owner;
 use quorate_runtime::Tasks;
-use quorate_storage::{CommitError, Error as StoreError, Protection, Store};
+use quorate_storage::{CommitError, Error as StoreError, Protection, Store, UnitOfWork};
 use tokio::time::{sleep, timeout};
 
 use super::connections::hold_connections;
@@ -20,6 +20,12 @@ use crate::lifecycle::prepared::{IDENTITY_SETTING, PreparedNode};
 
 /// The high-water mark of the node's own database, in the base directory.
 const NODE_MARK: &str = "high-water-mark";
+
+/// The setting with the number of identity keys that the node had replaced at its last recovery.
+const REPLACED_KEYS_SETTING: &str = "replacedKeys";
+
+const NEW_KEY_REASON: &str = "the node has a new identity key, so the witnesses under its old key can \
+    no longer show a rollback, and a thief may have spent its states";
 
 /// How often the high-water marks are synced to disk.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +51,7 @@ impl PreparedNode {
             mark: directory.join(NODE_MARK),
             instance: self.instance_info.instance.clone(),
             owner_setting: IDENTITY_SETTING,
-            owner: describe_identity(self.keys.legal_identity()),
+            owner: describe_owner(&self.keys),
             holds_spent_states: self.holds_spent_states(Database::Own),
             is_command,
         };
@@ -92,7 +98,30 @@ impl PreparedNode {
             }
             verified.map_err(|error| self.describe(database, error))?;
         }
+        if self.has_new_key().await? {
+            if !self.configuration.read_only {
+                self.store.quarantine(NEW_KEY_REASON).await?;
+            }
+            return Err(self.quarantined(NEW_KEY_REASON.to_owned()));
+        }
         Ok(())
+    }
+
+    /// Returns whether the node has replaced its identity key since the last recovery.
+    pub async fn has_new_key(&self) -> Result<bool, StoreError> {
+        let replaced = self.keys.replaced().len();
+        if replaced == 0 {
+            return Ok(false);
+        }
+        let recorded = self.store.setting(REPLACED_KEYS_SETTING).await?;
+        Ok(recorded.and_then(|it| it.parse().ok()).unwrap_or(0_usize) < replaced)
+    }
+
+    /// Adds to `unit` that a recovery has reset the database under the current identity key.
+    pub(crate) fn record_key(&self, unit: &mut UnitOfWork) {
+        if let replaced @ 1.. = self.keys.replaced().len() {
+            unit.settings.push((REPLACED_KEYS_SETTING.to_owned(), Some(replaced.to_string())));
+        }
     }
 
     /// Makes the high-water marks durable.
