@@ -26,6 +26,7 @@ macro_rules! on_both_engines {
 }
 
 mod doorman;
+mod key_successions;
 mod map;
 mod rollback;
 mod server;

@@ -115,7 +115,7 @@ fn deposit_key(world: &TestNetwork, organisation: &str) -> DepositKey {
     quorate_node_keys::deposit_key(&configuration.key_options(), &keys_in(&directory)).unwrap()
 }
 
-async fn parcels(world: &TestNetwork, worker: &str, member: &str) -> Vec<Vec<u8>> {
+pub(crate) async fn parcels(world: &TestNetwork, worker: &str, member: &str) -> Vec<Vec<u8>> {
     let store = connect_store(&world.directory(worker)).await;
     let stored = store.parcels(&name(member), 0, 1 << 20).await.unwrap();
     store.close().await;

@@ -67,6 +67,7 @@ mod payments;
 mod peer_queries;
 mod read_only;
 mod releases;
+mod replaced_keys;
 mod restored_clients;
 mod revocation;
 mod role_changes;

@@ -25,7 +25,7 @@ mod node_backup;
 mod operators;
 mod overload;
 mod patroni;
-mod recovery;
+pub(crate) mod recovery;
 mod restart;
 mod slow_instance;
 mod standby;

@@ -1,6 +1,7 @@
 //! Networks with `devMode = false`, whose nodes register with real network services.
 
 mod cas;
+mod key_succession;
 mod outage;
 pub(crate) mod registration;
 mod rotation;

@@ -14,6 +14,8 @@ use quorate_identity::node_keys::{KeyPurpose, NODE_KEY_STORE, SSL_KEY_STORE};
 use quorate_identity::{
     CertRole, CertificateAuthority, CertificatePath, Csr, KeyStore, PublicKey, SignatureScheme,
 };
+use quorate_node_config::{LoadOptions, NodeConfiguration};
+use quorate_node_keys::{deposit_key, load_or_create};
 use quorate_testkit::poll::within;
 use quorate_testkit::test_dir::TestDir;
 use quorate_testkit::{machine, softhsm};
@@ -216,6 +218,55 @@ async fn every_mode_resumes_after_kill() -> Result<()> {
     operator.run(&["revoke", NAME]).assert_success(&[]);
     member.join_with_crashes(&operator, "--replace-keys")?;
     assert_eq!(member.changed_since(&keys), [true, false, false, true]);
+    member.register("--replace-identity").assert_failure(&["a notary's node"]);
+    Ok(())
+}
+
+#[test]
+#[ignore = "full tier: runs many commands that derive keys from passwords"]
+fn replaced_identity_leaves_its_secret_in_the_key_store() {
+    softhsm::with_token("member", |_| {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        for uses_hsm in [false, true] {
+            runtime.block_on(replace_identity(uses_hsm)).unwrap();
+        }
+    });
+}
+
+async fn replace_identity(uses_hsm: bool) -> Result<()> {
+    let _machine = machine::shared();
+    let dir = TestDir::new()?;
+    let operator = started_operator(&dir, "").await?;
+    let member = Member::new(dir.path().join("node"), "")?.of(&operator)?;
+    if uses_hsm {
+        let library = softhsm::library().unwrap();
+        let token = format!("library = {library:?}, tokenLabel = member, pin = {:?}", softhsm::PIN);
+        fs::write(dir.path().join("hsm.conf"), token)?;
+        member.configure(r#"cryptoServiceName = PKCS11, cryptoServiceConf = "../hsm.conf""#)?;
+    }
+    member.join(&operator, "");
+    let load = || {
+        let configuration = NodeConfiguration::load(&member.0, None, &LoadOptions::default())?;
+        let options = configuration.key_options();
+        let keys = load_or_create(&options, SystemTime::now().into())?;
+        anyhow::Ok((deposit_key(&options, &keys)?, keys))
+    };
+    let (old_secret, old) = load()?;
+    operator.run(&["revoke", NAME]).assert_success(&[]);
+    let aliases = [("clientCaKeyAlias", "ca-2"), ("identityKeyAlias", "identity-2")];
+    for (option, alias) in aliases.into_iter().filter(|_| uses_hsm) {
+        member.register("--replace-identity").assert_failure(&[option]);
+        member.configure(&format!("enterpriseConfiguration.{option} = {alias}"))?;
+    }
+    member.join_with_crashes(&operator, "--replace-identity")?;
+    member.join(&operator, "--renew");
+    let (new_secret, new) = load()?;
+    assert_eq!(new.party(), old.party());
+    assert_ne!(new.legal_identity().key().public(), new.owning_key());
+    let sealed = old_secret.seal(b"deposit");
+    let opens = Vec::from_iter(new.earlier_secrets().iter().map(|it| it.open(&sealed).is_some()));
+    assert_eq!((opens, new_secret.open(&sealed)), (vec![true], None));
+    assert!(member.store("key-succession-1.request").exists());
     Ok(())
 }
 

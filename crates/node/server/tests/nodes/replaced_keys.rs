@@ -1,0 +1,148 @@
+//! Tests that nothing a thief has left under a node's old key blocks or misleads the node.
+
+use quorate_flow::{Deposit, StatesToRecord};
+use quorate_identity::node_keys::{
+    DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD, ReplacedIdentity,
+};
+use quorate_identity::{
+    AccountId, CertificateAuthority, DepositKey, KeyPair, NodeKeys, SignatureScheme,
+};
+use quorate_ledger::account::{Account, CREATE_ACCOUNT};
+use quorate_ledger::network::{KeySuccessions, SignedKeySuccession};
+use quorate_ledger::{
+    Command, SignedTransaction, Timestamp, TransactionBuilder, TransactionState, canonical,
+};
+use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_flow_runner::deposits::parcel::{self, AttachmentPiece, Item, Piece};
+use quorate_node_keys::succession;
+use quorate_node_network::map::{ADDITIONAL_NODE_INFOS_DIRECTORY, node_info_file};
+use quorate_runtime::Clock;
+use quorate_storage::Frontier;
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+
+use crate::accounts::{create, issue_to, wait_for_pounds};
+use crate::deposits::parcels;
+use crate::ledger_recovery::{delete_database, edit_notary, recover};
+use crate::map_service::keys_in;
+use crate::world::*;
+
+const QUOTA: u64 = 1 << 20;
+
+/// Gives PartyA a new identity key, and both nodes its key succession. They must be stopped.
+fn replace_identity(world: &TestNetwork) {
+    let directory = world.directory("PartyA");
+    let old = keys_in(&directory);
+    let path = old.legal_identity().path().clone();
+    let secret = old.legal_identity().key().pair().unwrap().clone();
+    let ca = CertificateAuthority::development();
+    let now = Timestamp::from_micros(Clock::system().now_micros());
+    let new = NodeKeys::generate(&ca, old.name(), SignatureScheme::Ed25519, now.into()).unwrap();
+    let new = new.with_replaced(vec![ReplacedIdentity { path, secret }]);
+    let certificates = directory.join("certificates");
+    new.save(&certificates, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD).unwrap();
+    let content = KeySuccessions::default().next(succession::requests(&new).remove(0));
+    let signed = SignedKeySuccession::sign(content, ca.root_identity()).unwrap();
+    let all = KeySuccessions::from_stored(vec![signed]).unwrap();
+    for node in ["PartyA", "Notary"] {
+        std::fs::write(world.directory(node).join("key-successions"), all.encode()).unwrap();
+    }
+    load_configuration(&directory).local_node_info(&new).announce(&directory, now).unwrap();
+}
+
+/// Appends a parcel of PartyA that takes `bytes` of its quota.
+async fn plant(world: &TestNetwork, parcel: &[u8], bytes: u64) {
+    let hex = String::from_iter(parcel.iter().map(|byte| format!("{byte:02x}")));
+    let sql = format!(
+        "INSERT INTO deposits (member, starts_at, ends_at, stored_at, parcel)
+         SELECT member, MAX(ends_at), MAX(ends_at) + {bytes}, MAX(stored_at), X'{hex}' FROM deposits"
+    );
+    edit_notary(world, &sql).await;
+}
+
+async fn deposited(world: &TestNetwork, key: &DepositKey) -> Vec<SignedTransaction> {
+    let sealed = parcels(world, "Notary", "PartyA").await;
+    let pieces = sealed.iter().filter_map(|it| parcel::open(key, it)).flat_map(|it| it.pieces);
+    Vec::from_iter(pieces.filter_map(|piece| match piece {
+        Piece::Whole(bytes) => match borsh::from_slice(&bytes).ok()? {
+            Item::Transaction(deposit) => Some(deposit.transaction),
+            _ => None,
+        },
+        Piece::Part { .. } => None,
+    }))
+}
+
+/// Creates the account `bob` with a key that the node would not derive, in the likeness of `genuine`.
+fn forge_account(genuine: &SignedTransaction, stolen: &KeyPair) -> SignedTransaction {
+    let key = stolen.public().for_account(AccountId([7; 16]));
+    let account = Account { name: "bob".parse().unwrap(), key };
+    let TransactionState { contract, notary, .. } = genuine.wire().outputs()[0].clone();
+    let wire = TransactionBuilder::new(notary.clone())
+        .add_output(TransactionState::new(&account, contract.code, notary))
+        .add_command(Command::new(CREATE_ACCOUNT, [stolen.public().clone()]))
+        BUILD;
+    SignedTransaction::unsigned(wire).sign(stolen).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
+    let notary = node_spec("Notary").notary().with("notary.maxDepositSize = 4MiB");
+    let world = TestNetwork::new(vec![node_spec("PartyA"), notary]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let ann = create(&a.client().await, "ann").await;
+    issue_to(&a.client().await, "ann", 100).await;
+    stop_all([a, notary]).await;
+
+    let directory = world.directory("PartyA");
+    let stolen = keys_in(&directory).legal_identity().key().pair().unwrap().clone();
+    let old_key = DepositKey::from_key_pair(&stolen);
+    let genuine = deposited(&world, &old_key).await;
+    let is_account = |it: &&SignedTransaction| it.wire().outputs()[0].is::<Account>();
+    let account = genuine.iter().find(is_account).unwrap();
+    let issuance = genuine.iter().find(|it| !is_account(it)).unwrap();
+    let forged = forge_account(account, &stolen);
+    let miscopied = issuance.wire().clone();
+    let miscopied = SignedTransaction::new(miscopied, forged.signatures().to_vec()).unwrap();
+    let whole = |item: Item| Piece::Whole(canonical::encode(&item));
+    let deposit = |it| whole(Item::Transaction(Deposit::new(it, StatesToRecord::AllVisible)));
+    let id = quorate_ledger::AttachmentId::from(quorate_identity::SecureHash::ZERO);
+    let pieces = [
+        Piece::Whole(vec![0xff]),
+        Piece::Part { hash: quorate_identity::SecureHash::ZERO, index: 9, count: 1, bytes: Vec::new() },
+        whole(Item::Attachment(AttachmentPiece { id, size: u64::MAX, offset: 0, bytes: Vec::new() })),
+        deposit(&forged),
+        deposit(&miscopied),
+    ];
+    let mut plaintext = canonical::encode(&Frontier::default());
+    plaintext.extend(pieces.iter().flat_map(canonical::encode));
+    plant(&world, &old_key.seal(&plaintext), 10_000).await;
+    plant(&world, b"not a parcel", QUOTA).await;
+
+    replace_identity(&world);
+    let notary = world.start("Notary").await;
+    let known = async || notary.client().await.network_map_snapshot().await.unwrap().len();
+    assert_eq!(known().await, 1, "the node info under the old key is ignored");
+    let file = node_info_file(&name("PartyA"));
+    let distributed = world.directory("Notary").join(ADDITIONAL_NODE_INFOS_DIRECTORY).join(&file);
+    std::fs::copy(directory.join(&file), distributed).unwrap();
+    until("the notary has the new node info", async || known().await == 2).await;
+
+    delete_database(&world, "PartyA");
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.deposits.failures.is_empty(), "{report:?}");
+    assert_eq!(report.held.len(), 2, "{report:?}");
+    for id in [forged.id(), issuance.id()] {
+        assert_contains(&report.held[&id], "a thief may have made it");
+    }
+    let accepted = [issuance.id()].into();
+    let accepting = RecoveryOptions { fetch_only: true, accepted, ..RecoveryOptions::default() };
+    assert_eq!(Vec::from_iter(recover(&world, "PartyA", accepting).await.held.keys()), [&forged.id()]);
+
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    wait_for_pounds(&client, "ann", "100.00").await;
+    assert_eq!(create(&client, "ann").await, ann);
+    // This needs a deposit.
+    issue_to(&client, "ann", 1).await;
+    stop_all([a, notary]).await;
+}
