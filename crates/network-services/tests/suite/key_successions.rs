@@ -87,7 +87,8 @@ fn new_root_continues_the_key_successions_of_the_old_one() {
     let [old, new] = ["old", "new"].map(|id| {
         let directory = dir.path().join(id);
         let options = SignerOptions { directory, password: Secret::new("password"), hsm: None };
-        Root::create(&options, &name("Operator"), quorate_identity::UnixTime(1_800_000_000)).unwrap()
+        Root::create(&options, &name("Operator"), quorate_identity::UnixTime(1_800_000_000))
+            .unwrap()
     });
     let bank = Party::new(name("Bank"), key().public().clone());
     let first = request(bank.clone(), key().public());

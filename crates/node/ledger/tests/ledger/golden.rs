@@ -9,9 +9,9 @@ use quorate_ledger::{
     NotarisationRequest, NotarisationResponse, NotaryError, SignatureMetadata, SignedTransaction,
     StateRef, Timestamp, TransactionSignature, TxId, WireTransaction,
     network::{
-        FormerNotary, NetworkMapContent, NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate,
-        SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo, SignedParametersAck,
-        SignedParametersUpdate,
+        FormerNotary, KeySuccessionRequest, KeySuccessions, NetworkMapContent, NetworkParameters,
+        NodeInfo, NotaryInfo, ParametersUpdate, SignedKeySuccession, SignedNetworkMap,
+        SignedNetworkParameters, SignedNodeInfo, SignedParametersAck, SignedParametersUpdate,
     },
     notary_history::{HashedStateRef, Index, Page, SpentPage},
     sign_batch, sign_transaction, signable,
@@ -186,6 +186,21 @@ fn network_parameters() {
     let former = borsh::to_vec(&parameters.former_notaries).unwrap();
     let expected = [&empty[..empty.len() - 12], &former[..], &[0; 8]].concat();
     assert_eq!(parameters.encode(), expected);
+}
+
+#[test]
+fn key_successions() {
+    let party = party("PartyA");
+    let secret = quorate_identity::DepositKey::from_secret(&[1; 32]);
+    let keys = quorate_identity::FreshKeys::new(party.owning_key.clone(), &secret);
+    let signing_key = key("Successor").public().clone();
+    let request =
+        KeySuccessionRequest { party, signing_key, link_secret: keys.link_secret().clone() };
+    insta::assert_snapshot!("key_succession_request", dump(&request.encode()));
+    let signed = SignedKeySuccession::sign(KeySuccessions::default().next(request), &identity());
+    let all = KeySuccessions::from_stored(vec![signed.unwrap()]).unwrap();
+    insta::assert_snapshot!("key_successions", dump(&all.encode()));
+    assert_eq!(KeySuccessions::decode(&all.encode()).unwrap(), all);
 }
 
 #[test]

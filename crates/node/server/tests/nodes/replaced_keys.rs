@@ -40,7 +40,8 @@ fn replace_identity(world: &TestNetwork) {
     let new = NodeKeys::generate(&ca, old.name(), SignatureScheme::Ed25519, now.into()).unwrap();
     let new = new.with_replaced(vec![ReplacedIdentity { path, secret }]);
     let certificates = directory.join("certificates");
-    new.save(&certificates, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD).unwrap();
+    new.save(&certificates, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD)
+        .unwrap();
     let content = KeySuccessions::default().next(succession::requests(&new).remove(0));
     let signed = SignedKeySuccession::sign(content, ca.root_identity()).unwrap();
     let all = KeySuccessions::from_stored(vec![signed]).unwrap();
@@ -80,7 +81,9 @@ fn forge_account(genuine: &SignedTransaction, stolen: &KeyPair) -> SignedTransac
     let wire = TransactionBuilder::new(notary.clone())
         .add_output(TransactionState::new(&account, contract.code, notary))
         .add_command(Command::new(CREATE_ACCOUNT, [stolen.public().clone()]))
-        BUILD;
+        .parameters(genuine.wire().parameters().unwrap())
+        .build([1; 32])
+        .unwrap();
     SignedTransaction::unsigned(wire).sign(stolen).unwrap()
 }
 
@@ -108,8 +111,18 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     let id = quorate_ledger::AttachmentId::from(quorate_identity::SecureHash::ZERO);
     let pieces = [
         Piece::Whole(vec![0xff]),
-        Piece::Part { hash: quorate_identity::SecureHash::ZERO, index: 9, count: 1, bytes: Vec::new() },
-        whole(Item::Attachment(AttachmentPiece { id, size: u64::MAX, offset: 0, bytes: Vec::new() })),
+        Piece::Part {
+            hash: quorate_identity::SecureHash::ZERO,
+            index: 9,
+            count: 1,
+            bytes: Vec::new(),
+        },
+        whole(Item::Attachment(AttachmentPiece {
+            id,
+            size: u64::MAX,
+            offset: 0,
+            bytes: Vec::new(),
+        })),
         deposit(&forged),
         deposit(&miscopied),
     ];
@@ -136,7 +149,10 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     }
     let accepted = [issuance.id()].into();
     let accepting = RecoveryOptions { fetch_only: true, accepted, ..RecoveryOptions::default() };
-    assert_eq!(Vec::from_iter(recover(&world, "PartyA", accepting).await.held.keys()), [&forged.id()]);
+    assert_eq!(
+        Vec::from_iter(recover(&world, "PartyA", accepting).await.held.keys()),
+        [&forged.id()]
+    );
 
     let a = world.start("PartyA").await;
     let client = a.client().await;

@@ -63,9 +63,13 @@ fn grant(operator: &Operator, node: &LocalNode, number: u32) -> Result<()> {
     operator.run(&["key-successions", "check", file]).assert_success(&["PartyB"]);
     let other = SecureHash::ZERO.to_string();
     let root = ["root", "replace-key", "--dir=root-1", "--password-file=password"];
-    operator.run(&[&root[..], &[file, "--hash", &other]].concat()).assert_failure(&["another hash"]);
+    operator
+        .run(&[&root[..], &[file, "--hash", &other]].concat())
+        .assert_failure(&["another hash"]);
     operator.run_root(&["replace-key", file, "--hash", &hash]);
-    operator.run(&["key-successions", "import", "root-1/key-successions"]).assert_success(&["new: 1"]);
+    operator
+        .run(&["key-successions", "import", "root-1/key-successions"])
+        .assert_success(&["new: 1"]);
     Ok(())
 }
 
@@ -140,7 +144,8 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     let recovered = command(node, &["recover"]);
     assert_eq!(held(&recovered), expected, "{}", recovered.text());
     if loses_database {
-        let accept = ["recover", "--fetch-only", "--accept", &own_issuance, "--accept", &bens_issuance];
+        let accept =
+            ["recover", "--fetch-only", "--accept", &own_issuance, "--accept", &bens_issuance];
         let recovered = command(node, &accept);
         assert_eq!(held(&recovered), [&forgery], "{}", recovered.text());
     }
