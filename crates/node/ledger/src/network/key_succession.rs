@@ -191,7 +191,7 @@ impl KeySuccessions {
 
     /// Returns the versioned canonical encoding, which is the content of a `key-successions` file.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode_v1(&self.0.to_vec())
+        canonical::encode_v1(self.as_slice())
     }
 
     /// Decodes key successions and checks their order, but not their signatures.

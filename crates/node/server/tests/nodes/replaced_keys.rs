@@ -81,7 +81,7 @@ fn forge_account(genuine: &SignedTransaction, stolen: &KeyPair) -> SignedTransac
     let wire = TransactionBuilder::new(notary.clone())
         .add_output(TransactionState::new(&account, contract.code, notary))
         .add_command(Command::new(CREATE_ACCOUNT, [stolen.public().clone()]))
-        .parameters(genuine.wire().parameters().unwrap())
+        .parameters(*genuine.wire().parameters().unwrap())
         .build([1; 32])
         .unwrap();
     SignedTransaction::unsigned(wire).sign(stolen).unwrap()
