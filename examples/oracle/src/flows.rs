@@ -82,13 +82,12 @@ async fn build(ctx: &Context, state: &Conversion) -> Result<WireTransaction, Flo
         return Err(failed("this network has no notary"));
     };
     let code = ctx.contract(Conversion::CONTRACT).await?.code;
-    TransactionBuilder::new(notary.identity.clone())
+    let builder = TransactionBuilder::new(notary.identity.clone())
         .add_output(TransactionState::new(state, code, notary.identity))
         .add_command(Command::new(CONVERT, [state.owner.owning_key.clone()]))
         .add_command(Command::new(ATTEST, [state.oracle.owning_key.clone()]).with_data(&state.rate))
-        .submitter(ctx.me().owning_key)
-        .build(ctx.entropy().await?)
-        .map_err(failed)
+        .submitter(ctx.me().owning_key);
+    ctx.build(builder).await
 }
 
 /// The oracle's side of [`Convert`]. It quotes a rate, and then signs a tear-off with that rate.

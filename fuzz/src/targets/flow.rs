@@ -208,6 +208,7 @@ static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
         }
     };
     Arc::new(NetworkView {
+        key_successions: Default::default(),
         dev_mode: true,
         me: party("Me"),
         services: Vec::new(),

@@ -8,6 +8,7 @@ mod currencies;
 mod escrow;
 mod guide;
 mod insurance;
+mod key_successions;
 mod malicious;
 mod notaries;
 mod planted;

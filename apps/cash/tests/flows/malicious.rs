@@ -544,9 +544,9 @@ impl Flow for MaliciousNotaryChange {
         let mut notaries = ctx.notaries().await?.into_iter();
         let other = notaries.find(|notary| notary.identity != state.state.notary);
         let salt = ctx.entropy().await?;
-        let wire =
-            notary_change::build(&[state], &other.unwrap().identity, ctx.me().owning_key, salt)
-                .unwrap();
+        let wire = notary_change::builder(&[state], &other.unwrap().identity)
+            .and_then(|it| it.submitter(ctx.me().owning_key).build(salt))
+            .unwrap();
         let session = ctx.session_for(&self.owner, ChangeNotary::NAME).await?;
         collect_signatures(&ctx, &SignedTransaction::unsigned(wire), &[session]).await?;
         Ok(())

@@ -134,9 +134,6 @@ impl Flow for Set {
         let code = ctx.contract(Reminder::CONTRACT).await?.code;
         let command = Command::new(Self::NAME, [me.owning_key.clone()]);
         let mut builder = TransactionBuilder::new(notary.clone()).add_command(command);
-        if let Some(hash) = ctx.network_parameters().await? {
-            builder = builder.parameters(hash);
-        }
         if let Some(id) = self.consume {
             builder = builder.add_input(ctx.linear_state::<Reminder>(id).await?.0.reference);
         }
@@ -151,10 +148,7 @@ impl Flow for Set {
             ids.push(reminder.id);
             builder = builder.add_output(TransactionState::new(&reminder, code, notary.clone()));
         }
-        let wire = builder
-            .submitter(ctx.me().owning_key)
-            .build(ctx.entropy().await?)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+        let wire = ctx.build(builder.submitter(ctx.me().owning_key)).await?;
         let signatures = ctx.sign(&wire, vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::failed(error.to_string()))?;

@@ -96,16 +96,10 @@ impl Flow for SendInvoice {
         let mut builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&invoice, Invoices.code(), notary))
             .add_command(Command::new(Self::NAME, signers.clone()));
-        if let Some(hash) = ctx.network_parameters().await? {
-            builder = builder.parameters(hash);
-        }
         if let Some(attachment) = self.attachment {
             builder = builder.add_attachment(attachment);
         }
-        let wire = builder
-            .submitter(ctx.me().owning_key)
-            .build(ctx.entropy().await?)
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+        let wire = ctx.build(builder.submitter(ctx.me().owning_key)).await?;
         let signatures = ctx.sign(&wire, signers).await?;
         let signed = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::failed(error.to_string()))?;

@@ -67,10 +67,7 @@ impl Flow for SpendAgain {
             ));
         }
         builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
-        if let Some(hash) = ctx.network_parameters().await? {
-            builder = builder.parameters(hash);
-        }
-        let wire = builder.build(ctx.entropy().await?).map_err(|error| failed(&error))?;
+        let wire = ctx.build(builder).await?;
         let signatures = ctx.sign(&wire, vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures).map_err(|error| failed(&error))?;
         notarise(&ctx, &signed).await?;

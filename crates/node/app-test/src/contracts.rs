@@ -5,7 +5,7 @@ use std::error::Error;
 
 use quorate_flow::App;
 use quorate_identity::SecureHash;
-use quorate_ledger::network::NetworkParameters;
+use quorate_ledger::network::{KeySuccessions, NetworkParameters};
 use quorate_ledger::verifier::{InstalledContracts, Rules};
 
 #[derive(Clone, Default)]
@@ -24,8 +24,12 @@ impl Contracts {
     }
 
     /// Returns the rules of a node with these contracts, whose operator has retired none.
-    pub(crate) fn rules<'a>(&'a self, parameters: &'a NetworkParameters) -> Rules<'a> {
-        Rules { parameters, retired: &[], contracts: &self.installed }
+    pub(crate) fn rules<'a>(
+        &'a self,
+        parameters: &'a NetworkParameters,
+        key_successions: &'a KeySuccessions,
+    ) -> Rules<'a> {
+        Rules { parameters, key_successions, retired: &[], contracts: &self.installed }
     }
 }
 

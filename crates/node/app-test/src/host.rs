@@ -3,21 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::standard::{CONTRACT_UPGRADE, NODE_INFOS, NodeInfoRequest, UpgradeRequest};
+use quorate_flow::standard::{
+    CONTRACT_UPGRADE, KEY_SUCCESSIONS, NODE_INFOS, NodeInfoRequest, UpgradeRequest,
+};
 use quorate_flow::{
     App, AttachmentHandle, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, Reply,
     Selection,
 };
-use quorate_identity::{DepositKey, KeyPair, PublicKey, SigningKey};
+use quorate_identity::PublicKey;
 use quorate_ledger::fresh_key::KeyLink;
-use quorate_ledger::network::NetworkParameters;
+use quorate_ledger::network::{KeySuccessions, NetworkParameters};
 use quorate_ledger::verifier::{Request, Source, verify_in_memory};
 use quorate_ledger::{Account, SignedTransaction, StateRef, Timestamp, TxId, try_sign_transaction};
 use serde_json::{Value, json};
 
 use crate::contracts::Contracts;
+use crate::keys::Keys;
 use crate::staging::ancestors;
-use crate::store::{Store, fresh_keys};
+use crate::store::Store;
 use crate::vault::Demand;
 
 /// Replacements for side effects, by name. Each receives the idempotency key and the arguments.
@@ -28,7 +31,8 @@ pub(crate) struct Host<'a> {
     /// The requesting flow and the number of its operation.
     pub(crate) operation: (FlowId, u32),
     pub(crate) now: Timestamp,
-    pub(crate) key: &'a KeyPair,
+    pub(crate) keys: &'a Keys,
+    pub(crate) key_successions: &'a KeySuccessions,
     pub(crate) parameters: &'a NetworkParameters,
     pub(crate) apps: &'a [Arc<dyn App>],
     pub(crate) contracts: &'a Contracts,
@@ -43,21 +47,14 @@ impl Host<'_> {
         Ok(match request {
             HostRequest::Sign { id, by } => {
                 let sign = |key: &PublicKey| {
-                    if let Some(fresh) = fresh_keys(self.key).signing_key(key) {
-                        return try_sign_transaction(&fresh, &id).map_err(internal);
-                    }
-                    if key.host() != self.key.public() {
-                        let reason = format!("this node does not hold the private key of {key}");
-                        return Err(internal(reason));
-                    }
-                    let host = SigningKey::from(self.key.clone());
-                    let signer = key.account().map(|id| host.for_account(id)).unwrap_or(host);
+                    let signer = self.keys.signer(key, self.key_successions)?;
                     try_sign_transaction(&signer, &id).map_err(internal)
                 };
                 Reply::Signatures(by.iter().map(sign).collect::<Result<_, _>>()?)
             }
             HostRequest::SignNotarisation { request } => {
-                Reply::RequestSignature(request.sign(self.key))
+                let signer = self.keys.signer(self.keys.owning_key(), self.key_successions)?;
+                Reply::RequestSignature(request.try_sign(&signer).map_err(internal)?)
             }
             HostRequest::Notarise { .. } | HostRequest::ChargeMember { .. } => {
                 return Err(internal("this node is not a notary"));
@@ -77,12 +74,12 @@ impl Host<'_> {
                     dependencies: &dependencies,
                     verified: &recorded,
                 };
-                let rules = self.contracts.rules(self.parameters);
+                let rules = self.contracts.rules(self.parameters, self.key_successions);
                 verify_in_memory(
                     request,
                     rules,
                     &store.with_drafts(&attachments),
-                    &[self.key.public().clone()],
+                    &[self.keys.owning_key().clone()],
                 )?;
                 Reply::Done
             }
@@ -126,14 +123,14 @@ impl Host<'_> {
                 Reply::Account(page.states.first().and_then(|it| it.state.read().ok()))
             }
             HostRequest::DeriveAccount(name) => {
-                let secret = DepositKey::from_key_pair(self.key).account_id_key();
-                Reply::Account(Some(Account::derive(self.key.public(), &secret, name)))
+                let secret = self.keys.first_secret().account_id_key();
+                Reply::Account(Some(Account::derive(self.keys.owning_key(), &secret, name)))
             }
             HostRequest::FreshKey { owner, entropy } => {
-                Reply::Keys(vec![fresh_keys(self.key).create(&owner, &entropy)])
+                Reply::Keys(vec![self.keys.fresh_keys().create(&owner, &entropy)])
             }
             HostRequest::FreshKeyOwners(keys) => {
-                let own = fresh_keys(self.key);
+                let own = self.keys.fresh_keys();
                 Reply::Keys(keys.iter().map(|key| own.owner_of(key)).collect())
             }
             HostRequest::KeyLink(key) => {
@@ -232,6 +229,10 @@ impl Host<'_> {
         if name == CONTRACT_UPGRADE {
             let request: UpgradeRequest = serde_json::from_value(arguments).map_err(internal)?;
             return request.perform(self.contracts.installed.registry());
+        }
+        if name == KEY_SUCCESSIONS {
+            // All mock nodes learn of a key succession at once.
+            return Ok(Value::Null);
         }
         if name == NODE_INFOS {
             // Mock nodes have no node infos to offer, and already know each other.

@@ -6,7 +6,7 @@ use std::error::Error;
 use quorate_flow::App;
 use quorate_flow::standard::StandardApp;
 use quorate_identity::{Party, SecureHash};
-use quorate_ledger::network::{NetworkParameters, NotaryInfo};
+use quorate_ledger::network::{KeySuccessions, NetworkParameters, NotaryInfo};
 use quorate_ledger::verifier::{MemoryStore, Request, Source, verify_in_memory};
 use quorate_ledger::{
     Attachment, AttachmentId, Command, ContractState, SignaturePolicy, SignedTransaction,
@@ -46,6 +46,10 @@ impl MemoryStore for History {
     }
 
     fn is_in_flight(&self, _: &TxId) -> bool {
+        false
+    }
+
+    fn is_in_vault(&self, _: &StateRef) -> bool {
         false
     }
 
@@ -166,7 +170,8 @@ impl TestLedger {
             dependencies: &[],
             verified: &[],
         };
-        let rules = self.contracts.rules(&self.parameters);
+        let key_successions = KeySuccessions::default();
+        let rules = self.contracts.rules(&self.parameters, &key_successions);
         verify_in_memory(request, rules, &self.history, &signers).map_err(|it| it.reason_text())?;
         Ok(transaction)
     }

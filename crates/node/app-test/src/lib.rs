@@ -74,6 +74,7 @@
 mod contracts;
 mod deliveries;
 mod host;
+mod keys;
 mod ledger;
 mod network;
 mod node;

@@ -129,6 +129,17 @@ impl MockNetwork {
         self.publish_network_map();
     }
 
+    /// Replaces a node's signing key, as the network operator does after a theft. All nodes and notaries
+    /// learn of it at once, so each transaction that is not notarised yet fails.
+    ///
+    /// [`key`](crate::key) then returns the stolen key, and [`party`](crate::party) stays the same.
+    #[track_caller]
+    pub fn replace_key(&mut self, node: &str) {
+        let (node, env) = self.parts(node);
+        node.replace_key(env);
+        self.publish_network_map();
+    }
+
     /// Changes what the flows of a node know about the network, such as its parties or its size
     /// limits. Verification still uses the network parameters. Adding a node or a notary, or
     /// editing the parameters, resets the parties and the notaries.
@@ -252,7 +263,7 @@ impl MockNetwork {
         };
         let to = message.recipient.clone();
         if let Some(notary) = self.notaries.iter_mut().find(|it| it.identity.name == to) {
-            env.in_transit.extend(notary.respond(message, now));
+            env.in_transit.extend(notary.respond(message, now, &env.key_successions));
         } else {
             let (node, env) = self.parts(to.organisation());
             node.receive(message, env);
@@ -429,6 +440,7 @@ impl MockNetwork {
             node.edit_view(|view| {
                 view.parties = parties.clone();
                 view.notaries = notaries.clone();
+                view.key_successions = self.env.key_successions.clone();
             });
         }
     }

@@ -10,8 +10,8 @@ use quorate_flow::{
     FlowTimeout, FlowView, HostError, HostRequest, InboxId, Limits, LogLevel, Machine, NetworkView,
     Origin, Owner, Reply, RetryPolicy, ScheduledAttempt, Selection, Shortage, StepCommit, StreamId,
 };
-use quorate_identity::{KeyPair, SecureHash};
-use quorate_ledger::network::NetworkParameters;
+use quorate_identity::SecureHash;
+use quorate_ledger::network::{KeySuccessions, NetworkParameters};
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{AggregateQuery, Group, Page, QueryError, VaultQuery};
 use quorate_ledger::{
@@ -22,7 +22,8 @@ use serde_json::Value;
 
 use crate::contracts::{Contracts, error_chain};
 use crate::host::{Host, Stubs};
-use crate::parties::{key, party};
+use crate::keys::Keys;
+use crate::parties::party;
 use crate::store::{FinishedFlow, NodeStatistics, Store};
 
 /// The number of steps without a pause after which flows count as looping for ever.
@@ -37,6 +38,7 @@ const START: Timestamp = Timestamp::from_seconds(1_800_000_000);
 /// The state that all nodes share.
 pub(crate) struct Environment {
     pub(crate) parameters: NetworkParameters,
+    pub(crate) key_successions: KeySuccessions,
     pub(crate) elapsed: Duration,
     pub(crate) in_transit: VecDeque<Envelope>,
     pub(crate) sent: Vec<Envelope>,
@@ -50,6 +52,7 @@ impl Environment {
     pub(crate) fn new() -> Self {
         Self {
             parameters: NetworkParameters::initial(Vec::new(), START),
+            key_successions: KeySuccessions::default(),
             elapsed: Duration::ZERO,
             in_transit: VecDeque::new(),
             sent: Vec::new(),
@@ -88,7 +91,7 @@ impl Environment {
 
 /// A node of a [`MockNetwork`](crate::MockNetwork). Its methods read what the node has committed.
 pub struct MockNode {
-    key: KeyPair,
+    keys: Keys,
     /// All versions, in order of installation.
     apps: Vec<Arc<dyn App>>,
     contracts: Contracts,
@@ -188,9 +191,10 @@ impl MockNode {
 
     /// Creates a stopped node without applications.
     pub(crate) fn new(organisation: &str) -> Self {
-        let store = Store::new(&key(organisation));
+        let keys = Keys::new(organisation);
+        let store = Store::new(keys.fresh_keys());
         Self {
-            key: key(organisation),
+            keys,
             apps: Vec::new(),
             contracts: Contracts::default(),
             registry: Arc::default(),
@@ -205,6 +209,7 @@ impl MockNode {
                 backchain_limits: BackchainLimits::default(),
                 notaries: Vec::new(),
                 parameters: Some(SecureHash::sha256(b"parameters")),
+                key_successions: KeySuccessions::default(),
                 max_message_size: MAX_MESSAGE_BYTES,
                 max_transaction_size: quorate_ledger::limits::MAX_TRANSACTION_BYTES as u64,
                 contracts: BTreeMap::new(),
@@ -217,6 +222,11 @@ impl MockNode {
             peer_bytes: Limits::default().peer_bytes,
             logs: Vec::new(),
         }
+    }
+
+    pub(crate) fn replace_key(&mut self, env: &mut Environment) {
+        env.key_successions = self.keys.replace(&env.key_successions);
+        self.store.vault.set_fresh_keys(self.keys.fresh_keys());
     }
 
     /// Adds an application or a later version of one, which takes effect at the next restart.
@@ -345,7 +355,7 @@ impl MockNode {
     fn next_schedule(&self) -> Option<(StateRef, Schedule, ScheduledAttempt)> {
         let triggered = &self.process.as_ref()?.triggered;
         self.store
-            .schedules(self.key.public())
+            .schedules(self.keys.owning_key())
             .filter(|(state, _, attempt)| !triggered.contains(&(*state, attempt.failures)))
             .min_by_key(|(_, schedule, _)| schedule.due_at)
             .map(|(state, schedule, attempt)| (state, schedule.clone(), attempt))
@@ -452,7 +462,7 @@ impl MockNode {
         if step.outcome.is_some() {
             self.process().waiting.retain(|it| it.flow != flow);
         }
-        env.send(self.store.commit(step, self.key.public(), env.now()));
+        env.send(self.store.commit(step, self.keys.owning_key(), env.now()));
         // A real node attempts the lock in the same commit. The flow's own request then repeats it.
         if let Some((sequence, body @ HostRequest::Lock(_))) =
             self.process().machine.pending_lock(flow)
@@ -479,7 +489,8 @@ impl MockNode {
         let host = Host {
             operation: (flow, sequence),
             now: env.now(),
-            key: &self.key,
+            keys: &self.keys,
+            key_successions: &env.key_successions,
             parameters: &env.parameters,
             apps: &self.apps,
             contracts: &self.contracts,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_flow::standard::NOTARISE;
 use quorate_flow::{Envelope, SessionMessage};
 use quorate_identity::Party;
+use quorate_ledger::network::KeySuccessions;
 use quorate_ledger::{
     ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError,
     RequestDigest, SignedRefusal, StateRef, Timestamp, TxId, sign_transaction,
@@ -34,7 +35,12 @@ impl Notary {
     }
 
     /// Answers the first message of a session, and ignores the others.
-    pub(crate) fn respond(&mut self, request: Envelope, now: Timestamp) -> Option<Envelope> {
+    pub(crate) fn respond(
+        &mut self,
+        request: Envelope,
+        now: Timestamp,
+        successions: &KeySuccessions,
+    ) -> Option<Envelope> {
         let SessionMessage::Initiate { flow, first, .. } = &request.body else {
             return None;
         };
@@ -43,7 +49,7 @@ impl Notary {
             Ok(message) if flow == NOTARISE => {
                 let key = key(self.identity.name.organisation());
                 let requester = party(request.sender.organisation());
-                let response = match self.commit(&requester, &message, now) {
+                let response = match self.commit(&requester, &message, now, successions) {
                     Ok(tx) => NotarisationResponse::Signed(vec![sign_transaction(&key, &tx)]),
                     Err(error) => {
                         let refusals = vec![(RequestDigest::new(&request.sender, bytes), error)];
@@ -69,10 +75,11 @@ impl Notary {
         requester: &Party,
         message: &NotarisationMessage,
         now: Timestamp,
+        successions: &KeySuccessions,
     ) -> Result<TxId, NotaryError> {
         let payload = &message.payload;
         let tx = payload.id();
-        let request = message.validate(&self.identity, requester)?;
+        let request = message.validate(&self.identity, requester, successions)?;
         if self.signed.contains(&tx) {
             return Ok(tx);
         }
@@ -91,6 +98,9 @@ impl Notary {
         }
         if self.cancelled.contains(&tx) {
             return Err(NotaryError::Cancelled);
+        }
+        if payload.key_successions().is_some_and(|stated| stated < successions.count()) {
+            return Err(NotaryError::CutOff);
         }
         if let Some(window) = payload.time_window().filter(|it| !it.contains(now)) {
             return Err(NotaryError::TimeWindowInvalid { window, now });

@@ -7,7 +7,7 @@ use quorate_flow::{
     AttachmentHandle, Checkpoint, ContentId, Envelope, Finality, FlowError, FlowId, FlowOutcome,
     InboxId, Origin, Recording, ScheduledAttempt, ScheduledRetry, StatesToRecord, StepCommit,
 };
-use quorate_identity::{DepositKey, FreshKeys, KeyPair, PublicKey};
+use quorate_identity::{FreshKeys, PublicKey};
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::verifier::MemoryStore;
 use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
@@ -71,14 +71,9 @@ pub(crate) struct Store {
     paused: BTreeSet<StateRef>,
 }
 
-/// Returns the secrets of the fresh keys of the node with this identity key.
-pub(crate) fn fresh_keys(key: &KeyPair) -> FreshKeys {
-    FreshKeys::new(key.public().clone(), &DepositKey::from_key_pair(key))
-}
-
 impl Store {
-    pub(crate) fn new(key: &KeyPair) -> Self {
-        Self { vault: Vault::new(fresh_keys(key)), ..Self::default() }
+    pub(crate) fn new(fresh_keys: FreshKeys) -> Self {
+        Self { vault: Vault::new(fresh_keys), ..Self::default() }
     }
 
     /// Applies a step of the node with the key `me`, and returns the messages to send.
@@ -272,6 +267,10 @@ impl MemoryStore for FlowStore<'_> {
 
     fn is_in_flight(&self, id: &TxId) -> bool {
         self.store.in_flight.contains_key(id)
+    }
+
+    fn is_in_vault(&self, state: &StateRef) -> bool {
+        self.store.vault.contains(state)
     }
 
     fn attachment(&self, id: &AttachmentId) -> Option<&[u8]> {

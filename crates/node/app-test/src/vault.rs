@@ -54,6 +54,15 @@ impl Vault {
         Self { fresh_keys: Some(fresh_keys), ..Self::default() }
     }
 
+    pub(crate) fn set_fresh_keys(&mut self, fresh_keys: FreshKeys) {
+        self.fresh_keys = Some(fresh_keys);
+    }
+
+    /// Returns whether the vault has `state`, even as consumed.
+    pub(crate) fn contains(&self, state: &StateRef) -> bool {
+        self.entries.contains_key(state)
+    }
+
     /// Returns whether `me`, one of its accounts or one of its fresh keys is a participant of `state`.
     pub(crate) fn is_relevant(&self, state: &TransactionState, me: &PublicKey) -> bool {
         state.has_host(me) || !self.fresh_owners(state).is_empty()

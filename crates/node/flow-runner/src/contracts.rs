@@ -113,6 +113,7 @@ impl Contracts {
     pub fn rules<'a>(&'a self, network: &'a NetworkSnapshot) -> Rules<'a> {
         Rules {
             parameters: network.parameters(),
+            key_successions: network.key_successions(),
             retired: &self.policy.retired,
             contracts: &self.installed,
         }

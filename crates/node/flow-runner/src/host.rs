@@ -6,13 +6,14 @@
 
 mod accounts;
 mod ancestors;
+mod key_successions;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_flow::standard::CONTRACT_UPGRADE;
+use quorate_flow::standard::{CONTRACT_UPGRADE, KEY_SUCCESSIONS};
 use quorate_flow::{
     AttachmentDigest, AttachmentHandle, ContentId, Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX,
     HostError, HostRequest, LockQuery, Recording, Reply, Selection, SelectionRequest, SideEffect,
@@ -22,13 +23,14 @@ use quorate_identity::{FreshKeys, HmacKey, Party, PublicKey, SigningError, Signi
 use quorate_ledger::fresh_key::KeyLink;
 use quorate_ledger::limits::MAX_LOAD_BYTES;
 use quorate_ledger::network::FormerNotary;
-use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::vault::{Criteria, PageRequest, StateStatus, VaultQuery};
 use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
 use quorate_ledger::{
     Attachment, AttachmentId, Contract, ContractRef, NotarisationRequest, SignedTransaction,
     StateRef, Timestamp, TxId, try_sign_transaction,
 };
 use quorate_node_network::agreement::SeenParameters;
+use quorate_node_network::key_succession_query::KeySuccessionFetcher;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::NotaryHandle as Notary;
@@ -40,6 +42,7 @@ use quorate_storage::{
 use tokio::sync::{SemaphorePermit, watch};
 
 use self::accounts::Accounts;
+use self::key_successions::FetchKeySuccessions;
 use self::transactions::FinalTransactions;
 use super::contracts::Contracts;
 use super::deposits::{Cause, DepositError, Depositor};
@@ -96,6 +99,7 @@ pub struct FlowHost {
     transactions: FinalTransactions,
     accounts: Accounts,
     fresh_keys: Option<FreshKeys>,
+    key_successions: Option<KeySuccessionFetcher>,
     pub(crate) load_budget: LoadBudget,
     selector: Selector,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
@@ -125,8 +129,8 @@ async fn sign_with<T: Send + 'static>(
 }
 
 impl FlowHost {
-    /// Creates the services for a node that holds `keys`. `identity` is the public key of the
-    /// node's legal identity and must belong to one of `keys`.
+    /// Creates the services for a node that holds `keys`. `identity` is the owning key of the
+    /// node's legal identity. Its signing key must be among `keys`.
     pub fn new(
         store: Store,
         writer: Writer,
@@ -144,6 +148,7 @@ impl FlowHost {
             transactions: FinalTransactions::new(store.clone()),
             accounts: Accounts::new(store.clone()),
             fresh_keys: None,
+            key_successions: None,
             store,
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
@@ -198,6 +203,12 @@ impl FlowHost {
     pub fn with_fresh_keys(mut self, keys: FreshKeys) -> Self {
         self.fresh_keys = Some(keys);
         self
+    }
+
+    /// Lets the node fetch the key successions that a peer or a notary knows before it does.
+    pub fn fetching_key_successions(mut self, fetcher: KeySuccessionFetcher) -> Self {
+        self.key_successions = Some(fetcher.clone());
+        self.with_effect(KEY_SUCCESSIONS, Arc::new(FetchKeySuccessions(fetcher)))
     }
 
     /// Sets whether the node refuses new vault states, because it cannot deposit them.
@@ -281,7 +292,14 @@ impl FlowHost {
         request: HostRequest,
     ) -> Result<Reply, HostError> {
         // Fetch before taking a permit, so that a slow peer cannot hold all of them.
-        for (sender, transaction) in received(&request) {
+        let received = received(&request);
+        let known = self.network.borrow().key_successions().count();
+        if let Some((sender, _)) = received.iter().find(|it| it.1.wire().key_successions() > known)
+            && let Some(fetcher) = &self.key_successions
+        {
+            Box::pin(fetcher.fetch(sender)).await;
+        }
+        for (sender, transaction) in received {
             self.contracts.fetch_missing(transaction, sender).await?;
         }
         let is_for_peer = category == FlowCategory::Responder;
@@ -544,6 +562,16 @@ impl FlowHost {
     }
 
     fn key(&self, key: &PublicKey) -> Result<SigningKey, FlowError> {
+        let successions = self.network.borrow().key_successions().clone();
+        if let Some(succession) = successions.replacement_of(key, successions.count()) {
+            let successor = self.keys.get(&succession.signing_key).ok_or_else(|| {
+                FlowError::internal(format!(
+                    "key succession {} has replaced {key}, and this node does not hold the new key",
+                    succession.number
+                ))
+            })?;
+            return Ok(successor.for_replaced(key.clone()));
+        }
         if let Some(fresh) = self.fresh_keys.as_ref().and_then(|it| it.signing_key(key)) {
             return Ok(fresh);
         }
@@ -838,6 +866,12 @@ impl<'a> verifier::Host for VerifierHost<'a> {
 
     async fn is_forged(&self, id: TxId) -> Result<bool, HostError> {
         self.0.forgeries.contains(id).await
+    }
+
+    async fn is_in_vault(&self, state: StateRef) -> Result<bool, HostError> {
+        let criteria = Criteria::Refs(vec![state]).and(Criteria::Status(StateStatus::All));
+        let page = Box::pin(self.0.store.vault_query(&VaultQuery::new(criteria))).await;
+        Ok(!page.map_err(store_error)?.states.is_empty())
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

@@ -171,7 +171,7 @@ pub async fn missing_signatures(
         let mut signatures =
             client.ask(&worker, FetchSignatures { tx, salt }, QUERY_TIMEOUT).await?;
         let mut wanted = missing.clone();
-        signatures.retain(|it| wanted.remove(&it.by) && it.verify(&tx).is_ok());
+        signatures.retain(|it| wanted.remove(&it.by) && wire.verify_signature(it).is_ok());
         (signatures.len() == missing.len()).then_some(signatures).ok_or(WorkerFailure::Incomplete)
     };
     let mut workers = network.serving_nodes(&notary.name);

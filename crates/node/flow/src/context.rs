@@ -14,9 +14,9 @@ use quorate_ledger::limits::MAX_READABLE_ATTACHMENT_BYTES;
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, ContractRef, FilteredTransaction, NotarisationMessage, NotarisationRequest,
-    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
-    TransactionSignature, TxId, WireTransaction,
+    AttachmentId, ContractRef, FilteredTransaction, NetworkBasis, NotarisationMessage,
+    NotarisationRequest, NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef,
+    StateRef, Timestamp, TransactionSignature, TxId, WireTransaction,
 };
 
 use crate::availability::Backoff;
@@ -262,6 +262,22 @@ impl Context {
     pub async fn network_parameters(&self) -> Result<Option<SecureHash>, FlowError> {
         let reply = self.operation(Request::Parameters).await?;
         expect_reply!(reply, Reply::Hash, "a hash")
+    }
+
+    #[doc(hidden)]
+    pub async fn basis(&self, signers: BTreeSet<PublicKey>) -> Result<NetworkBasis, FlowError> {
+        let reply = self.operation(Request::Basis(signers)).await?;
+        expect_reply!(reply, Reply::Basis, "the basis of a transaction")
+    }
+
+    /// Returns whether a transaction needs no notary, and has a signer that was replaced after it was
+    /// built. The thief of that key could have made it at any time.
+    pub(crate) async fn is_stale(&self, wire: &WireTransaction) -> Result<bool, FlowError> {
+        if wire.needs_notary() {
+            return Ok(false);
+        }
+        let now = self.basis(wire.party_signers().cloned().collect()).await?;
+        Ok(now.key_successions > wire.key_successions() && now.signing_keys != *wire.signing_keys())
     }
 
     /// Returns the name and code hash of the installed contract called `name`. Use it for

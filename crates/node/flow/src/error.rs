@@ -230,9 +230,9 @@ impl FlowError {
             Self::Notary { error, .. } => match error {
                 NotaryError::Conflict { .. } => (Kind::Conflict, true),
                 NotaryError::TransactionInvalid(_) => (Kind::InvalidTransaction, false),
-                NotaryError::Cancelled | NotaryError::TimeWindowInvalid { .. } => {
-                    (Kind::Notary, true)
-                }
+                NotaryError::Cancelled
+                | NotaryError::CutOff
+                | NotaryError::TimeWindowInvalid { .. } => (Kind::Notary, true),
                 error => (Kind::Notary, error.is_transient()),
             },
             Self::Insufficient { .. } => (Kind::Insufficient, false),
@@ -334,6 +334,13 @@ impl From<Rejection> for HostError {
             InvalidTransaction::ParentsTooLarge { largest } => {
                 FlowError::BackchainTooLarge { tx, parent: largest }
             }
+            // A new flow builds its transaction with the key succession.
+            InvalidTransaction::CutOff(_) => FlowError::Coded {
+                code: "quorate.CutOff".to_owned(),
+                message: format!("transaction {tx} is refused: {}", rejection.reason_text()),
+                is_retryable: true,
+                is_private: false,
+            },
             _ => FlowError::Verification { tx, reason: rejection.reason_text() },
         })
     }

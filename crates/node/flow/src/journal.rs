@@ -7,7 +7,7 @@
 //! `StoredReply`. [`describe_entry`] shows it to operators.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use quorate_ledger::canonical::{self, base64_bytes};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest, NotarisationResponse,
-    RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionSignature,
-    TxId,
+    AttachmentId, ContractRef, NetworkBasis, NotarisationMessage, NotarisationRequest,
+    NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
+    TransactionSignature, TxId,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -396,6 +396,8 @@ pub enum Reply {
     Attachment(AttachmentHandle),
     /// One key for each that was requested, if there is one.
     Keys(Vec<Option<PublicKey>>),
+    /// What a new transaction states about the network.
+    Basis(NetworkBasis),
 }
 
 impl Reply {
@@ -432,6 +434,7 @@ impl Reply {
             Self::Account(_) => "an account",
             Self::Attachment(_) => "an attachment",
             Self::Keys(_) => "keys",
+            Self::Basis(_) => "the basis of a transaction",
         }
     }
 }
@@ -488,6 +491,8 @@ pub(crate) enum Request {
     /// Looks up the names of the services that this node provides.
     Services,
     Parameters,
+    /// Looks up what a new transaction with these signers states about the network.
+    Basis(BTreeSet<PublicKey>),
     Contract(String),
     /// Looks up the settings of the named application.
     Settings(String),
@@ -520,6 +525,7 @@ impl Request {
             Self::OtherWorkers(_) => "other-workers",
             Self::Services => "services",
             Self::Parameters => "parameters",
+            Self::Basis(_) => "basis",
             Self::Contract(_) => "contract",
             Self::Settings(_) => "settings",
             Self::Grants(_) => "grants",
@@ -576,6 +582,7 @@ impl Request {
                 fingerprint.text(app).text(issuer).text(&issuer.owning_key)
             }
             Self::PartyOfKey(key) => fingerprint.text(key),
+            Self::Basis(signers) => fingerprint.texts(signers),
             Self::Contract(name) | Self::Settings(name) | Self::Grants(name) => {
                 fingerprint.text(name)
             }

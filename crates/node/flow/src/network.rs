@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::NetworkBasis;
 use quorate_ledger::limits::{ENVELOPE_OVERHEAD_BYTES, MAX_LOAD_BYTES};
-use quorate_ledger::network::NotaryInfo;
+use quorate_ledger::network::{KeySuccessions, NotaryInfo};
 use serde::{Deserialize, Serialize};
 
 use crate::error::FlowError;
@@ -38,6 +39,8 @@ pub struct NetworkView {
     pub notaries: Vec<NotaryInfo>,
     /// The hash of the current network parameters.
     pub parameters: Option<SecureHash>,
+    /// The key successions that the node knows.
+    pub key_successions: KeySuccessions,
     /// The maximum size of an encoded outgoing envelope, in bytes.
     pub max_message_size: usize,
     /// The maximum size of a new transaction with its attachments, in bytes.
@@ -87,6 +90,16 @@ impl NetworkView {
             ))),
             // Disclose that the party is unknown, so that the counterparty can send its node info.
             None => Err(FlowError::failed(self.unknown_party(&issuer.name).to_string())),
+        }
+    }
+
+    /// Returns what a new transaction with these `signers` states about the network.
+    pub(crate) fn basis(&self, signers: &BTreeSet<PublicKey>) -> NetworkBasis {
+        let count = self.key_successions.count();
+        NetworkBasis {
+            parameters: self.parameters,
+            key_successions: count,
+            signing_keys: self.key_successions.signing_keys(signers, count),
         }
     }
 

@@ -795,6 +795,7 @@ impl FlowState {
                 Reply::Names(services.map(|service| service.name.clone()).collect())
             }
             Request::Parameters => Reply::Hash(self.network.parameters),
+            Request::Basis(signers) => Reply::Basis(self.network.basis(&signers)),
             Request::Contract(name) => match self.network.contracts.get(&name) {
                 Some(code) => Reply::Contract(ContractRef { name, code: *code }),
                 None => {

@@ -1,6 +1,10 @@
 //! Provides [`TransactionBuilder`], which assembles and validates a transaction.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     reference::{AttachmentId, StateRef},
@@ -8,6 +12,19 @@ use crate::{
     time::{TimeWindow, Timestamp},
     transaction::{BuildError, Command, TransactionParts, WireTransaction},
 };
+
+/// What a new transaction states about the network, as the node that builds it knows the network.
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, BorshSerialize, BorshDeserialize,
+)]
+pub struct NetworkBasis {
+    /// The hash of the network parameters.
+    pub parameters: Option<SecureHash>,
+    /// The number of key successions.
+    pub key_successions: u32,
+    /// Each of the transaction's signers that they have replaced, with the key that signs for it.
+    pub signing_keys: BTreeMap<PublicKey, PublicKey>,
+}
 
 /// Assembles a transaction. Inputs, outputs and commands keep the order in which they are added.
 ///
@@ -141,11 +158,27 @@ impl TransactionBuilder {
         self
     }
 
+    /// Returns the keys that must sign as parties so far.
+    pub fn party_signers(&self) -> BTreeSet<PublicKey> {
+        self.parts.party_signers().cloned().collect()
+    }
+
+    /// Sets what the transaction states about the network, once all its signers are known. In a flow,
+    /// `Context::build` does this.
+    #[must_use]
+    pub fn basis(mut self, basis: NetworkBasis) -> Self {
+        self.parts.parameters = basis.parameters;
+        self.parts.key_successions = basis.key_successions;
+        self.parts.signing_keys = basis.signing_keys;
+        self
+    }
+
     /// Names the only key that may request notarisation. A flow names its own node's key, and can
     /// then fail or be killed without the notary until it has sent its request.
     ///
     /// A transaction with a submitter needs the notary. The submitter is therefore left out if it
-    /// is the only signer of a transaction that would otherwise need none.
+    /// is the only signer of a transaction that would otherwise need none, and hosts every participant.
+    /// Only the notary can prove to another party that an issuance precedes the theft of its key.
     ///
     /// A [fresh key](PublicKey::is_fresh) cannot request notarisation. It is left out too, and if the
     /// transaction would then need no notary, it gets a time window without an end.
@@ -158,7 +191,7 @@ impl TransactionBuilder {
     /// Validates and builds the transaction.
     ///
     /// `salt` keeps the hidden components of a tear-off secret, so it must be cryptographically
-    /// random and used only once. In a flow, take it from the flow's entropy.
+    /// random and used only once. A flow calls `Context::build` instead.
     ///
     /// # Errors
     /// Returns the first structural rule that the transaction violates.
@@ -169,12 +202,17 @@ impl TransactionBuilder {
                 if !parts.needs_notary() {
                     parts.time_window = Some(TimeWindow::from_time(Timestamp::EPOCH));
                 }
-            } else if parts.needs_notary() || parts.party_signers().any(|it| *it != submitter) {
+            } else if parts.needs_notary() || involves_others(&parts, &submitter) {
                 parts.submitter = Some(submitter);
             }
         }
         WireTransaction::new(parts)
     }
+}
+
+fn involves_others(parts: &TransactionParts, key: &PublicKey) -> bool {
+    let participants = parts.outputs.iter().flat_map(|output| &output.participants);
+    parts.party_signers().chain(participants.map(PublicKey::host)).any(|it| it != key)
 }
 
 impl From<&StateAndRef> for StateRef {

@@ -1,14 +1,16 @@
 //! The components of a transaction, their groups, and the computation of the transaction ID.
 //!
-//! A transaction consists of ten component groups: Corda's nine, and the submitter. Each component
-//! is hashed with a nonce derived from the transaction's salt, so a hidden one cannot be guessed
-//! from its hash. The leaves of each group form a Merkle tree. The group roots form another tree,
-//! whose root is the transaction ID. Integers in hashes are big-endian.
+//! A transaction consists of twelve component groups: Corda's nine, the submitter, and two for key
+//! successions. Each component is hashed with a nonce derived from the transaction's salt, so a
+//! hidden one cannot be guessed from its hash. The leaves of each group form a Merkle tree. The group
+//! roots form another tree, whose root is the transaction ID. Integers in hashes are big-endian.
 //!
 //! ```text
 //! nonce = SHA-256d(salt ‖ group: u32 ‖ index: u32)     leaf = SHA-256d(nonce ‖ component)
-//! group = Merkle root of leaves, ALL_ONES if none      id   = Merkle root of groups 0..=9
+//! group = Merkle root of leaves, ALL_ONES if none      id   = Merkle root of groups 0..=11
 //! ```
+
+use std::num::NonZeroU32;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
@@ -23,7 +25,7 @@ use crate::{
 };
 
 /// The number of component groups in a transaction.
-pub const GROUP_COUNT: usize = 10;
+pub const GROUP_COUNT: usize = 12;
 
 /// The component groups of a transaction. The first nine are numbered as in Corda. The numbers are
 /// hashed into the transaction ID.
@@ -51,6 +53,10 @@ pub enum ComponentGroup {
     Parameters = 8,
     /// The only key that may request notarisation, if any.
     Submitter = 9,
+    /// The number of key successions that apply, unless it is zero.
+    KeySuccessions = 10,
+    /// Each replaced key that must sign, with the key that signs for it, in ascending order.
+    SigningKeys = 11,
 }
 
 impl ComponentGroup {
@@ -66,6 +72,8 @@ impl ComponentGroup {
         Self::References,
         Self::Parameters,
         Self::Submitter,
+        Self::KeySuccessions,
+        Self::SigningKeys,
     ];
 
     /// Returns the component group's number.
@@ -81,7 +89,12 @@ impl ComponentGroup {
             Self::Commands | Self::Signers => limits::MAX_COMMANDS,
             Self::Attachments => limits::MAX_ATTACHMENTS,
             Self::References => limits::MAX_REFERENCES,
-            Self::Notary | Self::TimeWindow | Self::Parameters | Self::Submitter => 1,
+            Self::SigningKeys => limits::MAX_SIGNATURES,
+            Self::Notary
+            | Self::TimeWindow
+            | Self::Parameters
+            | Self::Submitter
+            | Self::KeySuccessions => 1,
         }
     }
 
@@ -97,6 +110,8 @@ impl ComponentGroup {
             Self::References => "reference input",
             Self::Parameters => "network parameters hash",
             Self::Submitter => "submitter",
+            Self::KeySuccessions => "number of key successions",
+            Self::SigningKeys => "signing key",
         }
     }
 }
@@ -133,6 +148,10 @@ pub enum Component {
     Parameters(SecureHash),
     /// The only key that may request notarisation.
     Submitter(PublicKey),
+    /// The number of key successions that apply.
+    KeySuccessions(NonZeroU32),
+    /// A replaced key that must sign, and the key that signs for it.
+    SigningKey((PublicKey, PublicKey)),
 }
 
 impl Component {
@@ -149,6 +168,8 @@ impl Component {
             Self::Reference(_) => ComponentGroup::References,
             Self::Parameters(_) => ComponentGroup::Parameters,
             Self::Submitter(_) => ComponentGroup::Submitter,
+            Self::KeySuccessions(_) => ComponentGroup::KeySuccessions,
+            Self::SigningKey(_) => ComponentGroup::SigningKeys,
         }
     }
 
@@ -171,6 +192,8 @@ impl Component {
             ComponentGroup::References => Self::Reference(read(group, bytes)?),
             ComponentGroup::Parameters => Self::Parameters(read(group, bytes)?),
             ComponentGroup::Submitter => Self::Submitter(read(group, bytes)?),
+            ComponentGroup::KeySuccessions => Self::KeySuccessions(read(group, bytes)?),
+            ComponentGroup::SigningKeys => Self::SigningKey(read(group, bytes)?),
         })
     }
 }

@@ -123,18 +123,16 @@ pub enum UpgradeError {
     UnneededSigner,
 }
 
-/// Builds the transaction that upgrades states to `code`. Each state is paired with its
+/// Returns a builder for the transaction that upgrades states to `code`. Each state is paired with its
 /// [conversion](crate::ContractRegistry::convert).
 ///
 /// # Errors
-/// Returns an error if `states` is empty or has several notaries.
-pub fn build(
+/// Returns an error if `states` is empty.
+pub fn builder(
     states: &[(StateAndRef, UpgradedState)],
     code: SecureHash,
     now: Timestamp,
-    submitter: PublicKey,
-    salt: [u8; 32],
-) -> Result<WireTransaction, BuildError> {
+) -> Result<TransactionBuilder, BuildError> {
     let (first, _) = states.first().ok_or(BuildError::Empty)?;
     let signers = states.iter().flat_map(|(_, new)| new.signers().cloned());
     let mut builder = TransactionBuilder::new(first.state.notary.clone())
@@ -144,7 +142,7 @@ pub fn build(
         let output = new.output(&old.state, code);
         builder = builder.add_input(old).add_output(output);
     }
-    builder.submitter(submitter).build(salt)
+    Ok(builder)
 }
 
 /// Checks the rules that do not need the input states, and returns the new contract.

@@ -60,7 +60,7 @@ pub mod verifier;
 pub mod view;
 
 pub use account::{Account, AccountName};
-pub use builder::TransactionBuilder;
+pub use builder::{NetworkBasis, TransactionBuilder};
 pub use canonical::DecodeError;
 pub use component::{CommandData, Component, ComponentGroup};
 pub use contract_upgrade::UpgradedState;

@@ -161,9 +161,14 @@ pub const MAX_MAP_POLL_MILLIS: u32 = 86_400_000;
 pub const MAX_HOST_BYTES: usize = 253;
 
 /// Maximum number of components in a transaction. The `+ 4` counts the notary, the time window,
-/// the network parameters hash and the submitter.
-pub(crate) const MAX_COMPONENTS: usize =
-    MAX_INPUTS + MAX_REFERENCES + MAX_OUTPUTS + 2 * MAX_COMMANDS + MAX_ATTACHMENTS + 4;
+/// the network parameters hash, the submitter and the number of key successions.
+pub(crate) const MAX_COMPONENTS: usize = MAX_INPUTS
+    + MAX_REFERENCES
+    + MAX_OUTPUTS
+    + 2 * MAX_COMMANDS
+    + MAX_ATTACHMENTS
+    + MAX_SIGNATURES
+    + 5;
 
 // A value fits in a message as base64 inside JSON inside an envelope.
 const _: () =

@@ -26,6 +26,7 @@ use crate::{
         MAX_INPUTS, MAX_REASON_BYTES, MAX_REFERENCES, MAX_SIGNATURES, MAX_VALUE_BYTES,
         PLATFORM_VERSION,
     },
+    network::KeySuccessions,
     reference::{StateRef, TxId},
     signature::{SignaturePurpose, TransactionSignature},
     signed_transaction::SignedTransaction,
@@ -83,6 +84,14 @@ impl NotarisationRequest {
         // The preimage is shorter than a Merkle node, so no transaction has this ID.
         let spender = SecureHash::sha256_parts(&[b"quorate cancellation", tx.as_bytes()]);
         Self::new([StateRef::cancellation_marker(tx)], [], TxId::new(spender))
+    }
+
+    /// Creates the notary's own request that refuses all later transactions with `count` key
+    /// successions, by spending their [marker](StateRef::cut_off_marker).
+    pub fn for_cut_off(count: u32) -> Self {
+        // The preimage is shorter than a Merkle node, so no transaction has this ID.
+        let spender = SecureHash::sha256_parts(&[b"quorate cut-off", &count.to_be_bytes()]);
+        Self::new([StateRef::cut_off_marker(count)], [], TxId::new(spender))
     }
 
     /// Returns the input states to mark as consumed, in ascending order.
@@ -143,6 +152,20 @@ impl NotarisationRequest {
         signature.by.verify(&signed, &signature.signature)
     }
 
+    /// Like [`verify`](Self::verify), under the first `count` key successions.
+    fn verify_under(
+        &self,
+        signature: &RequestSignature,
+        successions: &KeySuccessions,
+        count: u32,
+    ) -> Result<(), SignatureError> {
+        let Some(succession) = successions.replacement_of(&signature.by, count) else {
+            return self.verify(signature);
+        };
+        let signed = self.signed_bytes(signature.platform_version);
+        succession.signing_key.verify_for_replaced(&signature.by, &signed, &signature.signature)
+    }
+
     fn signed_bytes(&self, platform_version: u32) -> Vec<u8> {
         SignaturePurpose::NotarisationRequest
             .message(&canonical::encode(&(platform_version, self.encode())))
@@ -174,7 +197,7 @@ pub enum NotarisationPayload {
 
 impl NotarisationPayload {
     /// Builds the tear-off for a non-validating notary, which reveals the inputs, reference states,
-    /// time window, notary, network parameters hash and submitter.
+    /// time window, notary, network parameters hash, submitter and number of key successions.
     ///
     /// # Errors
     /// Returns an error if the transaction has none of these components, in which case it needs no
@@ -222,6 +245,15 @@ impl NotarisationPayload {
         }
     }
 
+    /// Returns the number of key successions that the transaction states. A cancellation states none.
+    pub fn key_successions(&self) -> Option<u32> {
+        match self {
+            Self::Filtered(filtered) => Some(filtered.key_successions()),
+            Self::Full { tx, .. } => Some(tx.wire().key_successions()),
+            Self::Cancellation { .. } => None,
+        }
+    }
+
     fn submitter(&self) -> Option<&PublicKey> {
         match self {
             Self::Filtered(filtered) => filtered.submitter(),
@@ -244,13 +276,14 @@ impl NotarisationPayload {
 }
 
 /// The component groups that must be fully visible to a non-validating notary.
-const VISIBLE_TO_NOTARY: [ComponentGroup; 6] = [
+const VISIBLE_TO_NOTARY: [ComponentGroup; 7] = [
     ComponentGroup::Inputs,
     ComponentGroup::Notary,
     ComponentGroup::TimeWindow,
     ComponentGroup::References,
     ComponentGroup::Parameters,
     ComponentGroup::Submitter,
+    ComponentGroup::KeySuccessions,
 ];
 
 /// The message that a requester sends to a notary: the transaction data and a signature over the
@@ -279,6 +312,7 @@ impl NotarisationMessage {
         &self,
         notary: &Party,
         requester: &Party,
+        successions: &KeySuccessions,
     ) -> Result<NotarisationRequest, NotaryError> {
         let payload = &self.payload;
         payload
@@ -300,13 +334,23 @@ impl NotarisationMessage {
             return Err(NotaryError::RequestSignatureInvalid(reason));
         }
         let request = payload.request();
-        request
-            .verify(signature)
-            .map_err(|error| NotaryError::RequestSignatureInvalid(error.to_string()))?;
+        let known = successions.count();
+        let stated = payload.key_successions().unwrap_or(known);
+        // A request from before a key succession still gets its earlier signature, or the cut-off.
+        let verified = match request.verify_under(signature, successions, known) {
+            Err(_) if stated < known => request.verify_under(signature, successions, stated),
+            verified => verified,
+        };
+        verified.map_err(|error| match stated > known {
+            true => NotaryError::General(format!(
+                "it knows only {known} of the transaction's {stated} key successions; retry it"
+            )),
+            false => NotaryError::RequestSignatureInvalid(error.to_string()),
+        })?;
         if matches!(payload, NotarisationPayload::Cancellation { .. }) {
             return Ok(request);
         }
-        if request.inputs.iter().chain(&request.references).any(StateRef::is_cancellation_marker) {
+        if request.inputs.iter().chain(&request.references).any(StateRef::is_marker) {
             let reason = "the transaction uses a state that no transaction can produce";
             return Err(NotaryError::TransactionInvalid(reason.to_owned()));
         }

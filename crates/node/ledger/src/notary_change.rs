@@ -10,49 +10,40 @@
 //! The [verifier](crate::verifier) checks that the new notary is the successor, and that the retired
 //! notary's final history lists no input as spent.
 //!
-//! This module only builds such transactions. [`WireTransaction`] checks their structure, and
-//! [`LedgerTransaction::verify`](crate::LedgerTransaction::verify) checks the other rules.
+//! This module only builds such transactions. [`WireTransaction`](crate::WireTransaction) checks their
+//! structure, and [`LedgerTransaction::verify`](crate::LedgerTransaction::verify) checks the other rules.
 
 use quorate_identity::{Party, PublicKey};
 
 use crate::{
     builder::TransactionBuilder,
     state::StateAndRef,
-    transaction::{BuildError, Command, NotaryChangeError, WireTransaction},
+    transaction::{BuildError, Command, NotaryChangeError},
 };
 
-/// Builds the transaction that moves `states` to the notary `to`.
+/// Returns a builder for the transaction that moves `states` to the notary `to`.
 ///
 /// # Errors
-/// Returns an error if `states` is empty, if the states have different notaries, if their notary
-/// is already `to`, or if their notary is a participant but not the `submitter`.
-pub fn build(
-    states: &[StateAndRef],
-    to: &Party,
-    submitter: PublicKey,
-    salt: [u8; 32],
-) -> Result<WireTransaction, BuildError> {
+/// Returns an error if `states` is empty, or if the states have different notaries.
+pub fn builder(states: &[StateAndRef], to: &Party) -> Result<TransactionBuilder, BuildError> {
     let from = common_notary(states)?;
     let command = Command::new(Command::NOTARY_CHANGE, participants(states)).with_data(to);
     let builder = TransactionBuilder::new(from.clone()).add_command(command);
-    add_moves(builder, states, to).submitter(submitter).build(salt)
+    Ok(add_moves(builder, states, to))
 }
 
-/// Builds the transaction that moves the `states` of a retired notary to its `successor`.
+/// Returns a builder for the transaction that moves the `states` of a retired notary to its `successor`.
 ///
 /// # Errors
-/// Returns an error if `states` is empty, if the states have different notaries, if their notary
-/// is already `successor`, or if `successor` is a participant but not the `submitter`.
-pub fn build_succession(
+/// Returns an error if `states` is empty, or if the states have different notaries.
+pub fn succession_builder(
     states: &[StateAndRef],
     successor: &Party,
-    submitter: PublicKey,
-    salt: [u8; 32],
-) -> Result<WireTransaction, BuildError> {
+) -> Result<TransactionBuilder, BuildError> {
     let from = common_notary(states)?;
     let command = Command::new(Command::NOTARY_SUCCESSION, participants(states)).with_data(from);
     let builder = TransactionBuilder::new(successor.clone()).add_command(command);
-    add_moves(builder, states, successor).submitter(submitter).build(salt)
+    Ok(add_moves(builder, states, successor))
 }
 
 fn common_notary(states: &[StateAndRef]) -> Result<&Party, BuildError> {

@@ -94,16 +94,22 @@ pub enum NotaryError {
     /// A party has cancelled the transaction. This error is permanent.
     #[error("one of its parties has cancelled it")]
     Cancelled,
+    /// The notary knows a key succession that the transaction's builder did not. This error is permanent.
+    #[error("a member's key was replaced after it was built; repeat the flow")]
+    CutOff,
 }
 
 impl NotaryError {
     /// Returns the error for transaction `tx`, of whose states `consumed` are spent. They may
-    /// include its [cancellation marker](StateRef::cancellation_marker).
+    /// include [markers](StateRef::is_marker).
     pub fn for_spent_states(tx: TxId, mut consumed: BTreeMap<StateRef, ConsumingTx>) -> Self {
         let is_cancelled = consumed.remove(&StateRef::cancellation_marker(tx)).is_some();
-        match is_cancelled && consumed.is_empty() {
-            true => Self::Cancelled,
-            false => Self::Conflict { tx, consumed },
+        let is_cut_off = consumed.keys().any(StateRef::is_cut_off_marker);
+        consumed.retain(|state, _| !state.is_cut_off_marker());
+        match consumed.is_empty() {
+            true if is_cancelled => Self::Cancelled,
+            true if is_cut_off => Self::CutOff,
+            _ => Self::Conflict { tx, consumed },
         }
     }
 
@@ -120,7 +126,7 @@ impl NotaryError {
     /// Returns true if the error proves that no node of the notary can ever notarise the
     /// transaction, whichever member submits it. Any other error concerns one request to one worker.
     pub fn is_final(&self) -> bool {
-        matches!(self, Self::Conflict { .. } | Self::Cancelled)
+        matches!(self, Self::Conflict { .. } | Self::Cancelled | Self::CutOff)
     }
 
     /// Returns true if retrying the same request later may succeed.

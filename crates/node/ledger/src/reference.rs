@@ -125,6 +125,8 @@ pub struct StateRef {
     pub index: u32,
 }
 
+const CUT_OFF_INDEX: u32 = u32::MAX - 1;
+
 impl StateRef {
     /// Creates a reference to output `index` of transaction `tx`.
     pub const fn new(tx: TxId, index: u32) -> Self {
@@ -141,6 +143,24 @@ impl StateRef {
     /// transaction.
     pub const fn is_cancellation_marker(&self) -> bool {
         self.index == u32::MAX
+    }
+
+    /// Returns the state that a notary spends when it learns of the key succession after the first
+    /// `count`. It treats the marker as a reference state of each transaction that states `count`.
+    pub fn cut_off_marker(count: u32) -> Self {
+        let id = SecureHash::sha256_parts(&[b"quorate cut-off marker", &count.to_be_bytes()]);
+        // Any member can spend a state with the index of a cancellation marker.
+        Self::new(TxId::new(id), CUT_OFF_INDEX)
+    }
+
+    /// Returns true if this has the index of a [cut-off marker](Self::cut_off_marker).
+    pub const fn is_cut_off_marker(&self) -> bool {
+        self.index == CUT_OFF_INDEX
+    }
+
+    /// Returns true for either kind of marker, which no transaction can produce or use.
+    pub const fn is_marker(&self) -> bool {
+        self.is_cancellation_marker() || self.is_cut_off_marker()
     }
 }
 

@@ -94,7 +94,8 @@ impl SignatureMetadata {
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TransactionSignature {
-    /// The public key of the signer.
+    /// The public key of the signer. If a key succession has replaced it, its
+    /// [signing key](crate::WireTransaction::signing_keys) has made the signature.
     pub by: PublicKey,
     /// The signature, which covers both the transaction ID (or batch root) and `metadata`.
     pub signature: Signature,
@@ -155,14 +156,27 @@ pub enum TransactionSignatureError {
 impl TransactionSignature {
     /// Verifies that the signature covers the transaction `id`, either directly or through its
     /// batch proof.
+    ///
+    /// This is right only for a notary, whose key is never replaced. For a party's signature, use
+    /// [`WireTransaction::verify_signature`](crate::WireTransaction::verify_signature).
     pub fn verify(&self, id: &TxId) -> Result<(), TransactionSignatureError> {
-        self.verify_for(SignaturePurpose::Transaction, id)
+        self.verify_with(None, id)
     }
 
-    /// Like [`verify`](Self::verify), for a hash that was signed for `purpose`.
+    /// Like [`verify`](Self::verify), with the key that signs for the signer, if that is replaced.
+    pub(crate) fn verify_with(
+        &self,
+        signing_key: Option<&PublicKey>,
+        id: &TxId,
+    ) -> Result<(), TransactionSignatureError> {
+        self.verify_for(SignaturePurpose::Transaction, signing_key, id)
+    }
+
+    /// Like [`verify_with`](Self::verify_with), for a hash that was signed for `purpose`.
     pub(crate) fn verify_for(
         &self,
         purpose: SignaturePurpose,
+        signing_key: Option<&PublicKey>,
         id: &TxId,
     ) -> Result<(), TransactionSignatureError> {
         self.check_structure()?;
@@ -176,8 +190,14 @@ impl TransactionSignature {
             }
         };
         let message = signable_for(purpose, signed, &self.metadata);
-        self.by.verify(&message, &self.signature).map_err(|source| {
-            TransactionSignatureError::Invalid { by: self.by.clone(), tx: *id, source }
+        let verified = match signing_key {
+            Some(key) => key.verify_for_replaced(&self.by, &message, &self.signature),
+            None => self.by.verify(&message, &self.signature),
+        };
+        verified.map_err(|source| TransactionSignatureError::Invalid {
+            by: self.by.clone(),
+            tx: *id,
+            source,
         })
     }
 

@@ -193,7 +193,7 @@ impl SignedTransaction {
         let tx = self.id();
         self.signatures
             .iter()
-            .try_for_each(|signature| signature.verify(&tx))
+            .try_for_each(|signature| self.wire.verify_signature(signature))
             .map_err(|source| SignaturesError::Invalid { tx, source })
     }
 

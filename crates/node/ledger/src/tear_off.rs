@@ -310,6 +310,14 @@ impl FilteredTransaction {
         }
     }
 
+    /// Returns the number of key successions that apply, or zero if it is hidden.
+    pub fn key_successions(&self) -> u32 {
+        match self.visible_in(ComponentGroup::KeySuccessions).next() {
+            Some((_, Component::KeySuccessions(count))) => count.get(),
+            _ => 0,
+        }
+    }
+
     /// Returns the network parameters hash, if the transaction has one and it is visible.
     pub fn parameters(&self) -> Option<SecureHash> {
         match self.visible_in(ComponentGroup::Parameters).next() {

@@ -7,9 +7,10 @@
 //! enforce them.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     io::{self, Read, Write},
+    num::NonZeroU32,
 };
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -21,6 +22,7 @@ use crate::{
     component::{self, CommandData, Component, ComponentGroup, EncodedGroups, RawTransaction},
     limits::{MAX_SIGNATURES, MAX_SIGNERS_PER_COMMAND, MAX_WIRE_BYTES},
     reference::{AttachmentId, StateRef, TxId},
+    signature::{TransactionSignature, TransactionSignatureError},
     state::{
         ComponentError, ContractState, StateAndRef, StateError, TransactionState, check_type_name,
         values_of,
@@ -95,6 +97,8 @@ pub(crate) struct TransactionParts {
     pub(crate) references: Vec<StateRef>,
     pub(crate) parameters: Option<SecureHash>,
     pub(crate) submitter: Option<PublicKey>,
+    pub(crate) key_successions: u32,
+    pub(crate) signing_keys: BTreeMap<PublicKey, PublicKey>,
 }
 
 /// The error returned when a transaction violates a structural rule, which is a rule that can be
@@ -158,6 +162,9 @@ pub enum BuildError {
         /// The notary of the transaction.
         notary: Party,
     },
+    /// The transaction lists a signing key for this key, which cannot have one.
+    #[error("{0} has a signing key, but is the notary's or does not sign the transaction")]
+    UnneededSigningKey(PublicKey),
     /// The number of components or signers exceeds a limit.
     #[error("{count} × {what} exceeds the limit of {max}; split the transaction")]
     TooMany {
@@ -342,10 +349,35 @@ impl WireTransaction {
         self.parts.submitter.as_ref()
     }
 
+    /// Returns the number of the network's key successions that its builder knew. Exactly those apply.
+    pub fn key_successions(&self) -> u32 {
+        self.parts.key_successions
+    }
+
+    /// Returns each replaced key that must sign, with the key that signs for it. This is only the
+    /// builder's claim until the node has verified the transaction.
+    pub fn signing_keys(&self) -> &BTreeMap<PublicKey, PublicKey> {
+        &self.parts.signing_keys
+    }
+
+    /// Verifies a signature of this transaction. For a replaced key, only its
+    /// [signing key](Self::signing_keys) can have made it.
+    pub fn verify_signature(
+        &self,
+        signature: &TransactionSignature,
+    ) -> Result<(), TransactionSignatureError> {
+        signature.verify_with(self.signing_keys().get(&signature.by), &self.id)
+    }
+
     /// Returns the states that must be unspent when the notary commits the transaction: its inputs,
-    /// its reference states and its [cancellation marker](StateRef::cancellation_marker).
+    /// its reference states, its [cancellation marker](StateRef::cancellation_marker), and the
+    /// [marker of the next key succession](StateRef::cut_off_marker).
     pub fn required_unspent(&self) -> Vec<StateRef> {
-        [self.inputs(), self.references(), &[StateRef::cancellation_marker(self.id)]].concat()
+        let markers = [
+            StateRef::cancellation_marker(self.id),
+            StateRef::cut_off_marker(self.key_successions()),
+        ];
+        [self.inputs(), self.references(), &markers].concat()
     }
 
     /// Returns true if the transaction must be notarised, because it has inputs, reference states,
@@ -404,6 +436,8 @@ impl WireTransaction {
             .chain(parts.references.iter().copied().map(Component::Reference))
             .chain(parts.parameters.map(Component::Parameters))
             .chain(parts.submitter.clone().map(Component::Submitter))
+            .chain(NonZeroU32::new(parts.key_successions).map(Component::KeySuccessions))
+            .chain(parts.signing_keys.clone().into_iter().map(Component::SigningKey))
     }
 
     pub(crate) fn encode_groups(&self) -> EncodedGroups {
@@ -492,6 +526,7 @@ impl TransactionParts {
         }
         distinct(&self.attachments)?;
         self.check_commands()?;
+        self.check_signing_keys()?;
         for output in &self.outputs {
             output.check()?;
         }
@@ -569,6 +604,21 @@ impl TransactionParts {
         }
     }
 
+    /// A notary's signature must be valid without the transaction, so its key has no signing key.
+    fn check_signing_keys(&self) -> Result<(), BuildError> {
+        if self.signing_keys.is_empty() {
+            return Ok(());
+        }
+        let mut signers = BTreeSet::from_iter(self.party_signers());
+        if let Some(notary) = self.notary.as_ref().filter(|_| self.needs_notary()) {
+            signers.remove(&notary.owning_key);
+        }
+        match self.signing_keys.keys().find(|key| !signers.contains(key)) {
+            Some(key) => Err(BuildError::UnneededSigningKey(key.clone())),
+            None => Ok(()),
+        }
+    }
+
     fn check_commands(&self) -> Result<(), BuildError> {
         if self.commands.is_empty() {
             return Err(BuildError::NoCommand);
@@ -607,6 +657,8 @@ impl TransactionParts {
             encoded(&self.references),
             encoded(self.parameters),
             encoded(&self.submitter),
+            encoded(NonZeroU32::new(self.key_successions)),
+            encoded(&self.signing_keys),
         ]
     }
 
@@ -614,6 +666,7 @@ impl TransactionParts {
         let mut parts = Self { salt, ..Self::default() };
         let mut commands = Vec::new();
         let mut signers = Vec::new();
+        let mut signing_keys = Vec::new();
         for group in ComponentGroup::ALL {
             for bytes in &groups[group.number()] {
                 match Component::decode(group, bytes)? {
@@ -627,9 +680,16 @@ impl TransactionParts {
                     Component::Reference(reference) => parts.references.push(reference),
                     Component::Parameters(hash) => parts.parameters = Some(hash),
                     Component::Submitter(key) => parts.submitter = Some(key),
+                    Component::KeySuccessions(count) => parts.key_successions = count.get(),
+                    Component::SigningKey(pair) => signing_keys.push(pair),
                 }
             }
         }
+        if !signing_keys.is_sorted_by(|one, other| one.0 < other.0) {
+            let reason = "the replaced keys are not in ascending order or contain duplicates";
+            return Err(DecodeError::invalid("transaction", reason));
+        }
+        parts.signing_keys = signing_keys.into_iter().collect();
         if signers.len() != commands.len() {
             let signers = signers.len();
             let commands = commands.len();

@@ -12,12 +12,14 @@
 //! 2. All transactions must name current or former notaries, and have valid signatures. If a
 //!    transaction needs a former notary, it must be in that notary's final history. A
 //!    [succession](crate::notary_change) needs the successor as its notary, and no earlier history
-//!    may list an input as spent. No stored ancestor may break these rules.
+//!    may list an input as spent. No stored ancestor may break these rules. The signing keys must be
+//!    those of the stated key successions, and a transaction that is not final must state all.
 //! 3. The stored parents and attachments must not exceed
 //!    [`MAX_LOAD_BYTES`](crate::limits::MAX_LOAD_BYTES). Until here, only their sizes were read.
 //! 4. In order of dependency, each transaction is resolved. It is then checked against the
-//!    retirements, the ownership of state types and the consent to upgrades, and finally by
-//!    [`LedgerTransaction::verify`](crate::LedgerTransaction::verify), which runs its contracts.
+//!    rules for stale issuances, the retirements, the ownership of state types and the consent to
+//!    upgrades, and finally by [`LedgerTransaction::verify`](crate::LedgerTransaction::verify), which
+//!    runs its contracts.
 //!
 //! The structural rules need no check here, because every
 //! [`WireTransaction`](crate::WireTransaction) satisfies them.
@@ -26,6 +28,7 @@ mod attachments;
 mod checks;
 mod contracts;
 mod interface;
+mod key_successions;
 mod memory;
 mod rejection;
 

@@ -1,6 +1,8 @@
 //! Human-readable views of transactions for the shell, RPC and the web console. The views cannot be
 //! hashed, signed or converted back.
 
+use std::num::NonZeroU32;
+
 use quorate_identity::{Party, PublicKey, SecureHash};
 use serde::Serialize;
 use serde_json::Value;
@@ -41,6 +43,9 @@ pub struct TransactionView {
     /// The hash of the network parameters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parameters: Option<SecureHash>,
+    /// The number of key successions that apply, unless it is zero.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_successions: Option<NonZeroU32>,
     /// The keys that must sign the transaction.
     pub required_signers: Vec<PublicKey>,
     /// The keys that have signed. Absent if the view was built from a transaction without
@@ -125,6 +130,7 @@ impl TransactionView {
             notary: wire.notary().cloned(),
             time_window: wire.time_window(),
             parameters: wire.parameters().copied(),
+            key_successions: NonZeroU32::new(wire.key_successions()),
             required_signers: wire.required_signers().into_iter().collect(),
             signed_by: None,
         }

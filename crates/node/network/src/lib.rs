@@ -24,6 +24,7 @@ pub mod deposit_space;
 pub mod doorman;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+pub mod key_succession_query;
 pub mod ledger_queries;
 pub mod map;
 pub mod map_service;

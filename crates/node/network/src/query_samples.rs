@@ -17,6 +17,7 @@ use quorate_ledger::{
 use quorate_notary::Conflict;
 
 use crate::deposit_queries::{ListParcels, StoreParcels};
+use crate::key_succession_query::KeySuccessionsAfter;
 use crate::ledger_queries::{
     CountExchanges, FetchAttachment, FetchSignatures, FetchTransactions, FindArchived,
     ListExchanges, ProveAttachment,
@@ -99,6 +100,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         signatures: [(id, signature.clone())].into(),
     };
     let signer = key.public().clone();
+    let succession =
+        ((1_u32, hash, evidence_query.notary.clone(), signer.clone(), hash), key.sign(b""));
     let status = SignedNotaryStatus::sign(&key.into(), &request, status).unwrap();
     let at = Timestamp::from_seconds(1);
     let recent = vec![Conflict { at, requester: name.clone(), tx: id, state, state_count: 1 }];
@@ -149,6 +152,8 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         reply::<FindCopies>((([8_u8; 16], 1_i64), Some(hash), vec![0_u8, 2])),
         query::<KeepRetirement>(vec![6_u8]),
         reply::<KeepRetirement>(()),
+        query::<KeySuccessionsAfter>(1_u32),
+        reply::<KeySuccessionsAfter>(vec![succession]),
     ]
 });
 

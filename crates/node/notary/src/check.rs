@@ -1,8 +1,10 @@
 //! Stateless validation of notarisation requests, which needs neither the database nor the clock.
 
 use quorate_identity::Party;
+use quorate_ledger::network::KeySuccessions;
 use quorate_ledger::{
-    NotarisationMessage, NotarisationPayload, NotaryError, StateRef, TimeWindow, Timestamp, TxId,
+    NotarisationMessage, NotarisationPayload, NotarisationRequest, NotaryError, StateRef,
+    TimeWindow, Timestamp, TxId,
 };
 use quorate_storage::NotaryEntry;
 
@@ -17,6 +19,20 @@ pub(crate) struct ValidatedRequest {
 }
 
 impl ValidatedRequest {
+    /// Returns the notary's own request that cuts off the transactions with `count` key successions.
+    pub(crate) fn cut_off(notary: &Party, count: u32) -> Self {
+        let request = NotarisationRequest::for_cut_off(count);
+        let entry = NotaryEntry {
+            tx: request.tx(),
+            inputs: request.inputs().iter().copied().collect(),
+            references: Vec::new(),
+            requester: notary.name.clone(),
+            request_signature: Vec::new(),
+            within_time_window: true,
+        };
+        Self { entry, window: None, cancellation: None }
+    }
+
     pub(crate) fn tx(&self) -> TxId {
         self.entry.tx
     }
@@ -24,7 +40,7 @@ impl ValidatedRequest {
     /// Returns the number of input and reference states in the request.
     pub(crate) fn state_count(&self) -> usize {
         let states = self.entry.inputs.iter().chain(&self.entry.references);
-        states.filter(|state| !state.is_cancellation_marker()).count()
+        states.filter(|state| !state.is_marker()).count()
     }
 
     /// Returns the request in the form that the store commits, checking its time window at `now`.
@@ -52,12 +68,13 @@ pub(crate) fn validate_request(
     validating: bool,
     requester: &Party,
     message: &NotarisationMessage,
+    successions: &KeySuccessions,
 ) -> Result<ValidatedRequest, NotaryError> {
     let payload = &message.payload;
     if validating && matches!(payload, NotarisationPayload::Filtered(_)) {
         return Err(full_transaction_required());
     }
-    let request = message.validate(notary, requester)?;
+    let request = message.validate(notary, requester, successions)?;
     let tx = payload.id();
     let mut entry = NotaryEntry {
         tx: request.tx(),
@@ -74,5 +91,6 @@ pub(crate) fn validate_request(
         entry.inputs.clear();
     }
     entry.references.push(StateRef::cancellation_marker(tx));
+    entry.references.extend(payload.key_successions().map(StateRef::cut_off_marker));
     Ok(ValidatedRequest { entry, window: payload.time_window(), cancellation })
 }

@@ -40,7 +40,7 @@ impl RecentConflicts {
     pub(crate) fn record(&self, at: Timestamp, entries: &[NotaryEntry], results: &[NotaryResult]) {
         for (entry, result) in entries.iter().zip(results) {
             let NotaryResult::Conflict(states) = result else { continue };
-            let mut states = states.keys().filter(|state| !state.is_cancellation_marker());
+            let mut states = states.keys().filter(|state| !state.is_marker());
             if let Some(state) = states.next() {
                 let mut conflicts = lock(&self.0);
                 conflicts.truncate(MAX_RECENT_CONFLICTS - 1);

@@ -17,6 +17,7 @@
 mod check;
 pub mod cluster;
 mod conflicts;
+mod cut_off;
 mod metrics;
 mod queue;
 mod responses;
@@ -25,6 +26,7 @@ mod shares;
 mod uniqueness;
 
 pub use conflicts::{Conflict, RecentConflicts};
+pub use cut_off::KeySuccessionFeed;
 pub use metrics::NotaryMetrics;
 pub use queue::NotaryHandle;
 pub use responses::Identity;

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::check::{ValidatedRequest, full_transaction_required, validate_request};
 use crate::conflicts::RecentConflicts;
+use crate::cut_off::{CutOffs, KeySuccessionFeed};
 use crate::metrics::NotaryMetrics;
 use crate::queue::{
     DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, Ticket, queue,
@@ -113,6 +114,7 @@ pub struct Service {
     clock: Clock,
     metrics: NotaryMetrics,
     conflicts: RecentConflicts,
+    cut_offs: CutOffs,
     queue: Queue,
     /// A notarisation request that was dequeued but is not in a batch yet, for example because it
     /// did not fit in the previous batch.
@@ -189,6 +191,7 @@ impl Service {
             clock,
             metrics,
             conflicts: RecentConflicts::default(),
+            cut_offs: CutOffs::default(),
             queue,
             carried_over: None,
         };
@@ -204,6 +207,13 @@ impl Service {
         is_listed: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
         self.is_listed_as_validating = Box::new(is_listed);
+        self
+    }
+
+    /// Makes the service refuse new transactions that state fewer key successions than `feed` has.
+    #[must_use]
+    pub fn with_key_successions(mut self, feed: KeySuccessionFeed) -> Self {
+        self.cut_offs = CutOffs::new(feed);
         self
     }
 
@@ -232,6 +242,7 @@ impl Service {
                         return;
                     },
                     Some(request) = self.queue.declined.recv() => declined.push(request),
+                    () = self.cut_offs.wait() => {}
                 }
             }
             let started_at = Instant::now();
@@ -359,7 +370,8 @@ impl Service {
         message: &NotarisationMessage,
     ) -> Result<ValidatedRequest, NotaryError> {
         let notary = &self.identity.party;
-        validate_request(notary, self.options.validating, requester, message)
+        let known = self.cut_offs.known_for(&requester.name, message.payload.key_successions());
+        validate_request(notary, self.options.validating, requester, message, &known)
     }
 
     /// Commits a batch of notarisation requests and responds. If the store rejects the batch, the
@@ -429,11 +441,19 @@ impl Service {
         let mut entries: Vec<NotaryEntry> = Vec::new();
         let mut transactions = Vec::new();
         let mut conditions = Vec::new();
-        // The indices of the entries that belong to no cancellation.
+        // The indices of the entries that belong to no cancellation or cut-off.
         let mut notarisations = Vec::new();
         let mut consumed = Vec::new();
         let mut sessions = Vec::new();
         let mut callers = Vec::new();
+        // The markers come first, so that no request of this batch escapes the cut-off.
+        let cut_offs = self.cut_offs.due();
+        for count in cut_offs.clone() {
+            let entry = ValidatedRequest::cut_off(&self.identity.party, count).entry_at(now);
+            transactions.push((entry.tx, None));
+            conditions.push(Conditions { window: None, is_valid: true });
+            entries.push(entry);
+        }
         for (index, request) in requests.iter().enumerate() {
             let status = match &request.validation {
                 Ok(checked) => {
@@ -495,6 +515,7 @@ impl Service {
             Err(rejection) => return Ok(Err(rejection)),
         };
         self.record_metrics(requests, notarisations.iter().filter_map(|index| results.get(*index)));
+        self.cut_offs.record(cut_offs, &results);
         self.conflicts.record(now, &entries, &results);
         sink(queued);
         if callers.is_empty() {
@@ -572,10 +593,8 @@ impl Service {
         for result in results {
             match result {
                 NotaryResult::Committed => self.metrics.commits.inc(),
-                // A request that arrives after its cancellation is not an attempted double spend.
-                NotaryResult::Conflict(states)
-                    if states.keys().all(StateRef::is_cancellation_marker) =>
-                {
+                // A request that arrives after its cancellation or a cut-off is no attempted double spend.
+                NotaryResult::Conflict(states) if states.keys().all(StateRef::is_marker) => {
                     self.metrics.rejections.inc();
                 }
                 NotaryResult::Conflict(_) => self.metrics.conflicts.inc(),

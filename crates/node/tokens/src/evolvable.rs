@@ -18,7 +18,7 @@ use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaCha
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, StateAndRef, StateRef,
-    TransactionBuilder, contract_of,
+    TimeWindow, Timestamp, TransactionBuilder, contract_of,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -250,6 +250,10 @@ async fn define<K: EvolvableKind>(
         .add_command(Command::new(K::NAMES.issue, new.participants()));
     for (state, _) in &old {
         builder = builder.add_input(state);
+    }
+    if old.is_empty() {
+        // Without the notary's signature, no holder could refer to it once the issuer's key is replaced.
+        builder = builder.time_window(TimeWindow::from_time(Timestamp::EPOCH));
     }
     let signed = ctx.build_and_sign(builder).await?;
     Ok(StateRef::new(finalise(ctx, &signed, &[]).await?.id(), 0))

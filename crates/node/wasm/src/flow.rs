@@ -23,7 +23,7 @@ use quorate_flow::{
 };
 use quorate_identity::X500Name;
 use quorate_ledger::canonical::encode;
-use quorate_ledger::limits::MAX_TRANSACTION_BYTES;
+use quorate_ledger::limits::{MAX_SIGNATURES, MAX_TRANSACTION_BYTES};
 use quorate_ledger::{ContractRef, SignedTransaction};
 use serde_json::Value;
 
@@ -277,6 +277,10 @@ impl GuestFlow<'_> {
             Call::Notaries => reply(ctx.notaries().await),
             Call::NodesOf(party) => reply(ctx.nodes_of(&party).await),
             Call::NetworkParameters => reply(ctx.network_parameters().await),
+            Call::Basis(signers) if signers.len() > MAX_SIGNATURES => {
+                Err(self.forbid(format!("name more than {MAX_SIGNATURES} signers")))
+            }
+            Call::Basis(signers) => reply(ctx.basis(signers.into_iter().collect()).await),
             Call::Contract(name) => reply(self.contract(name).await),
             Call::Settings(name) => reply(ctx.settings::<Value>(&name).await.map(Json)),
             Call::SideEffect(_, arguments) if arguments.len() > MAX_EFFECT_BYTES => {

@@ -82,6 +82,7 @@ impl<'a> Guard<'a> {
             | Call::Notaries
             | Call::NodesOf(_)
             | Call::NetworkParameters
+            | Call::Basis(_)
             | Call::Contract(_)
             | Call::SendIdentities(..)
             | Call::ReceiveIdentities(_) => Ok(()),

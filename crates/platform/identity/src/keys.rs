@@ -330,6 +330,25 @@ impl PublicKey {
         Ok(())
     }
 
+    /// Verifies that this key has signed `message` for `replaced`. The caller must check that a key
+    /// succession lets it do so.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`verify`](Self::verify).
+    pub fn verify_for_replaced(
+        &self,
+        replaced: &Self,
+        message: &[u8],
+        signature: &Signature,
+    ) -> Result<(), SignatureError> {
+        self.verify(&replaced.signed_bytes_when_replaced(message), signature)
+    }
+
+    /// Returns the bytes that a party's signing key signs in order to sign `message` for this key.
+    pub(crate) fn signed_bytes_when_replaced(&self, message: &[u8]) -> Vec<u8> {
+        [&b"quorate replaced key signature 1\n"[..], &self.hash().as_bytes()[..], message].concat()
+    }
+
     fn comparison_key(&self) -> (SignatureScheme, &[u8], Option<AccountId>, Option<&Handle>) {
         (self.scheme(), self.bytes(), self.account(), self.handle())
     }

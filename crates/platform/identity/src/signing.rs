@@ -104,6 +104,8 @@ enum KeyLocation {
     Remote { public: PublicKey, signer: Arc<dyn RemoteSigner> },
     // An account key or a fresh key, for which a plain key signs.
     Derived { public: PublicKey, plain: Arc<SigningKey> },
+    // A key that a key succession has replaced, for which its party's signing key signs.
+    Replaced { public: PublicKey, plain: Arc<SigningKey> },
 }
 
 impl From<KeyPair> for SigningKey {
@@ -125,8 +127,18 @@ impl SigningKey {
         let plain = match &self.0 {
             KeyLocation::Derived { plain, .. } => Arc::clone(plain),
             KeyLocation::Local(_) | KeyLocation::Remote { .. } => Arc::new(self.clone()),
+            KeyLocation::Replaced { public, plain } => {
+                return plain.for_replaced(public.for_account(id));
+            }
         };
         Self(KeyLocation::Derived { public: self.public().for_account(id), plain })
+    }
+
+    /// Returns the means of signing with this key for `replaced`, which a key succession has replaced.
+    /// [`PublicKey::verify_for_replaced`] verifies its signatures.
+    #[must_use]
+    pub fn for_replaced(&self, replaced: PublicKey) -> Self {
+        Self(KeyLocation::Replaced { public: replaced, plain: Arc::new(self.clone()) })
     }
 
     /// Returns the means of signing for the fresh key `public`, whose Ed25519 key is that of `pair`.
@@ -134,22 +146,26 @@ impl SigningKey {
         Self(KeyLocation::Derived { public, plain: Arc::new(pair.into()) })
     }
 
-    /// Returns the public key that verifies the signatures of this signing key.
+    /// Returns the public key for which this signs.
     #[must_use]
     pub fn public(&self) -> &PublicKey {
         match &self.0 {
             KeyLocation::Local(pair) => pair.public(),
-            KeyLocation::Remote { public, .. } | KeyLocation::Derived { public, .. } => public,
+            KeyLocation::Remote { public, .. }
+            | KeyLocation::Derived { public, .. }
+            | KeyLocation::Replaced { public, .. } => public,
         }
     }
 
     /// Returns the key pair, or `None` if the private key is held outside this process, or if this is an
-    /// account key or a fresh key.
+    /// account key, a fresh key or a replaced key.
     #[must_use]
     pub fn pair(&self) -> Option<&KeyPair> {
         match &self.0 {
             KeyLocation::Local(pair) => Some(pair),
-            KeyLocation::Remote { .. } | KeyLocation::Derived { .. } => None,
+            KeyLocation::Remote { .. }
+            | KeyLocation::Derived { .. }
+            | KeyLocation::Replaced { .. } => None,
         }
     }
 
@@ -160,7 +176,9 @@ impl SigningKey {
         match &self.0 {
             KeyLocation::Local(_) => false,
             KeyLocation::Remote { .. } => true,
-            KeyLocation::Derived { plain, .. } => plain.is_remote(),
+            KeyLocation::Derived { plain, .. } | KeyLocation::Replaced { plain, .. } => {
+                plain.is_remote()
+            }
         }
     }
 
@@ -175,6 +193,9 @@ impl SigningKey {
             KeyLocation::Remote { public, signer } => (public, signer),
             KeyLocation::Derived { public, plain } => {
                 return plain.sign(&public.signed_bytes(message));
+            }
+            KeyLocation::Replaced { public, plain } => {
+                return plain.sign(&public.signed_bytes_when_replaced(message));
             }
         };
         let key = || public.to_string_short();
@@ -212,9 +233,9 @@ impl SigningKey {
                 rustls::crypto::aws_lc_rs::sign::any_supported_type(&der)
                     .expect("the crypto provider supports Ed25519 and P-256")
             }
-            KeyLocation::Remote { .. } | KeyLocation::Derived { .. } => {
-                Arc::new(RemoteTlsKey(self.clone()))
-            }
+            KeyLocation::Remote { .. }
+            | KeyLocation::Derived { .. }
+            | KeyLocation::Replaced { .. } => Arc::new(RemoteTlsKey(self.clone())),
         }
     }
 }

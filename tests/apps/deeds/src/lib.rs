@@ -69,7 +69,7 @@ fn failed(error: impl ToString) -> FlowError {
 
 async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
     let builder = builder.submitter(ctx.me().owning_key);
-    let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
+    let wire = ctx.build(builder).await?;
     let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(failed)
 }

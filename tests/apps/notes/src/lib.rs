@@ -123,7 +123,7 @@ impl Flow for Write {
             let note = Note { author: key.clone(), text };
             builder = builder.add_output(TransactionState::new(&note, code, notary.clone()));
         }
-        let wire = builder.build(ctx.entropy().await?).expect("the transaction is valid");
+        let wire = ctx.build(builder).await?;
         let signatures = ctx.sign(&wire, vec![key]).await?;
         let signed = SignedTransaction::new(wire, signatures).expect("the signature is valid");
         finalise(&ctx, &signed, &[]).await?;

@@ -161,7 +161,7 @@ pub(crate) async fn build_and_sign(
     if submitter == Submitter::Initiator {
         builder = builder.submitter(ctx.me().owning_key);
     }
-    let wire = builder.add_command(command).build(ctx.entropy().await?).map_err(failed)?;
+    let wire = ctx.build(builder.add_command(command)).await?;
     let unsigned = SignedTransaction::unsigned(wire);
     lock(&ORDERS).insert((me.clone(), unsigned.id()));
     let signatures = ctx.sign(unsigned.wire(), vec![me.clone()]).await?;

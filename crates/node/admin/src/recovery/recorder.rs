@@ -323,6 +323,11 @@ impl verifier::Host for VerifierHost<'_> {
         Ok(self.store.forgeries.contains(id).await?)
     }
 
+    /// A recovery signs nothing, so it never confirms a stale issuance.
+    async fn is_in_vault(&self, _: StateRef) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
     fn is_own_key(&self, key: &PublicKey) -> bool {
         self.contracts.is_own_key(key)
     }

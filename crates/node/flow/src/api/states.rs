@@ -4,6 +4,7 @@ use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{
     ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState,
+    WireTransaction,
 };
 
 use super::Context;
@@ -49,8 +50,19 @@ impl Context {
         Ok(TransactionState::new(state, code, notary.clone()))
     }
 
-    /// Builds a transaction with this node as its [submitter](TransactionBuilder::submitter) and with
-    /// the current network parameters, whatever `builder` names, and signs it with the identity key.
+    /// Builds a transaction with a random salt, and with the current network parameters and key
+    /// successions, whatever `builder` names. Once a network has had a key succession, its nodes refuse
+    /// a transaction that is built in any other way.
+    ///
+    /// # Errors
+    /// Fails if the transaction breaks a structural rule.
+    pub async fn build(&self, builder: TransactionBuilder) -> Result<WireTransaction, FlowError> {
+        let basis = self.basis(builder.party_signers()).await?;
+        Ok(builder.basis(basis).build(self.entropy().await?)?)
+    }
+
+    /// [Builds](Self::build) a transaction with this node as its
+    /// [submitter](TransactionBuilder::submitter), and signs it with the identity key.
     ///
     /// ```
     /// # use quorate_flow::prelude::*;
@@ -84,13 +96,10 @@ impl Context {
     /// If all are [fresh keys](Self::fresh_key), the transaction names no submitter, and so not this node.
     pub async fn build_and_sign_as(
         &self,
-        mut builder: TransactionBuilder,
+        builder: TransactionBuilder,
         keys: Vec<PublicKey>,
     ) -> Result<SignedTransaction, FlowError> {
-        if let Some(hash) = self.network_parameters().await? {
-            builder = builder.parameters(hash);
-        }
-        let wire = builder.submitter(self.submitter_for(&keys)).build(self.entropy().await?)?;
+        let wire = self.build(builder.submitter(self.submitter_for(&keys))).await?;
         let signatures = self.sign(&wire, keys).await?;
         Ok(SignedTransaction::new(wire, signatures)?)
     }

@@ -15,8 +15,8 @@ use quorate_ledger::account::{Account, AccountLookup};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, ContractRef, FilteredTransaction, SignedTransaction, StateAndRef, StateRef,
-    Timestamp, TransactionSignature, TxId, WireTransaction,
+    AttachmentId, ContractRef, FilteredTransaction, NetworkBasis, SignedTransaction, StateAndRef,
+    StateRef, Timestamp, TransactionSignature, TxId, WireTransaction,
 };
 use serde::de::DeserializeOwned;
 
@@ -195,6 +195,11 @@ impl Context {
 
     pub async fn network_parameters(&self) -> Result<Option<SecureHash>, FlowError> {
         call(Call::NetworkParameters).await
+    }
+
+    #[doc(hidden)]
+    pub async fn basis(&self, signers: BTreeSet<PublicKey>) -> Result<NetworkBasis, FlowError> {
+        call(Call::Basis(signers.into_iter().collect())).await
     }
 
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {

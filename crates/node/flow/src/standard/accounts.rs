@@ -2,7 +2,7 @@
 
 use quorate_identity::X500Name;
 use quorate_ledger::account::{Account, AccountLookup, AccountName, CREATE_ACCOUNT};
-use quorate_ledger::vault::PageRequest;
+use quorate_ledger::vault::{PageRequest, Sort, SortKey, VaultQuery};
 use quorate_ledger::{Command, SignedTransaction, TransactionBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -34,12 +34,30 @@ impl Flow for CreateAccount {
         }
         // A concurrent flow would create an equal state, which does no harm.
         let account = ctx.derive_account(self.name).await?;
-        let notary = ctx.default_notary().await?;
-        let builder = TransactionBuilder::new(notary.clone())
-            .add_output(ctx.new_state(&account, &notary).await?)
-            .add_command(Command::new(CREATE_ACCOUNT, [ctx.me().owning_key]));
-        finalise(&ctx, &ctx.build_and_sign(builder).await?, &[]).await?;
+        create(&ctx, &account).await?;
         Ok(account)
+    }
+}
+
+async fn create(ctx: &Context, account: &Account) -> Result<SignedTransaction, FlowError> {
+    let notary = ctx.default_notary().await?;
+    let builder = TransactionBuilder::new(notary.clone())
+        .add_output(ctx.new_state(account, &notary).await?)
+        .add_command(Command::new(CREATE_ACCOUNT, [ctx.me().owning_key]));
+    finalise(ctx, &ctx.build_and_sign(builder).await?, &[]).await
+}
+
+/// Returns the transaction of the newest state that `query` finds, unless it is stale. Peers refuse a
+/// stale account or key link, so its host must then create an equal one.
+pub(super) async fn newest_creation(
+    ctx: &Context,
+    mut query: VaultQuery,
+) -> Result<Option<SignedTransaction>, FlowError> {
+    query.sort = vec![Sort { by: SortKey::Recorded, descending: true }];
+    let Some(newest) = ctx.query(query).await?.states.pop() else { return Ok(None) };
+    match ctx.transactions(vec![newest.state.reference.tx]).await?.pop() {
+        Some(creation) if !ctx.is_stale(creation.wire()).await? => Ok(Some(creation)),
+        _ => Ok(None),
     }
 }
 
@@ -59,17 +77,13 @@ impl Flow for ShareAccount {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let lookup = AccountLookup::Key(ctx.own_key(Some(&self.name)).await?);
+        let key = ctx.own_key(Some(&self.name)).await?;
         if self.with == ctx.me().name {
             return Ok(());
         }
-        let found = ctx.query(lookup.query()).await?.states;
-        let ids = found.iter().map(|it| it.state.reference.tx).collect();
-        let Some(creation) = ctx.transactions(ids).await?.pop() else {
-            return Err(FlowError::unknown(format_args!(
-                "the creation of account '{}'",
-                self.name
-            )));
+        let creation = match newest_creation(&ctx, AccountLookup::Key(key.clone()).query()).await? {
+            Some(creation) => creation,
+            None => create(&ctx, &Account { name: self.name, key }).await?,
         };
         let session = ctx.session(&self.with).await?.with_timeout(PARTY_TIMEOUT);
         distribute_final(&ctx, &creation, &[session]).await

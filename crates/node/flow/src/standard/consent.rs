@@ -23,6 +23,9 @@ pub(super) async fn check_offer(
 ) -> Result<(), FlowError> {
     let wire = transaction.wire();
     let me = ctx.me();
+    if !wire.needs_notary() {
+        check_issuance(ctx, transaction).await?;
+    }
     // Refusing a final transaction would only hide its states from their host.
     if !transaction.missing_signers().is_empty() {
         check_accounts_exist(ctx, wire).await?;
@@ -68,6 +71,30 @@ pub(super) async fn check_offer(
             None => StateStatus::Unconsumed,
         };
         check_accepted_before(ctx, inputs, status).await?;
+    }
+    Ok(())
+}
+
+/// Checks a transaction that needs no notary. Nothing shows when it was signed, and this node may not know
+/// yet that its signer's key is stolen.
+async fn check_issuance(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
+    let wire = transaction.wire();
+    if ctx.is_stale(wire).await? {
+        return Err(FlowError::failed(format!(
+            "transaction {} needs no notary, and is signed by a key that has since been replaced; its \
+             signer must issue the states again",
+            wire.id()
+        )));
+    }
+    let keys = own_keys(ctx).await?;
+    let mut participants = wire.outputs().iter().flat_map(|output| &output.participants);
+    let is_own = participants.any(|it| keys.contains(it.host()));
+    if is_own && !keys.iter().any(|key| transaction.is_signed_by_host(key)) {
+        return Err(FlowError::failed(format!(
+            "'{}' accepts another party's issuance only with a notary's signature; build it with \
+             `Context::build_and_sign`, or name its submitter",
+            ctx.me().name
+        )));
     }
     Ok(())
 }

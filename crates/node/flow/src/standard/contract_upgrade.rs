@@ -210,8 +210,8 @@ impl Upgrader {
         let signers = ReplacementSigners::find(ctx, signers).await?;
         let submitter = ctx.submitter_for(&signers.own);
         let now = ctx.now().await?;
-        let wire = contract_upgrade::build(batch, code, now, submitter, ctx.entropy().await?)
-            .map_err(|error| FlowError::internal(error.to_string()))?;
+        let builder = contract_upgrade::builder(batch, code, now)?;
+        let wire = ctx.build(builder.submitter(submitter)).await?;
         let peers = signers.peers(ctx).await?;
         if let Some(timeout) = peers.iter().find_map(|peer| self.unresponsive.get(peer)) {
             return Err(timeout.clone());

@@ -9,6 +9,7 @@ use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::standard::ShareKey;
+use crate::standard::accounts::newest_creation;
 use crate::standard::finality::{PARTY_TIMEOUT, distribute_final, finalise, receive_finality_if};
 
 impl Flow for ShareKey {
@@ -24,7 +25,11 @@ impl Flow for ShareKey {
             None => None,
         };
         let link = match stored {
-            Some(link) => link,
+            Some(link) if !ctx.is_stale(link.wire()).await? => link,
+            Some(_) => match newest_creation(&ctx, KeyLink::query(&self.key)).await? {
+                Some(link) => link,
+                None => create_link(&ctx, self.key).await?,
+            },
             None => create_link(&ctx, self.key).await?,
         };
         if self.with == ctx.me().name {
@@ -42,13 +47,18 @@ async fn create_link(ctx: &Context, key: PublicKey) -> Result<SignedTransaction,
     let Some(owner) = ctx.owner_of(&key).await? else {
         return Err(FlowError::unknown(format_args!("the owner of {key}")));
     };
+    if !ctx.is_host_of(&owner) {
+        return Err(FlowError::failed(format!(
+            "the host of {key} has replaced its signing key, and must share the key again"
+        )));
+    }
     let link = KeyLink { key, owner };
     let notary = ctx.default_notary().await?;
     // Without a submitter, it needs no notary, which would learn that the node has made a link.
-    let wire = TransactionBuilder::new(notary.clone())
+    let builder = TransactionBuilder::new(notary.clone())
         .add_output(ctx.new_state(&link, &notary).await?)
-        .add_command(link.command())
-        .build(ctx.entropy().await?)?;
+        .add_command(link.command());
+    let wire = ctx.build(builder).await?;
     let signatures = ctx.sign(&wire, link.command().signers).await?;
     finalise(ctx, &SignedTransaction::new(wire, signatures)?, &[]).await
 }

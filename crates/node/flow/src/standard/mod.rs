@@ -77,7 +77,7 @@ pub use {
     contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest},
     identities::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest},
     notarise::copies::{COPYING, KEEP_COPY, late_copy},
-    notarise::{MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE},
+    notarise::{KEY_SUCCESSIONS, MISSING_SIGNATURES, NOTARISE, VALIDATING_NOTARISE},
     signatures::sign_offer,
 };
 

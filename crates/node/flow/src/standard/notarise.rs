@@ -34,6 +34,10 @@ pub const VALIDATING_NOTARISE: &str = "quorate.NotariseValidating";
 /// worker of its validating notary has them.
 pub const MISSING_SIGNATURES: &str = "quorate.MissingSignatures";
 
+/// The side effect that takes a party's name, and fetches the key successions that the node lacks from
+/// it, if it responds.
+pub const KEY_SUCCESSIONS: &str = "quorate.KeySuccessions";
+
 /// The limit of the backoff with which a validating notary's flow repeats an undecided request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -186,7 +190,12 @@ async fn request_until_decided(
                 ctx.back_off(backoff).await?;
                 refusals = refusals.saturating_add(1);
             }
-            Err(error) => return Err(FlowError::Notary { tx: id, error }),
+            Err(error) => {
+                if error == NotaryError::CutOff {
+                    ctx.side_effect::<_, ()>(KEY_SUCCESSIONS, &notary.name).await?;
+                }
+                return Err(FlowError::Notary { tx: id, error });
+            }
         }
     }
 }

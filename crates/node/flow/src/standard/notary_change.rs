@@ -46,10 +46,15 @@ impl Flow for ChangeNotary {
         let participants = states.iter().flat_map(|it| &it.state.participants).cloned().collect();
         let signers = ReplacementSigners::find(&ctx, participants).await?;
         let mut own = signers.own.clone();
-        let build =
-            if is_succession { notary_change::build_succession } else { notary_change::build };
-        let wire = build(&states, to, ctx.submitter_for(&own), ctx.entropy().await?);
-        let wire = wire.map_err(|error| FlowError::failed(error.to_string()))?;
+        let builder = match is_succession {
+            true => notary_change::succession_builder(&states, to),
+            false => notary_change::builder(&states, to),
+        };
+        let builder = builder
+            .map_err(|error| FlowError::failed(error.to_string()))?
+            .submitter(ctx.submitter_for(&own));
+        let wire =
+            ctx.build(builder).await.map_err(|error| FlowError::failed(error.to_string()))?;
         let mut transaction = SignedTransaction::unsigned(wire);
         // The notary's signature would make the change final without spending its inputs. Another
         // participant could refuse the change, sign it in secret, and have each state twice.

@@ -128,14 +128,10 @@ async fn build_probe(
         participants: vec![signer.public().clone()],
         notary: notary.clone(),
     };
-    let wire = builder
+    let builder = builder
         .add_output(state)
-        .add_command(Command::new(PROBE_CONTRACT, [signer.public().clone()]))
-        .build(ctx.entropy().await?)
-        .map_err(|error| {
-            FlowError::failed(format!("cannot build the probe transaction for the notary: {error}"))
-        })?;
-    let unsigned = SignedTransaction::unsigned(wire);
+        .add_command(Command::new(PROBE_CONTRACT, [signer.public().clone()]));
+    let unsigned = SignedTransaction::unsigned(ctx.build(builder).await?);
     let signature = sign_transaction(&signer, &unsigned.id());
     add_signatures(&unsigned, vec![signature])
 }

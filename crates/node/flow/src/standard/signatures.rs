@@ -74,8 +74,9 @@ async fn request_signatures(
             return Err(session.malformed("signatures", reason));
         }
         for signature in &signatures {
-            signature
-                .verify(&transaction.id())
+            transaction
+                .wire()
+                .verify_signature(signature)
                 .map_err(|error| session.malformed("signatures", error))?;
         }
         collected = add_signatures(&collected, signatures)?;

@@ -367,6 +367,7 @@ impl Harness {
     /// Returns the default view of the network for flows.
     pub(crate) fn network_view() -> NetworkView {
         NetworkView {
+            key_successions: Default::default(),
             dev_mode: true,
             me: party("Me"),
             services: Vec::new(),

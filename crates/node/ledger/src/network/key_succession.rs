@@ -1,5 +1,6 @@
 //! Key successions, with which the network's root replaces a member's stolen key (decision 0069).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -12,6 +13,7 @@ use super::NodeInfo;
 use crate::canonical::{self, DecodeError, serde_as_base64};
 use crate::limits::MAX_KEY_SUCCESSIONS;
 use crate::signature::SignaturePurpose;
+use crate::transaction::WireTransaction;
 
 /// The maximum size of an encoded [`SignedKeySuccession`], in bytes.
 const MAX_SIGNED_BYTES: usize = 4_096;
@@ -247,6 +249,40 @@ impl KeySuccessions {
         };
         let host = &applied().find(replaces)?.party.owning_key;
         applied().rfind(|it| it.party.owning_key == *host)
+    }
+
+    /// Returns those of `keys` that the first `count` key successions have replaced, each with the key that
+    /// signs for it.
+    pub fn signing_keys<'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k PublicKey>,
+        count: u32,
+    ) -> BTreeMap<PublicKey, PublicKey> {
+        if count == 0 {
+            return BTreeMap::new();
+        }
+        let pair = |key: &PublicKey| {
+            Some((key.clone(), self.replacement_of(key, count)?.signing_key.clone()))
+        };
+        // A fresh key costs one HMAC for each key succession, so repetitions are removed first.
+        std::collections::BTreeSet::from_iter(keys).into_iter().filter_map(pair).collect()
+    }
+
+    /// Returns the parties whose thief could have backdated `issuance`: it needs no notary, and a later key
+    /// succession among the first `count` has replaced the key that signed for them.
+    pub fn stale_signers(&self, issuance: &WireTransaction, count: u32) -> Vec<&Party> {
+        let stated = issuance.key_successions();
+        if issuance.needs_notary() || count <= stated {
+            return Vec::new();
+        }
+        let signers = std::collections::BTreeSet::from_iter(issuance.party_signers());
+        let replacements = signers.into_iter().filter_map(|key| self.replacement_of(key, count));
+        replacements.filter(|it| it.number > stated).map(|it| &it.party).collect()
+    }
+
+    /// Returns whether a transaction has [stale signers](Self::stale_signers) by now.
+    pub fn is_stale(&self, issuance: &WireTransaction) -> bool {
+        !self.stale_signers(issuance, self.count()).is_empty()
     }
 
     /// Returns the key that now signs for the party whose `owning_key` is given.

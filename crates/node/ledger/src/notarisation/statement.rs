@@ -67,7 +67,7 @@ impl SignedRefusal {
     pub fn is_valid(&self, notary: &PublicKey, request: &RequestDigest) -> bool {
         let leaf = Self::leaf(request, &self.error);
         let purpose = SignaturePurpose::NotaryRefusal;
-        self.signature.by == *notary && self.signature.verify_for(purpose, &leaf).is_ok()
+        self.signature.by == *notary && self.signature.verify_for(purpose, None, &leaf).is_ok()
     }
 
     fn leaf(request: &RequestDigest, error: &NotaryError) -> TxId {

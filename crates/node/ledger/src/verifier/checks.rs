@@ -8,6 +8,7 @@ use quorate_identity::{Party, PublicKey};
 use super::attachments::Attachments;
 use super::contracts::{ContractRun, InstalledContracts};
 use super::interface::{Host, Request, Rules, Source, StoredStatus};
+use super::key_successions::{check_signing_keys, check_stale_issuances};
 use super::rejection::{InvalidTransaction, Rejection};
 use crate::contract_policy::app_of;
 use crate::ledger_transaction::{
@@ -109,7 +110,9 @@ pub async fn verify<H: Host>(
         }
     }
     let items = request.items();
-    for &(transaction, policy, _) in &items {
+    for &(transaction, policy, mode) in &items {
+        let is_new = mode != VerificationMode::History;
+        check_signing_keys(transaction, is_new, rules.key_successions, host)?;
         check_signatures(transaction, policy, rules.parameters)?;
         attachments.check_size(transaction.wire())?;
         check_final_history(transaction.wire(), rules.parameters, host).await?;
@@ -131,6 +134,7 @@ pub async fn verify<H: Host>(
         let own = attachments.load(transaction.wire(), host).await?;
         let resolved = resolve(transaction, &verified, own)?;
         let is_new = mode != VerificationMode::History;
+        check_stale_issuances(transaction, &verified, is_new, rules.key_successions, host).await?;
         if let Err(error) = check_policy(&resolved, is_new, rules, host) {
             // A transaction that this node signed before a retirement must be able to complete.
             if mode != VerificationMode::Offered

@@ -9,7 +9,7 @@ use super::contracts::{ContractRun, InstalledContracts, Verdict};
 use super::rejection::Rejection;
 use crate::contract_policy::Retirement;
 use crate::ledger_transaction::{Attachment, Contract};
-use crate::network::{FormerNotary, NetworkParameters};
+use crate::network::{FormerNotary, KeySuccessions, NetworkParameters};
 use crate::reference::{AttachmentId, StateRef, TxId};
 use crate::signed_transaction::{SignaturePolicy, SignedTransaction};
 use crate::state::ContractRef;
@@ -53,6 +53,8 @@ impl Source {
 pub struct Rules<'a> {
     /// The current network parameters.
     pub parameters: &'a NetworkParameters,
+    /// The key successions that the node knows.
+    pub key_successions: &'a KeySuccessions,
     /// The codes that the node's operator has retired, in addition to those in `parameters`.
     pub retired: &'a [Retirement],
     /// The contracts of the node's applications.
@@ -127,6 +129,12 @@ pub trait Host: Sync {
     /// Returns whether a stored transaction, or one of its ancestors, contradicts the final history
     /// of a former notary.
     fn is_forged(&self, id: TxId) -> impl Future<Output = Result<bool, Self::Error>> + Send;
+
+    /// Returns whether the vault has a state, even a consumed one.
+    fn is_in_vault(
+        &self,
+        state: StateRef,
+    ) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
     /// Returns whether `key` belongs to one of the node's identities.
     fn is_own_key(&self, key: &PublicKey) -> bool;

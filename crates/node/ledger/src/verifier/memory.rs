@@ -23,6 +23,8 @@ pub trait MemoryStore: Sync {
     fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction>;
     /// Returns whether a transaction is recorded, but not as final.
     fn is_in_flight(&self, id: &TxId) -> bool;
+    /// Returns whether the vault has a state, even a consumed one.
+    fn is_in_vault(&self, state: &StateRef) -> bool;
     /// Returns the content of a stored attachment.
     fn attachment(&self, id: &AttachmentId) -> Option<&[u8]>;
 }
@@ -103,6 +105,10 @@ impl Host for MemoryHost<'_> {
 
     async fn is_forged(&self, _: TxId) -> Result<bool, Rejection> {
         Ok(false)
+    }
+
+    async fn is_in_vault(&self, state: StateRef) -> Result<bool, Rejection> {
+        Ok(self.store.is_in_vault(&state))
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

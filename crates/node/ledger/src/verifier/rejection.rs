@@ -102,6 +102,33 @@ pub enum InvalidTransaction {
          history of a retired notary; use other states, and report it to the network operator"
     )]
     ForgedParent(TxId),
+    /// The transaction states this number of key successions, and the node knows fewer.
+    #[error(
+        "it states {0} key successions, and this node knows fewer; check that the node can reach the \
+         network map service"
+    )]
+    UnknownKeySuccession(u32),
+    /// A transaction that is not final states fewer key successions than the node knows.
+    #[error(
+        "it was built before key succession {0}, which replaced a member's key; repeat the flow, which \
+         must build it with `Context::build`"
+    )]
+    CutOff(u32),
+    /// The transaction's signing keys are not those of its key successions.
+    #[error("its signing keys differ from those that its key successions name")]
+    WrongSigningKeys,
+    /// The transaction uses a stale issuance without the signature of the party that seems to have made it.
+    #[error(
+        "state {0} was issued without a notary under a key that {1} has since replaced, so a thief may \
+         have forged it; that party must sign in a command of the state's application"
+    )]
+    StaleIssuance(StateRef, Box<Party>),
+    /// This node's signature would confirm a stale issuance that is not in its vault.
+    #[error(
+        "state {0} was issued under this node's replaced key, and is not in its vault; report the \
+         forgery to the network operator"
+    )]
+    ForgedIssuance(StateRef),
     /// A signature is missing or invalid.
     #[error(transparent)]
     Signatures(#[from] SignaturesError),

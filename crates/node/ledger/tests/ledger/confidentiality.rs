@@ -40,6 +40,10 @@ impl MemoryStore for Victim {
         false
     }
 
+    fn is_in_vault(&self, _: &quorate_ledger::StateRef) -> bool {
+        false
+    }
+
     fn attachment(&self, id: &AttachmentId) -> Option<&[u8]> {
         self.attachment.content().ok().filter(|_| self.attachment.id() == *id)
     }
@@ -56,7 +60,9 @@ fn peer_gets_no_text_from_a_package_that_has_seen_foreign_data() {
     contracts.add_app(vec![Arc::new(Spy)], true);
     let notaries = vec![NotaryInfo { identity: party("Notary"), validating: false }];
     let parameters = NetworkParameters::initial(notaries, Timestamp::from_seconds(1));
-    let rules = Rules { parameters: &parameters, retired: &[], contracts: &contracts };
+    let key_successions = &Default::default();
+    let rules =
+        Rules { parameters: &parameters, key_successions, retired: &[], contracts: &contracts };
 
     let mut output = coin(1, "Mallory");
     output.contract.name = Spy.name().to_owned();

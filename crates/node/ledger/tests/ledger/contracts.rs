@@ -134,13 +134,9 @@ fn inputs_of_another_notary_are_rejected() {
 fn notary_change_alters_only_the_notary() {
     let issued = issue(100);
     let from = issued.output(0).unwrap();
-    let wire = notary_change::build(
-        std::slice::from_ref(&from),
-        &party("Other"),
-        party("Alice").owning_key,
-        [5; 32],
-    )
-    .unwrap();
+    let wire = notary_change::builder(std::slice::from_ref(&from), &party("Other"))
+        .and_then(|it| it.submitter(party("Alice").owning_key).build([5; 32]))
+        .unwrap();
     assert!(wire.is_notary_change());
     assert_eq!(wire.notary(), Some(&party("Notary")));
     assert_eq!(wire.outputs()[0], moved(from.state.clone()));
@@ -174,26 +170,20 @@ fn notary_change_alters_only_the_notary() {
     let unchanged = change(coin(100, "Alice"), "Alice");
     assert!(matches!(unchanged, Err(BuildError::NotaryChange(_))));
     assert!(
-        notary_change::build(&[], &party("Other"), party("Alice").owning_key, [0; 32]).is_err()
+        notary_change::builder(&[], &party("Other"))
+            .and_then(|it| it.submitter(party("Alice").owning_key).build([0; 32]))
+            .is_err()
     );
     assert!(
-        notary_change::build(
-            std::slice::from_ref(&from),
-            &party("Notary"),
-            party("Alice").owning_key,
-            [0; 32]
-        )
-        .is_err()
+        notary_change::builder(std::slice::from_ref(&from), &party("Notary"))
+            .and_then(|it| it.submitter(party("Alice").owning_key).build([0; 32]))
+            .is_err()
     );
     let other = StateAndRef::new(moved(coin(1, "Bob")), StateRef::new(issued.id(), 9));
     assert!(
-        notary_change::build(
-            &[from.clone(), other],
-            &party("Third"),
-            party("Alice").owning_key,
-            [0; 32]
-        )
-        .is_err()
+        notary_change::builder(&[from.clone(), other], &party("Third"))
+            .and_then(|it| it.submitter(party("Alice").owning_key).build([0; 32]))
+            .is_err()
     );
 
     // A notary change command cannot be combined with other commands to bypass contract

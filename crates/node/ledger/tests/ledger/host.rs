@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use quorate_identity::{Party, PublicKey, SecureHash};
 use quorate_ledger::contract_policy::Retirement;
-use quorate_ledger::network::{FormerNotary, NetworkParameters, NotaryInfo};
+use quorate_ledger::network::{FormerNotary, KeySuccessions, NetworkParameters, NotaryInfo};
 use quorate_ledger::notary_history::Index;
 use quorate_ledger::verifier::{
     self, ContractRun, Host, InstalledContracts, Rejection, Request, Rules, Source, StoredStatus,
@@ -70,6 +70,8 @@ pub(crate) struct Node {
     /// The spent states in the final history of each former notary.
     pub(crate) spent: Vec<(Party, StateRef)>,
     pub(crate) forged: Vec<TxId>,
+    pub(crate) key_successions: KeySuccessions,
+    pub(crate) vault: Vec<StateRef>,
     transactions: BTreeMap<TxId, (SignedTransaction, u64)>,
     attachments: BTreeMap<AttachmentId, (Attachment, u64)>,
     calls: Mutex<Vec<Call>>,
@@ -90,6 +92,8 @@ impl Node {
             committed: Vec::new(),
             spent: Vec::new(),
             forged: Vec::new(),
+            key_successions: KeySuccessions::default(),
+            vault: Vec::new(),
             transactions: BTreeMap::new(),
             attachments: BTreeMap::new(),
             calls: Mutex::default(),
@@ -118,8 +122,8 @@ impl Node {
     }
 
     pub(crate) fn verify(&self, request: Request<'_>) -> Result<(), Rejection> {
-        let Self { parameters, retired, contracts, .. } = self;
-        let rules = Rules { parameters, retired, contracts };
+        let Self { parameters, key_successions, retired, contracts, .. } = self;
+        let rules = Rules { parameters, key_successions, retired, contracts };
         let verifying = pin!(verifier::verify(request, rules, self));
         match verifying.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => result,
@@ -198,6 +202,10 @@ impl Host for Node {
 
     async fn is_forged(&self, id: TxId) -> Result<bool, Rejection> {
         Ok(self.forged.contains(&id))
+    }
+
+    async fn is_in_vault(&self, state: StateRef) -> Result<bool, Rejection> {
+        Ok(self.vault.contains(&state))
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {

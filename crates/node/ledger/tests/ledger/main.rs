@@ -8,6 +8,7 @@ mod confidentiality;
 mod contracts;
 mod golden;
 mod host;
+mod key_successions;
 mod network;
 mod notarisation;
 mod properties;

@@ -238,7 +238,10 @@ fn notary_validates_tear_offs_and_full_transactions_alike() {
         let whole = NotarisationPayload::Full { tx, reference_salts: Vec::new() };
         for payload in [NotarisationPayload::filtered(&wire).unwrap(), whole] {
             let message = NotarisationMessage::new(payload, &key("Alice"));
-            match (message.validate(&party("Notary"), &party("Alice")), refusal) {
+            match (
+                message.validate(&party("Notary"), &party("Alice"), &Default::default()),
+                refusal,
+            ) {
                 (Ok(request), None) => {
                     assert_eq!(request.tx(), wire.id());
                     assert!(request.inputs().iter().eq(wire.inputs()));
@@ -257,11 +260,11 @@ fn notary_refuses_a_misdirected_forged_or_incomplete_request() {
     let payload = NotarisationPayload::filtered(&payment()).unwrap();
     let mut message = NotarisationMessage::new(payload, &key("Alice"));
     let wrong = NotaryError::WrongNotary { wanted: Some(notary.clone()), asked: party("Other") };
-    assert_eq!(message.validate(&party("Other"), &alice), Err(wrong));
-    let replayed = message.validate(&notary, &party("Bob"));
+    assert_eq!(message.validate(&party("Other"), &alice, &Default::default()), Err(wrong));
+    let replayed = message.validate(&notary, &party("Bob"), &Default::default());
     assert!(matches!(replayed, Err(NotaryError::RequestSignatureInvalid(_))));
     message.payload = NotarisationPayload::filtered(&full()).unwrap();
-    let substituted = message.validate(&notary, &alice);
+    let substituted = message.validate(&notary, &alice, &Default::default());
     assert!(matches!(substituted, Err(NotaryError::RequestSignatureInvalid(_))));
 
     use ComponentGroup::*;
@@ -270,7 +273,11 @@ fn notary_refuses_a_misdirected_forged_or_incomplete_request() {
     for (wire, hidden) in groups.into_iter().chain([(submitted, Submitter)]) {
         let filtered = FilteredTransaction::build(&wire, |it| it.group() != hidden).unwrap();
         let payload = NotarisationPayload::Filtered(filtered);
-        let validated = NotarisationMessage::new(payload, &key("Alice")).validate(&notary, &alice);
+        let validated = NotarisationMessage::new(payload, &key("Alice")).validate(
+            &notary,
+            &alice,
+            &Default::default(),
+        );
         let reason = TearOffError::Hidden(hidden).to_string();
         assert_eq!(validated, Err(NotaryError::TransactionInvalid(reason)));
     }
@@ -282,7 +289,7 @@ fn cancellation_spends_only_the_marker() {
     let payload = NotarisationPayload::Cancellation { tx, notary: party("Notary") };
     assert_eq!(payload.id(), tx);
     let message = NotarisationMessage::new(payload, &key("Bob"));
-    let request = message.validate(&party("Notary"), &party("Bob")).unwrap();
+    let request = message.validate(&party("Notary"), &party("Bob"), &Default::default()).unwrap();
     assert_eq!(
         request,
         NotarisationRequest::new([StateRef::cancellation_marker(tx)], [], request.tx())

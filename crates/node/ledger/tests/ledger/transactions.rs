@@ -153,7 +153,10 @@ fn notary_cannot_be_a_command_signer() {
     assert!(!issued.needs_notary());
     // The notary can move its own states to another notary and spend them there.
     let states = issued.outputs_with_refs();
-    let change = |submitter| notary_change::build(&states, &party("Other"), submitter, [0; 32]);
+    let change = |submitter| {
+        notary_change::builder(&states, &party("Other"))
+            .and_then(|it| it.submitter(submitter).build([0; 32]))
+    };
     change(public("Notary")).unwrap();
     let error = change(public("Alice")).unwrap_err();
     assert!(matches!(error, BuildError::NotaryChange(_)), "{error}");

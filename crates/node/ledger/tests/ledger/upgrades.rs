@@ -69,13 +69,8 @@ fn upgrade_at(seconds: i64) -> LedgerTransaction {
     let old = issue(5).output(0).unwrap();
     let new = Version2.upgrade(&old.state).unwrap();
     let now = Timestamp::from_seconds(seconds);
-    let wire = contract_upgrade::build(
-        &[(old, new)],
-        Version2.code(),
-        now,
-        party("Alice").owning_key,
-        [1; 32],
-    );
+    let wire = contract_upgrade::builder(&[(old, new)], Version2.code(), now)
+        .and_then(|it| it.submitter(party("Alice").owning_key).build([1; 32]));
     resolve(wire.unwrap(), &coin(5, "Alice"))
 }
 

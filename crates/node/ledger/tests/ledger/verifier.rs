@@ -158,7 +158,8 @@ fn former_notary_is_valid_only_for_its_final_history() {
 fn succession(from: &str, to: &str) -> SignedTransaction {
     let mut states = issue(100).outputs_with_refs();
     states[0].state.notary = party(from);
-    let wire = notary_change::build_succession(&states, &party(to), public("Alice"), [7; 32]);
+    let wire = notary_change::succession_builder(&states, &party(to))
+        .and_then(|it| it.submitter(public("Alice")).build([7; 32]));
     signed(wire.unwrap(), &["Alice", to])
 }
 
@@ -401,7 +402,8 @@ fn node_signs_an_upgrade_only_to_an_installed_version() {
     let old = issue(100).output(0).unwrap();
     let states = [(old.clone(), UpgradedState::unchanged(&old.state))];
     let now = Timestamp::from_seconds(10_000);
-    let wire = contract_upgrade::build(&states, version_2.code(), now, public("Alice"), [7; 32]);
+    let wire = contract_upgrade::builder(&states, version_2.code(), now)
+        .and_then(|it| it.submitter(public("Alice")).build([7; 32]));
     let tx = signed(wire.unwrap(), &["Alice", "Notary"]);
 
     let mut node = Node::new();

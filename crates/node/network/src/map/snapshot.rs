@@ -350,6 +350,7 @@ impl NetworkSnapshot {
             backchain_limits: BackchainLimits::default(),
             notaries: self.known.current.notaries.clone(),
             parameters: Some(self.known.hash),
+            key_successions: self.key_successions().clone(),
             max_message_size: usize::try_from(self.known.current.max_message_size)
                 .unwrap_or(usize::MAX),
             max_transaction_size: self.known.current.max_transaction_size,

@@ -11,6 +11,7 @@
 mod batches;
 mod checker;
 mod cluster;
+mod cut_off;
 mod history;
 mod instances;
 mod model;

@@ -7,15 +7,19 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use quorate_flow::{Envelope, InboxId, Owner, PartitionSet, SessionId, SessionMessage, StreamId};
-use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, SigningKey, X500Name};
+use quorate_identity::{
+    CertificateAuthority, DepositKey, FreshKeys, KeyPair, Party, SecureHash, SignatureScheme,
+    SigningKey, X500Name,
+};
+use quorate_ledger::network::{KeySuccession, KeySuccessions, SignedKeySuccession};
 use quorate_ledger::{
-    Command, ContractRef, HashedTxId, NotarisationMessage, NotarisationPayload,
+    Command, ContractRef, HashedTxId, NetworkBasis, NotarisationMessage, NotarisationPayload,
     NotarisationResponse, NotaryError, SignedTransaction, StateRef, TimeWindow, Timestamp,
     TransactionBuilder, TransactionSignature, TransactionState, TxId, WireTransaction,
 };
 use quorate_notary::{
-    Batch, Identity, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Options, Service,
-    UniquenessError, UniquenessProvider,
+    Batch, Identity, KeySuccessionFeed, LocalDatabaseProvider, NotaryHandle, NotaryMetrics,
+    Options, Service, UniquenessError, UniquenessProvider,
 };
 use quorate_runtime::{Clock, ManualClock, Metrics, Shutdown, Tasks};
 use quorate_storage::lease::{Candidate, Holder, Policy};
@@ -24,7 +28,7 @@ use quorate_storage::{
     RejectionError, Relevance, Store, StoredBy, UnitOfWork, Writer, migrate,
 };
 use quorate_testkit::postgres::Postgres;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 /// The longest time that a test waits before it fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -123,6 +127,7 @@ pub(crate) struct TxSpec {
     pub(crate) references: Vec<StateRef>,
     pub(crate) window: Option<TimeWindow>,
     pub(crate) notary: Party,
+    pub(crate) key_successions: u32,
 }
 
 pub(crate) fn spend(inputs: &[&str]) -> TxSpec {
@@ -131,6 +136,7 @@ pub(crate) fn spend(inputs: &[&str]) -> TxSpec {
         references: Vec::new(),
         window: None,
         notary: notary(),
+        key_successions: 0,
     }
 }
 
@@ -142,6 +148,11 @@ impl TxSpec {
 
     pub(crate) fn within(mut self, window: TimeWindow) -> Self {
         self.window = Some(window);
+        self
+    }
+
+    pub(crate) fn after_key_successions(mut self, count: u32) -> Self {
+        self.key_successions = count;
         self
     }
 
@@ -169,7 +180,8 @@ impl TxSpec {
         if let Some(window) = self.window {
             builder = builder.time_window(window);
         }
-        builder.build(salt).unwrap()
+        let basis = NetworkBasis { key_successions: self.key_successions, ..Default::default() };
+        builder.basis(basis).build(salt).unwrap()
     }
 }
 
@@ -186,6 +198,26 @@ pub(crate) fn full_request(wire: &WireTransaction) -> NotarisationMessage {
         reference_salts: Vec::new(),
     };
     NotarisationMessage::new(payload, &key("PartyA"))
+}
+
+/// Returns `count` key successions of PartyB.
+pub(crate) fn key_successions(count: u32) -> KeySuccessions {
+    let ca = CertificateAuthority::development();
+    let party = party("PartyB");
+    let secrets =
+        FreshKeys::new(party.owning_key.clone(), &DepositKey::from_key_pair(&key("PartyB")));
+    let mut signed: Vec<SignedKeySuccession> = Vec::new();
+    for number in 1..=count {
+        let content = KeySuccession {
+            number,
+            previous: signed.last().map_or(SecureHash::ZERO, SignedKeySuccession::hash),
+            party: party.clone(),
+            signing_key: KeyPair::generate(SignatureScheme::Ed25519).public().clone(),
+            link_secret: secrets.link_secret().clone(),
+        };
+        signed.push(SignedKeySuccession::sign(content, ca.root_identity()).unwrap());
+    }
+    KeySuccessions::from_stored(signed).unwrap()
 }
 
 pub(crate) fn at(micros: i64) -> Timestamp {
@@ -247,9 +279,9 @@ impl UniquenessProvider for Gate {
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = CommitResult> + Send + '_>> {
         Box::pin(async move {
             let states = batch.entries.iter();
-            // The limits do not count the cancellation marker that each entry has.
-            let states = states.map(|entry| entry.inputs.len() + entry.references.len() - 1);
-            let size = (batch.entries.len(), states.sum());
+            let states = states.flat_map(|entry| entry.inputs.iter().chain(&entry.references));
+            // The limits do not count markers.
+            let size = (batch.entries.len(), states.filter(|state| !state.is_marker()).count());
             self.seen.send_modify(|seen| seen.push(size));
             self.permits.acquire().await.unwrap().forget();
             if let Some(source) = self.failures.lock().unwrap().pop_front() {
@@ -275,6 +307,9 @@ pub(crate) struct TestNotary {
     pub(crate) handle: NotaryHandle,
     pub(crate) gate: Arc<Gate>,
     pub(crate) listed_as_validating: watch::Sender<bool>,
+    pub(crate) key_successions: watch::Sender<KeySuccessions>,
+    /// The requesters that know more key successions.
+    pub(crate) ahead: mpsc::Receiver<X500Name>,
     pub(crate) time: ManualClock,
     pub(crate) metrics: Metrics,
     tasks: Tasks,
@@ -334,8 +369,13 @@ impl TestNotary {
         };
         let (listed_as_validating, listing) = watch::channel(false);
         let service = service.with_validating_listing(move || *listing.borrow());
+        let (key_successions, known) = watch::channel(KeySuccessions::default());
+        let (report, ahead) = mpsc::channel(1);
+        let service = service.with_key_successions(KeySuccessionFeed { known, ahead: report });
         service.start(&tasks, sink);
         Self {
+            key_successions,
+            ahead,
             listed_as_validating,
             store,
             writer,

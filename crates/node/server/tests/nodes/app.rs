@@ -584,7 +584,9 @@ pub(crate) async fn change_notary(
     states: &[StateAndRef],
     to: &Party,
 ) -> Result<SignedTransaction, FlowError> {
-    let wire = notary_change::build(states, to, ctx.me().owning_key, ctx.entropy().await?)
+    let wire = ctx
+        .build(notary_change::builder(states, to)?.submitter(ctx.me().owning_key))
+        .await
         .map_err(failed)?;
     sign_wire(ctx, wire).await
 }

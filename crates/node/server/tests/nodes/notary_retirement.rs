@@ -135,8 +135,8 @@ impl Theft {
         let issuance = stored.remove(&issued).unwrap().transaction;
         let coin = issuance.wire().output(0).unwrap();
         let key = owner.legal_identity().key();
-        let again =
-            notary_change::build(&[coin], &successor.party(), key.public().clone(), [7; 32]);
+        let again = notary_change::builder(&[coin], &successor.party())
+            .and_then(|it| it.submitter(key.public().clone()).build([7; 32]));
         let forged = signed(again.unwrap(), &[key, stolen.legal_identity().key()]);
         (Self { world, owner, stolen, successor, issuance, moved, forged }, nodes)
     }

@@ -54,8 +54,8 @@ async fn hostile_succession(
     let owner = keys_in(&world.directory("PartyA"));
     let key = owner.legal_identity().key();
     let coin = stored(world, coin.tx).await.wire().output(coin.index).unwrap();
-    let wire =
-        notary_change::build_succession(&[coin], &notary.party(), key.public().clone(), [9; 32]);
+    let wire = notary_change::succession_builder(&[coin], &notary.party())
+        .and_then(|it| it.submitter(key.public().clone()).build([9; 32]));
     signed(wire.unwrap(), &[key, notary.legal_identity().key()])
 }
 

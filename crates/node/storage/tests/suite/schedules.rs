@@ -125,7 +125,8 @@ async fn moved_state_does_not_repeat_its_flow_unattended(
     node.commit(firing(0, output(&latest, 1))).await;
     for target in [them(), notary()] {
         let states = latest.wire().outputs_with_refs();
-        let change = notary_change::build(&states, &target, us().owning_key, [1; 32]);
+        let change = notary_change::builder(&states, &target)
+            .and_then(|it| it.submitter(us().owning_key).build([1; 32]));
         latest = SignedTransaction::unsigned(change.unwrap());
         node.record(&latest).await;
         let due = node.store.scheduled_states(FLOW, 10).await.unwrap();

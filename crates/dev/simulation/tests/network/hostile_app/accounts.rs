@@ -175,7 +175,9 @@ impl Attack {
             states = vec![account_state(ctx, victim).await?];
         }
         let me = ctx.me();
-        let wire = notary_change::build(&states, &me, me.owning_key.clone(), ctx.entropy().await?)?;
+        let wire = ctx
+            .build(notary_change::builder(&states, &me)?.submitter(me.owning_key.clone()))
+            .await?;
         self.expect_refusal(ctx, &session, &SignedTransaction::unsigned(wire)).await
     }
 }

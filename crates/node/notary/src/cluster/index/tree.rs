@@ -98,7 +98,7 @@ pub(super) struct Head {
     pub(super) history: HistoryHead,
     transactions: u64,
     states: u64,
-    /// The number of states that are cancellation markers.
+    /// The number of states that are markers of cancellations or cut-offs.
     markers: u64,
     /// The sum of all entries that were written before this one, including the earlier heads.
     earlier: EntrySum,
@@ -114,7 +114,7 @@ impl Head {
         earlier: EntrySum::ZERO,
     };
 
-    /// Returns whether there is more than cancellations, each of which spends one marker.
+    /// Returns whether there is more than cancellations and cut-offs, each of which spends one marker.
     pub(super) fn has_notarised(&self) -> bool {
         self.transactions.max(self.states) > self.markers
     }
@@ -315,7 +315,7 @@ impl Tree {
                 head.earlier = head.earlier.with(&key, &value);
                 batch.insert(&self.entries, key, value);
             }
-            let markers = spends.states.iter().filter(|(state, _)| state.is_cancellation_marker());
+            let markers = spends.states.iter().filter(|(state, _)| state.is_marker());
             head.history = *history;
             head.transactions += spends.transactions.len() as u64;
             head.states += spends.states.len() as u64;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorate_flow::Owner;
 use quorate_identity::{SealingKey, SecureHash, X500Name};
+use quorate_ledger::network::KeySuccessions;
 use quorate_ledger::{
     NotarisationMessage, NotarisationResponse, TimeWindow, Timestamp, WireTransaction,
 };
@@ -18,12 +19,13 @@ use quorate_notary::cluster::{
     INDEX_DIRECTORY, Log, NotServing, RecordKeys, Worker, WorkerContext, WorkerOptions,
     WorkerStatus,
 };
-use quorate_notary::{Identity, NotaryHandle, NotaryMetrics, Options, Service};
+use quorate_notary::{Identity, KeySuccessionFeed, NotaryHandle, NotaryMetrics, Options, Service};
 use quorate_runtime::{Clock, Entropy, ManualClock, Metrics, Tasks};
 use quorate_storage::{Engine, Relevance, Store, Writer};
 use quorate_testkit::poll;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::memory_log::MemoryLog;
@@ -102,6 +104,8 @@ pub(super) struct Member {
     pub(super) initial_digest: Option<SecureHash>,
     pub(super) skip_unreadable_blocks: BTreeSet<u64>,
     pub(super) closed: bool,
+    /// A change of these takes effect at once.
+    pub(super) key_successions: watch::Sender<KeySuccessions>,
 }
 
 impl Member {
@@ -209,6 +213,7 @@ impl<L: TestLog> Cluster<L> {
                 initial_digest: None,
                 skip_unreadable_blocks: BTreeSet::new(),
                 closed: false,
+                key_successions: watch::Sender::default(),
             });
         }
         Self {
@@ -239,6 +244,8 @@ impl<L: TestLog> Cluster<L> {
         let service_options = Options { closed: member.closed, ..Options::default() };
         let clock = self.clocks.workers[number].0.clone();
         let metrics = Metrics::new();
+        let feed =
+            KeySuccessionFeed { known: member.key_successions.subscribe(), ..Default::default() };
         let log = self.log.clone();
         let store = database.store.clone();
         let writer = database.writer.clone();
@@ -266,7 +273,7 @@ impl<L: TestLog> Cluster<L> {
                 clock,
                 NotaryMetrics::new(&metrics),
             );
-            service.start(&tasks, Arc::new(|_| {}));
+            service.with_key_successions(feed).start(&tasks, Arc::new(|_| {}));
             (worker, tasks, handle)
         });
         let (worker, tasks, handle) = started.await.unwrap();

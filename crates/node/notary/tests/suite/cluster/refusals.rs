@@ -110,6 +110,21 @@ async fn cancellation_binds_every_worker() {
 }
 
 #[tokio::test]
+async fn cut_off_binds_the_workers_that_lack_the_key_succession() {
+    let mut cluster = Cluster::serving(2).await;
+    cluster.members[0].key_successions.send_replace(crate::support::key_successions(1));
+    cluster.wait_for(1, |it| it.history.pages > 0).await;
+    assert!(!cluster.status(1).has_notarised);
+    cluster.start(2).await;
+    cluster.wait_for(2, |it| it.not_serving.is_none()).await;
+    for worker in 0..3 {
+        let response = cluster.client.send(worker, request(&spend(&["a"]).build(), "PartyA")).await;
+        assert_eq!(rejection(response.unwrap()), quorate_ledger::NotaryError::CutOff);
+    }
+    cluster.assert_signs(1, &spend(&["a"]).after_key_successions(1).build()).await;
+}
+
+#[tokio::test]
 async fn history_with_only_cancellations_counts_as_empty() {
     let mut cluster = Cluster::serving(2).await;
     let response = cluster.client.send(0, cancellation(&spend(&["a"]).build(), "PartyA")).await;

@@ -29,6 +29,7 @@ use quorate_node_flow_runner::notary_availability::{self, FailureDetector};
 use quorate_node_flow_runner::notary_status::{MissingSignatures, NotaryStatusServer};
 use quorate_node_flow_runner::open_notaries;
 use quorate_node_network::deposit_queries::{DepositServer, KnownUse};
+use quorate_node_network::key_succession_query::{self, KeySuccessionFetcher};
 use quorate_node_network::ledger_queries;
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::metrics::RouterMetrics;
@@ -268,6 +269,7 @@ impl<'a> Startup<'a> {
         let host = host.with_depositor(depositor);
         let host = host.with_account_secret(prepared.first_secret().account_id_key());
         let host = host.with_fresh_keys(prepared.fresh_keys.clone());
+        let host = host.fetching_key_successions(self.key_succession_fetcher());
         let host = host.refusing_closed_notaries(self.peers.clone());
         let host = host.with_forgeries(prepared.forgeries());
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
@@ -294,6 +296,14 @@ impl<'a> Startup<'a> {
             service.start(core, Arc::new(move |queued| router.enqueued(queued)));
         }
         Ok(StartedFlows { flows, router, host, notary })
+    }
+
+    fn key_succession_fetcher(&self) -> KeySuccessionFetcher {
+        KeySuccessionFetcher {
+            peers: self.peers.clone(),
+            map: self.prepared.map_handle.clone(),
+            network: self.prepared.network.clone(),
+        }
     }
 
     /// Pauses all existing flows, if the operator has asked for that and it is yet to be done.
@@ -345,6 +355,7 @@ impl<'a> Startup<'a> {
         let store = &self.prepared.store.covered();
         let network = &self.prepared.network;
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
+        key_succession_query::serve(&mut queries, network.clone());
         transfer::serve(&mut queries, &self.prepared.applications, store);
         notary_evidence::serve(&mut queries, store, Some(&self.writer), network);
         if let Some(server) = self.deposit_server() {

@@ -240,8 +240,8 @@ fn tear_off_cannot_hide_a_command_of_another_application() {
     assert_needs(&tear(theft(), usual), oracle(), SIGN, all_grants());
     let transfer = own().add_command(command(quorate_cash::iou::TRANSFER, "Alice"));
     assert_needs(&tear(transfer, usual), oracle(), SIGN, all_grants());
-    let change =
-        notary_change::build(&[coin()], &party("Second"), party("Bob").owning_key, [2; 32]);
+    let change = notary_change::builder(&[coin()], &party("Second"))
+        .and_then(|it| it.submitter(party("Bob").owning_key).build([2; 32]));
     let change = FilteredTransaction::build(&change.unwrap(), usual).unwrap();
     for (call, reason) in [
         (tear(theft().add_command(command("evil.Do", "Alice")), own_command), "not all commands"),

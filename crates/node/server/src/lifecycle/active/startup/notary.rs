@@ -9,10 +9,11 @@ use quorate_identity::X500Name;
 use quorate_node_flow_runner::notary_status::{Barrier, NotaryStatusServer};
 use quorate_notary::cluster::Worker;
 use quorate_notary::{
-    LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
-    UniquenessProvider,
+    KeySuccessionFeed, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service,
+    SharedDatabaseProvider, UniquenessProvider,
 };
 use quorate_storage::Evidence;
+use tokio::sync::{mpsc, watch};
 
 use super::Startup;
 use crate::error::NodeError;
@@ -88,6 +89,7 @@ impl Startup<'_> {
                 listed.is_some_and(|listed| listed.validating)
             }
         });
+        let service = service.with_key_successions(self.key_succession_feed());
         let report_server = ReportServer {
             notary,
             network: prepared.network.clone(),
@@ -103,6 +105,30 @@ impl Startup<'_> {
             report_server,
         };
         Ok(Some((service, handles)))
+    }
+
+    /// Starts the tasks that pass the map's key successions to the notary, and fetch those of requesters.
+    fn key_succession_feed(&self) -> KeySuccessionFeed {
+        let mut network = self.prepared.network.clone();
+        let (publisher, known) =
+            watch::channel(network.borrow_and_update().key_successions().clone());
+        let publish = async move {
+            while network.changed().await.is_ok() {
+                publisher.send_replace(network.borrow_and_update().key_successions().clone());
+            }
+        };
+        let (ahead, mut requesters) = mpsc::channel(1);
+        let fetcher = self.key_succession_fetcher();
+        let fetch = async move {
+            while let Some(requester) = requesters.recv().await {
+                fetcher.fetch(&requester).await;
+            }
+        };
+        let shutdown = self.core.shutdown().clone();
+        self.core.spawn("key successions of the notary", async move {
+            shutdown.run(futures::future::join(publish, fetch)).await;
+        });
+        KeySuccessionFeed { known, ahead }
     }
 
     /// Checks and prepares the database of spent states.
