@@ -1,6 +1,6 @@
 //! Key successions: what the root signs, and what the service publishes.
 
-use quorate_identity::{CertRole, DepositKey, FreshKeys, Identity, Party, PublicKey};
+use quorate_identity::{CertRole, DepositKey, FreshKeys, Identity, NodeKeys, Party, PublicKey};
 use quorate_ledger::network::{
     KeySuccessionRequest, KeySuccessions, NodeInfo, PartyAndCertificate, SignedKeySuccession,
     SignedNodeInfo,
@@ -48,8 +48,9 @@ async fn only_the_root_replaces_the_key_of_a_revoked_member(database: Database) 
     assert_refused(import(registry, &signed_by(root, &early)).await, "network revoke");
 
     // The thief is a member too, and certifies the stolen key under its own name.
-    let path = thief_ca.certify(CertRole::LegalIdentity, thief.name(), owning_key, network.now());
-    let disguised = Identity::new(stolen.key().clone(), path.unwrap()).unwrap();
+    let keys =
+        NodeKeys::issue(thief_ca, stolen.key().clone(), key(), network.ca.trust(), network.now());
+    let disguised = keys.unwrap().legal_identity().clone();
     network.a.publish(&disguised, 2).await.ok();
     let theft = request(disguised.party(), thief.key().public());
     assert_refused(check(registry, &theft).await, "belongs to O=Bank");

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec};
 use quorate_identity::SecureHash;
 use quorate_rpc::Client;
+use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_testkit::poll::within;
 use quorate_testkit::{directory, machine};
 use serde_json::{Value, json};
@@ -113,6 +114,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     let node = network.node("PartyB");
     node.kill()?;
     let original = node.directory.with_extension("original");
+    fs::remove_file(node.directory.join(CONTROL_SOCKET))?;
     directory::copy(&node.directory, &original)?;
     node.start().await?;
     let thief = network.client("PartyB")?;

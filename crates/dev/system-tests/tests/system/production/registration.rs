@@ -422,6 +422,8 @@ async fn revoked_member_pays_again_with_replaced_keys() -> Result<()> {
     traffic.wait_for_progress().await?;
     let node = network.node("PartyB");
     node.kill()?;
+    // A payment that starts while its recipient is revoked fails.
+    traffic.of_party_a().pause_after(0);
     operator.run(&["revoke", node.name.as_str()]).assert_success(&[]);
     let is_cut_off = async || network.node("PartyA").log().contains("is revoked");
     within(TIMEOUT, "PartyA has the CRL", is_cut_off).await?;
@@ -429,6 +431,7 @@ async fn revoked_member_pays_again_with_replaced_keys() -> Result<()> {
     operator.register(node, &["--replace-keys"]).await?;
     node.start().await?;
     wait_for_members(network, 3).await?;
+    traffic.of_party_a().resume();
     traffic.finish(production.network).await
 }
 

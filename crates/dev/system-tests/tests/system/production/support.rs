@@ -248,6 +248,11 @@ impl Traffic {
         Ok(())
     }
 
+    /// Returns the payments from PartyA to PartyB.
+    pub(crate) fn of_party_a(&self) -> &Load {
+        &self.0[0].1
+    }
+
     /// Stops the payments, reconciles the ledgers and stops the nodes.
     pub(crate) async fn finish(self, network: Network) -> Result<()> {
         self.wait_for_progress().await?;
