@@ -44,8 +44,8 @@ impl ContractState for Coin {
     }
 }
 
-const ISSUE: &str = "sim.Issue";
-const MOVE: &str = "sim.Move";
+pub(crate) const ISSUE: &str = "sim.Issue";
+pub(crate) const MOVE: &str = "sim.Move";
 
 pub(crate) struct Coins;
 

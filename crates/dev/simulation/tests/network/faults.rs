@@ -105,6 +105,13 @@ impl Faults {
         Rc::new(Self { world: world.clone(), kinds, victims })
     }
 
+    /// Like [`Self::new`], but no database loses commits.
+    pub(crate) fn without_losses(world: &Rc<World>) -> Rc<Self> {
+        let kinds = Vec::from_iter(KINDS.into_iter().filter(|_| random::chance(300)));
+        event!("faults: {kinds:?}");
+        Rc::new(Self { world: world.clone(), kinds, victims: Vec::new() })
+    }
+
     /// Injects faults for `period`, and returns when all of them have ended.
     pub(crate) async fn run(self: &Rc<Self>, period: Duration) {
         let end = Instant::now() + period;

@@ -2,6 +2,7 @@
 //! random whether to continue, reject, stall, lie, submit or replay.
 
 pub(crate) mod accounts;
+pub(crate) mod thief;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -213,6 +214,7 @@ impl App for HostileApp {
             .flow::<Issue>()
             .flow::<Submit>()
             .flow::<accounts::Attack>()
+            .flow::<thief::Theft>()
             .flow::<HostilePay>()
             .responder::<HostilePay>()
             .flow::<HostileSwap>()

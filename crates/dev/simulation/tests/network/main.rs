@@ -10,6 +10,7 @@
 //! | `scenario` | The phases of a run |
 //! | `oracle` | Checks the ledgers, and the books of each key, when the network is idle |
 //! | `faults`, `workload`, `operator` | What happens to the network: faults, clients and recoveries |
+//! | `key_succession` | Replaces a member's key, which the hostile member has stolen |
 //! | `nodes`, `template` | The nodes and their instances; their keys and configuration |
 //! | `app`, `hostile_app` | The application of the honest members, and that of a hostile one |
 //! | `os` | The operating system below the nodes |
@@ -20,6 +21,7 @@ mod app;
 mod faults;
 mod history;
 mod hostile_app;
+mod key_succession;
 mod nodes;
 mod operator;
 mod oracle;
@@ -46,7 +48,9 @@ fn network_keeps_its_guarantees() {
     // The runs prove nothing unless flows completed and faults occurred.
     assert!(totals.get("result completed") > 4 * count, "{totals}");
     if count >= 100 {
-        for counter in faults::COUNTERS.into_iter().chain(workload::COUNTERS) {
+        for counter in
+            faults::COUNTERS.into_iter().chain(workload::COUNTERS).chain(key_succession::COUNTERS)
+        {
             assert!(totals.get(counter) > 0, "no run had a {counter}");
         }
     }

@@ -46,6 +46,7 @@ pub(crate) struct World {
     pub(crate) channel: Arc<Channel>,
     pub(crate) history: Arc<History>,
     pub(crate) effects: Arc<Effects>,
+    pub(crate) has_key_succession: Cell<bool>,
 }
 
 impl World {
@@ -63,6 +64,7 @@ impl World {
             network,
             history: Arc::default(),
             effects: Arc::default(),
+            has_key_succession: false.into(),
         };
         let hostile = MEMBERS.last().copied().filter(|_| has_hostile_member);
         for name in MEMBERS.iter().chain(notary.nodes()) {
@@ -130,7 +132,7 @@ pub(crate) struct Node {
 pub(crate) struct Instance {
     pub(crate) name: String,
     pub(crate) machine: Arc<Machine>,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     running: RefCell<Option<Running>>,
 }
 

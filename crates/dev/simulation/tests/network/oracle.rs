@@ -273,13 +273,21 @@ fn check_effects(history: &Record, ledger: &Ledger<'_>, request: &Request) -> Op
 pub(crate) fn check_results(world: &World, workload: &Workload) {
     for request in workload.requests.borrow().iter().filter(|it| !it.node.is_hostile) {
         let is_disturbed = is_disturbed(world, request);
+        if let Some(first) =
+            request.outcomes.borrow().first().filter(|_| request.must_complete.get())
+        {
+            let is_completed = matches!(first, Outcome::Finished(row) if row.status == "COMPLETED");
+            assert!(is_completed, "{} {} ended as {first:?}", request.client_id, request.arguments);
+        }
         for outcome in request.outcomes.borrow().iter() {
             let is_expected = match outcome {
                 Outcome::Finished(row) if row.status == "COMPLETED" => {
                     is_correct(world, request, row)
                 }
                 Outcome::Finished(row) if row.status == "FAILED" => {
-                    is_disturbed || is_anticipated(request, row, workload.skips_locking)
+                    is_disturbed
+                        || is_anticipated(request, row, workload.skips_locking)
+                        || (world.has_key_succession.get() && is_cut_off(row))
                 }
                 _ => request.node.has_lost_flows.get(),
             };
@@ -295,7 +303,9 @@ pub(crate) fn check_results(world: &World, workload: &Workload) {
 /// Returns whether a client waits for a flow that [`check_results`] does not allow to time out.
 pub(crate) fn awaits_undisturbed_flow(world: &World, workload: &Workload) -> bool {
     let requests = workload.requests.borrow();
-    requests.iter().any(|it| it.waiting_clients.get() > 0 && !is_disturbed(world, it))
+    requests.iter().any(|it| {
+        it.waiting_clients.get() > 0 && (it.must_complete.get() || !is_disturbed(world, it))
+    })
 }
 
 /// Returns whether a notary worker was restored, and each unfinished flow is a `KeepCopy` flow whose
@@ -332,6 +342,14 @@ fn is_correct(world: &World, request: &Request, row: &FlowRow) -> bool {
         Ask::NAME => result == "\"answered\"" || Ask::timed_out_token(result).is_some(),
         _ => true,
     }
+}
+
+/// Returns whether a flow failed because one of its parties learnt of a key succession before another.
+fn is_cut_off(row: &FlowRow) -> bool {
+    let error: FlowError = serde_json::from_str(row.outcome.as_deref().unwrap()).unwrap();
+    matches!(error, FlowError::Notary { error: NotaryError::CutOff, .. })
+        || error.failure().code.as_deref() == Some("quorate.CutOff")
+        || error.to_string().contains("key successions, and this node knows fewer")
 }
 
 fn is_anticipated(request: &Request, row: &FlowRow, skips_locking: bool) -> bool {

@@ -1,5 +1,5 @@
 //! The phases of a run: startup, faults under load, and the return to an idle network whose ledgers
-//! agree. A late attack or a restore that only peers can detect may follow.
+//! agree. A key succession under load, a late attack or a restore that only peers can detect may follow.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -16,9 +16,12 @@ use crate::oracle::{self, Pending};
 use crate::os::database::Snapshot;
 use crate::trace::{self, SIMULATED_MILLIS, event};
 use crate::workload::Workload;
-use crate::{operator, random};
+use crate::{key_succession, operator, random};
 
 const FAULT_PERIOD: Duration = Duration::from_secs(8);
+
+/// The length of the load during which a key is replaced.
+const KEY_SUCCESSION_PERIOD: Duration = Duration::from_secs(4);
 
 /// The time in which the network must become idle once the faults have ended.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
@@ -62,6 +65,10 @@ pub(crate) async fn run(templates: &Path, directory: &Path) {
     faults.run(FAULT_PERIOD).await;
     scenario.settle().await;
 
+    let replaces_key = random::chance(if world.hostile_member().is_some() { 600 } else { 250 });
+    if replaces_key {
+        scenario.replace_key(&random::pick(&world.members()[..2]), templates).await;
+    }
     if let Some(hostile) = world.hostile_member() {
         event!("late submission" => "by {}", hostile.name);
         scenario.workload.submit_everything(hostile, world.effects.kept_transactions());
@@ -129,6 +136,22 @@ impl Scenario {
         self.world.nodes.iter().for_each(|node| node.pause(SKIPPED_TIME));
         sleep(SKIPPED_TIME).await;
         self.skipped.set(self.skipped.get() + SKIPPED_TIME);
+    }
+
+    /// Replaces a member's key under load. The hostile member then uses the old one.
+    async fn replace_key(&self, victim: &Rc<Node>, templates: &Path) {
+        self.world.has_key_succession.set(true);
+        self.workload.schedule(KEY_SUCCESSION_PERIOD);
+        let replace = async {
+            sleep(random::millis(0..=KEY_SUCCESSION_PERIOD.as_millis() as u64 / 2)).await;
+            let replacing = key_succession::replace_key(&self.world, victim, templates);
+            timeout(SETTLE_TIMEOUT, replacing).await.expect("the key succession does not finish");
+        };
+        let faults = Faults::without_losses(&self.world);
+        tokio::join!(replace, faults.run(KEY_SUCCESSION_PERIOD));
+        self.settle().await;
+        self.workload.schedule_after_cut_off(victim);
+        self.settle().await;
     }
 
     /// Runs a recovery, which must obtain every transaction that pays the node.

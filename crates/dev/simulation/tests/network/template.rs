@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD, NODE_KEY_STORE,
-    SSL_KEY_STORE, TRUST_STORE,
+    ReplacedIdentity, SSL_KEY_STORE, TRUST_STORE,
 };
 use quorate_identity::{
     CertificateAuthority, KeyPair, KeyStore, NodeKeys, SealingKey, SecureHash, SignatureScheme,
@@ -49,6 +49,16 @@ pub(crate) fn identity_key(node: &str) -> KeyPair {
     KeyPair::ed25519_from_seed(SecureHash::sha256(node.as_bytes()).as_bytes())
 }
 
+/// Returns the key that signs for a member after its key succession.
+pub(crate) fn successor_key(node: &str) -> KeyPair {
+    identity_key(&format!("successor of {node}"))
+}
+
+/// Returns the directory with the key stores that a member has after its key succession.
+pub(crate) fn successor_keys(templates: &Path, node: &str) -> PathBuf {
+    templates.join("successors").join(node)
+}
+
 /// Returns the address of the load balancer in front of a node's instances.
 pub(crate) fn address(node: &str) -> String {
     format!("{}.test:10002", node.to_ascii_lowercase())
@@ -58,7 +68,14 @@ pub(crate) fn create_all(templates: &Path) {
     let ca = CertificateAuthority::development();
     let keys = templates.join("keys");
     for node in MEMBERS.into_iter().chain(["N", "W1", "W2"]) {
-        write_keys(&ca, node, &keys.join(node));
+        let first = issue_keys(&ca, node, identity_key(node));
+        write_keys(&first, &keys.join(node));
+        if MEMBERS[..2].contains(&node) {
+            let path = first.legal_identity().path().clone();
+            let replaced = vec![ReplacedIdentity { path, secret: identity_key(node) }];
+            let second = issue_keys(&ca, node, successor_key(node)).with_replaced(replaced);
+            write_keys(&second, &successor_keys(templates, node));
+        }
     }
     let record_key = SealingKey::generate().to_text();
     for (is_cluster, is_validating) in [(false, false), (false, true), (true, false), (true, true)]
@@ -99,18 +116,21 @@ fn configuration(node: &str, kind: NotaryKind) -> String {
     text
 }
 
-fn write_keys(ca: &CertificateAuthority, node: &str, directory: &Path) {
+fn issue_keys(ca: &CertificateAuthority, node: &str, identity: KeyPair) -> NodeKeys {
     let now = UnixTime(CREATED_MICROS / 1_000_000);
     let random = NodeKeys::generate(ca, &legal_name(node), SignatureScheme::Ed25519, now).unwrap();
     let node_ca = random.node_ca().clone();
     let tls = random.tls().key().clone();
-    let mut keys =
-        NodeKeys::issue(node_ca, identity_key(node).into(), tls, ca.trust(), now).unwrap();
+    let mut keys = NodeKeys::issue(node_ca, identity.into(), tls, ca.trust(), now).unwrap();
     if node.starts_with('W') {
         let key = identity_key(NOTARY_SERVICE).into();
         let service = ca.certify_service(&legal_name(NOTARY_SERVICE), key, now).unwrap();
         keys = keys.with_notary_service(service);
     }
+    keys
+}
+
+fn write_keys(keys: &NodeKeys, directory: &Path) {
     keys.save(directory, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD).unwrap();
     // Deriving keys from passwords would take most of a run's CPU time.
     for (file, password) in [

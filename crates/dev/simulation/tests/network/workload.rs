@@ -17,6 +17,7 @@ use crate::app::{Ask, Chat, ChatMode, Cheat, Chores, Holder, Issue, Merge, Pay, 
 use crate::history::changes::FlowRow;
 use crate::hostile_app::Submit;
 use crate::hostile_app::accounts::{Attack, KINDS};
+use crate::hostile_app::thief::{THEFTS, Theft};
 use crate::nodes::{Instance, Node, POLL_INTERVAL, Role, World};
 use crate::random;
 use crate::template::legal_name;
@@ -48,6 +49,8 @@ pub(crate) struct Request {
     pub(crate) outcomes: RefCell<Vec<Outcome>>,
     /// The number of its clients that have no outcome yet.
     pub(crate) waiting_clients: Cell<u32>,
+    /// Whether no failure is acceptable, whatever has happened to its parties before.
+    pub(crate) must_complete: Cell<bool>,
 }
 
 #[derive(Debug, Clone)]
@@ -238,6 +241,42 @@ impl Workload {
         }
     }
 
+    /// Schedules payments that `victim` must be able to make and receive under its new key, also with an
+    /// account from before. The hostile member then tries every theft with the old key.
+    pub(crate) fn schedule_after_cut_off(&self, victim: &Rc<Node>) {
+        let mut honest = self.world.members().iter().filter(|it| !it.is_hostile);
+        let bystander = honest.find(|it| it.name != victim.name).unwrap();
+        let name: AccountName = random::pick(&ACCOUNTS).parse().unwrap();
+        let holder = |node: &Node, account| Holder { node: legal_name(node.name), account };
+        let pay = |account, to| Pay {
+            account,
+            to: vec![to],
+            observer: None,
+            amount: 20,
+            skip_locking: false,
+            submitter: Submitter::Initiator,
+        };
+        let account = || Some(name.clone());
+        let mut all = Prerequisites::new();
+        macro_rules! then {
+            ($node:expr, $flow:expr) => {
+                all.push(self.request_after(&all, $node, &$flow, Duration::ZERO))
+            };
+        }
+        then!(victim, Issue { account: None, amount: 100 });
+        then!(victim, CreateAccount { name: name.clone() });
+        then!(victim, ShareAccount { name: name.clone(), with: legal_name(bystander.name) });
+        then!(victim, pay(None, holder(bystander, None)));
+        then!(bystander, pay(None, holder(victim, account())));
+        then!(victim, pay(account(), holder(bystander, None)));
+        all.iter().for_each(|request| request.must_complete.set(true));
+        let Some(hostile) = self.world.hostile_member() else { return };
+        for kind in THEFTS {
+            let victim = victim.name.to_owned();
+            then!(hostile, Theft { kind, victim, bystander: legal_name(bystander.name) });
+        }
+    }
+
     /// Makes the hostile member submit every transaction that it has seen.
     pub(crate) fn submit_everything(&self, hostile: &Rc<Node>, seen: Vec<SignedTransaction>) {
         for transaction in seen {
@@ -274,6 +313,7 @@ impl Workload {
             prerequisites: prerequisites.to_vec(),
             outcomes: RefCell::default(),
             waiting_clients: Cell::default(),
+            must_complete: Cell::default(),
         });
         requests.push(request.clone());
         self.start_client(&request, delay);

@@ -131,7 +131,10 @@ impl Attack {
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(ctx.new_state(&account, &notary).await?)
             .add_command(Command::new(CREATE_ACCOUNT, [signer]));
-        ctx.build_and_sign(builder).await
+        // With a submitter, it could need the notary, which the contract forbids too.
+        let wire = ctx.build(builder).await?;
+        let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
+        Ok(SignedTransaction::new(wire, signatures)?)
     }
 
     async fn reuse_signature(&self, ctx: &Context) -> Result<(), FlowError> {
