@@ -194,9 +194,11 @@ impl Flow for Attack {
                 let builder = builder
                     .add_output(ctx.new_state(&forged, &notary).await?)
                     .add_command(Command::new(CREATE_ACCOUNT, [ctx.me().owning_key]));
-                return finalise(&ctx, &ctx.build_and_sign(builder).await?, &sessions)
-                    .await
-                    .map(drop);
+                // With a submitter, it would need the notary, which the contract forbids too.
+                let wire = ctx.build(builder).await?;
+                let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
+                let signed = SignedTransaction::new(wire, signatures)?;
+                return finalise(&ctx, &signed, &sessions).await.map(drop);
             }
         }
         let payment = Payment::<Money>::new("1 GBP".parse()?, &ann, &payee);

@@ -40,14 +40,15 @@ impl Keys {
         key: &PublicKey,
         successions: &KeySuccessions,
     ) -> Result<SigningKey, HostError> {
-        let fresh = key.is_fresh().then(|| self.fresh_keys().signing_key(key)).flatten();
-        if fresh.is_none() && key.host() != self.owning_key() {
+        let fresh_keys = self.fresh_keys();
+        if key.host() != self.owning_key() && fresh_keys.owner_of(key).is_none() {
             return Err(internal(format!("this node does not hold the private key of {key}")));
         }
         let current = SigningKey::from(self.pairs.last().expect("a node has a key").clone());
         if successions.replacement_of(key, successions.count()).is_some() {
             return Ok(current.for_replaced(key.clone()));
         }
+        let fresh = fresh_keys.signing_key(key);
         Ok(fresh.or_else(|| key.account().map(|id| current.for_account(id))).unwrap_or(current))
     }
 
