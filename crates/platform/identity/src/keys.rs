@@ -30,8 +30,8 @@ pub use self::native::KeyPair;
 #[cfg(not(target_family = "wasm"))]
 use self::native::Verifier;
 use crate::account::AccountId;
-use crate::fresh::{HANDLE_BYTES, Handle};
 use crate::hash::SecureHash;
+use crate::key_handle::{HANDLE_BYTES, Handle};
 
 /// The length of an Ed25519 or ECDSA P-256 signature, in bytes.
 pub const SIGNATURE_BYTES: usize = 64;

@@ -23,12 +23,13 @@ pub mod crl;
 pub mod csr;
 mod deposit_key;
 mod der;
-mod fresh;
+mod fresh_keys;
 mod handshake;
 pub mod hash;
 mod identity;
 mod issuing;
 pub mod key_file;
+mod key_handle;
 pub mod key_store;
 pub mod keys;
 pub mod link_keys;
@@ -62,7 +63,7 @@ pub use {
     crl::{Crl, CrlError, Revocation},
     csr::{Csr, CsrError},
     deposit_key::DepositKey,
-    fresh::secrets::{FreshKeys, LinkSecret},
+    fresh_keys::{FreshKeys, LinkSecret},
     hash::HmacKey,
     identity::{Identity, KeyMismatch},
     key_store::{KeyStore, KeyStoreError},

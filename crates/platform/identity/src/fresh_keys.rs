@@ -1,5 +1,7 @@
 //! Creates and recognises a node's fresh keys, without storing any.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 use std::sync::Arc;
 
@@ -8,10 +10,10 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use borsh::{BorshDeserialize, BorshSerialize};
 use zeroize::Zeroizing;
 
-use super::{HANDLE_BYTES, Handle};
 use crate::account::AccountId;
 use crate::deposit_key::DepositKey;
 use crate::hash::HmacKey;
+use crate::key_handle::{HANDLE_BYTES, Handle};
 use crate::keys::{KeyPair, PublicKey};
 use crate::signing::SigningKey;
 
@@ -224,7 +226,10 @@ mod tests {
     fn format_is_stable() {
         let (host, keys) = node(1);
         let key = keys.create(&host, &[3; 32]).unwrap();
-        assert_eq!(key.to_string(), "GOLDEN");
+        let expected = "fresh:3c9e486f25b5a7e8a4a7b1dcb4fd14c475b2c2efbae712180b26af4a0a3681cf\
+                        0303030303030303030303038f6cfc01a096c00b1648766020cd50cd94ba881c757ff7c9\
+                        84c36499fd0ef5211aaf3ff3567ca90c5075985fb7447fd3";
+        assert_eq!(key.to_string(), expected);
         assert_eq!(key.to_string().parse(), Ok(key.clone()));
         let bytes = borsh::to_vec(&key).unwrap();
         assert_eq!(borsh::from_slice::<PublicKey>(&bytes).unwrap(), key);

@@ -1,9 +1,6 @@
 //! The part of a fresh key that lets its host, and nobody else, recognise it (decision 0069).
 //!
-//! `secrets` creates and reads it.
-
-#[cfg(not(target_family = "wasm"))]
-pub(crate) mod secrets;
+//! `fresh_keys` creates and reads it.
 
 /// Separates a fresh key's signature from that of any other key with the same curve point.
 const SIGNATURE_PREFIX: &[u8] = b"quorate fresh key signature 1\n";
