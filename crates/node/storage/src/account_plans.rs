@@ -4,6 +4,7 @@ use quorate_cash::CashApp;
 use quorate_flow::App as _;
 use quorate_identity::{AccountId, KeyPair, PublicKey, X500Name};
 use quorate_ledger::account::{Account, AccountLookup};
+use quorate_ledger::fresh_key::fresh_keys_of;
 use quorate_ledger::vault::{Aggregate, AggregateQuery, Cmp, Criteria, Field, PageRequest};
 use quorate_testkit::postgres::Postgres;
 use quorate_testkit::tier;
@@ -89,13 +90,16 @@ async fn queries_for_an_account_do_not_read_the_others(
     let host = KeyPair::ed25519_from_seed(&[1; 32]).public().clone();
     let mut writer = store.database().connect(ConnectionPurpose::Write).await.unwrap();
     writer.script(&accounts_sql(&host, tier::scale(5_000, 100_000))).await.unwrap();
+    // The account `c2000` has its coin in the pool 4000, and the next one under a fresh key.
+    let [key, next] = [0x2000_u128, 0x2001].map(|id| host.for_account(AccountId(id.to_be_bytes())));
+    let fresh = fresh_keys_of(&key);
+    let sql = format!("UPDATE cash_states SET owner_key = '{fresh}' WHERE owner_key = '{next}'");
+    writer.script(&sql).await.unwrap();
     if engine == Engine::Postgres {
         writer.script("ANALYZE vault_states, quorate_accounts, cash_states").await.unwrap();
     }
     writer.close().await;
 
-    // The account `c2000`, whose coin is in the pool 4000.
-    let key = host.for_account(AccountId(0x2000_u128.to_be_bytes()));
     let name = "c2000".parse().unwrap();
     let cash = |column, value: String| Criteria::column("cash", column, Cmp::Equal, value);
     let notaries = Criteria::Notaries(vec![NOTARY.parse::<X500Name>().unwrap()]);
@@ -124,8 +128,11 @@ async fn queries_for_an_account_do_not_read_the_others(
         check(&mut connection, index, (sql, values)).await;
     }
 
-    let [totals] = totals_statements(schemas, &key, 10).unwrap().try_into().unwrap();
-    check(&mut connection, "by_owner (owner_key=?)", totals).await;
+    // One statement is for the account's own key, and one for its fresh keys.
+    let totals: [_; 2] = totals_statements(schemas, &key, 10).unwrap().try_into().unwrap();
+    for statement in totals {
+        check(&mut connection, "by_owner (owner_key=?)", statement).await;
+    }
 
     // The query of `cash.Balance`.
     let balance = AggregateQuery {

@@ -172,7 +172,8 @@ fn flow_context_has_the_same_methods_in_webassembly() {
             .map(|line| line.split(['(', '<']).next().unwrap().to_owned())
             .collect()
     };
-    let native = &methods("src/context.rs") | &methods("src/context/states.rs");
+    let files = ["src/context.rs", "src/context/fresh_keys.rs", "src/context/states.rs"];
+    let native = BTreeSet::from_iter(files.into_iter().flat_map(methods));
     assert!(!native.is_empty());
     assert_eq!(native, methods("src/guest/context.rs"));
 }
