@@ -22,7 +22,7 @@ use crate::kind::{no_notary_error, notaries};
 use crate::unit::Unit as _;
 
 /// Maximum number of times that one payment selects and moves coins. It does so again only if
-/// another flow has locked the moved coins first.
+/// another flow has locked the moved coins first, or one selection cannot hold enough coins.
 const MAX_GATHER_ROUNDS: usize = 8;
 
 impl<K: FungibleKind> Coins<K> {
@@ -116,7 +116,17 @@ impl<K: FungibleKind> Coins<K> {
                 // each other only if the vault cannot pay all of them. The timeout ends that.
                 wait,
             };
-            let selected = match ctx.select_states(request).await? {
+            let mut selection = ctx.select_states(request.clone()).await?;
+            let mut must_merge = false;
+            if let Selection::Insufficient(shortages) = &selection
+                && let Some(it) = shortages.last().filter(|it| it.available >= missing.quantity)
+            {
+                // The coins are too many. Merging the largest makes room for the others.
+                let largest = SelectionRequest { at_least: it.selectable, wait: false, ..request };
+                selection = ctx.select_states(largest).await?;
+                must_merge = true;
+            }
+            let selected = match selection {
                 Selection::Locked(selected) => selected.states,
                 Selection::Insufficient(mut shortages) => {
                     let mut shortage = shortages.pop().unwrap_or_default();
@@ -142,14 +152,17 @@ impl<K: FungibleKind> Coins<K> {
                 }
                 coins.states.extend(states);
             }
+            if must_merge {
+                coins = Box::pin(coins.merge(ctx)).await?;
+            }
             if coins.missing(amount) <= 0 {
                 return Ok(Ok(coins));
             }
         }
         let noun = K::NAMES.noun;
         Err(FlowError::internal(format!(
-            "cannot gather {amount} of {noun} under notary {}, because other flows keep spending the \
-             {noun} that was moved there; repeat the payment",
+            "cannot gather {amount} of {noun} under notary {}, because it is in too many states, \
+             or other flows keep spending what was moved there; repeat the payment",
             coins.notary
         )))
     }

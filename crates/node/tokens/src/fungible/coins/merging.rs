@@ -82,7 +82,7 @@ impl<K: FungibleKind> Coins<K> {
 
     /// Replaces the states of each issuer and contract code with one locked state per kind of coin,
     /// unless that would not halve their number.
-    async fn merge(mut self, ctx: &Context) -> Result<Self, FlowError> {
+    pub(super) async fn merge(mut self, ctx: &Context) -> Result<Self, FlowError> {
         let group = |coin: &Coin<K>| (coin.held.issuer.clone(), coin.code);
         for key in BTreeSet::from_iter(self.states.iter().map(group)) {
             let mut coins = self.take_if(|coin| group(coin) == key);
