@@ -143,8 +143,13 @@ pub(super) async fn sign_replacement(
         && is_participant_of_all(ctx, wire, &peer).await?;
     // Only a participant may find out which fresh keys are this node's, and only for those that have
     // signed for the states. An upgrade's other signers can come from data that the peer has chosen.
-    let participants = wire.outputs().iter().flat_map(|state| &state.participants);
-    let participants = BTreeSet::from_iter(participants.filter(|_| is_participant));
+    let participants = BTreeSet::from_iter(wire.outputs().iter().flat_map(|it| &it.participants));
+    if !is_participant && participants.iter().any(|key| key.is_fresh()) {
+        return Err(FlowError::failed(
+            "only a participant of a state can change its notary or upgrade it; one with a fresh \
+             key must first run the flow quorate.ShareKey",
+        ));
+    }
     let signers = wire.party_signers().filter(|key| !key.is_fresh() || participants.contains(key));
     let signers = BTreeSet::from_iter(signers.cloned());
     let mut keys = ReplacementSigners::find(ctx, signers).await?.own;
