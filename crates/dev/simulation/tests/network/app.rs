@@ -16,6 +16,7 @@ use quorate_flow::{
     Recovered, Responder, Session, SideEffect, SignaturePolicy, StatesToRecord,
 };
 use quorate_identity::{PublicKey, SecureHash, X500Name};
+use quorate_ledger::fresh_key::fresh_keys_of;
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{
@@ -104,17 +105,57 @@ pub(crate) enum Submitter {
     Any,
 }
 
-/// A node, or one of its accounts.
+/// The coins of a node or of one of its accounts: those under its own key, or under its fresh keys.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Wallet {
+    pub(crate) account: Option<AccountName>,
+    pub(crate) is_fresh: bool,
+}
+
+impl Wallet {
+    /// Returns the key that receives coins for this node's wallet.
+    pub(crate) async fn key(&self, ctx: &Context) -> Result<PublicKey, FlowError> {
+        let owner = ctx.own_key(self.account.as_ref()).await?;
+        if !self.is_fresh {
+            return Ok(owner);
+        }
+        let key = ctx.fresh_key(&owner).await?;
+        lock(&OWNERS).insert(key.clone(), owner);
+        Ok(key)
+    }
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Holder {
     pub(crate) node: X500Name,
-    pub(crate) account: Option<AccountName>,
+    pub(crate) wallet: Wallet,
 }
 
 impl Holder {
+    /// Returns the key of the node or the account.
     pub(crate) async fn key(&self, ctx: &Context) -> Result<PublicKey, FlowError> {
-        ctx.owner_key(&self.node, self.account.as_ref()).await
+        ctx.owner_key(&self.node, self.wallet.account.as_ref()).await
     }
+}
+
+/// The owner of each fresh key that any member has created.
+static OWNERS: Mutex<BTreeMap<PublicKey, PublicKey>> = Mutex::new(BTreeMap::new());
+
+/// Returns the key for which a fresh key stands, or else `key`.
+pub(crate) fn owner_of(key: &PublicKey) -> PublicKey {
+    lock(&OWNERS).get(key).unwrap_or(key).clone()
+}
+
+/// Returns the text under which its host's table has the wallet of `key`.
+pub(crate) fn wallet_of(key: &PublicKey) -> String {
+    if key.is_fresh() { fresh_keys_of(&owner_of(key)) } else { key.to_string() }
+}
+
+/// Returns `key`, and the other keys of its wallet that own one of `coins`.
+pub(crate) fn signers_of(key: &PublicKey, coins: &[StateAndRef]) -> Vec<PublicKey> {
+    let owners = coins.iter().flat_map(|it| &it.state.participants);
+    let own = owners.filter(|it| wallet_of(it) == wallet_of(key)).chain([key]);
+    BTreeSet::from_iter(own.cloned()).into_iter().collect()
 }
 
 /// Each key with the transactions for which a flow has decided to use it.
@@ -124,7 +165,7 @@ pub(crate) fn has_ordered(key: &PublicKey, id: TxId) -> bool {
     lock(&ORDERS).contains(&(key.clone(), id))
 }
 
-/// Builds a transaction and signs it with `me`, the key of this node or of one of its accounts.
+/// Builds a transaction, and signs it for the wallet whose key is `me`.
 pub(crate) async fn build_and_sign(
     ctx: &Context,
     me: &PublicKey,
@@ -158,13 +199,17 @@ pub(crate) async fn build_and_sign(
         // This is too large for an offer or a journal, so a receiver requests and stages it.
         command.data.resize(132 * 1024, 0);
     }
-    if submitter == Submitter::Initiator {
+    if me.is_fresh() {
+        // This names no submitter, and makes the transaction need its notary.
+        builder = builder.submitter(me.clone());
+    } else if submitter == Submitter::Initiator {
         builder = builder.submitter(ctx.me().owning_key);
     }
     let wire = ctx.build(builder.add_command(command)).await?;
     let unsigned = SignedTransaction::unsigned(wire);
-    lock(&ORDERS).insert((me.clone(), unsigned.id()));
-    let signatures = ctx.sign(unsigned.wire(), vec![me.clone()]).await?;
+    let keys = signers_of(me, inputs);
+    lock(&ORDERS).extend(keys.iter().map(|key| (key.clone(), unsigned.id())));
+    let signatures = ctx.sign(unsigned.wire(), keys).await?;
     unsigned.with_signatures(signatures).map_err(failed)
 }
 
@@ -176,7 +221,7 @@ pub(crate) fn flow_of(transaction: &SignedTransaction) -> Option<FlowId> {
 }
 
 fn coins_of(owner: &PublicKey) -> Criteria {
-    let owned = Criteria::column("coins", "owner_key", Cmp::Equal, owner.to_string());
+    let owned = Criteria::column("coins", "owner_key", Cmp::Equal, wallet_of(owner));
     Criteria::of_type(Coin::TYPE).and(owned)
 }
 
@@ -204,7 +249,7 @@ fn with_change(
 /// Issues a coin to this node or to one of its accounts.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Issue {
-    pub(crate) account: Option<AccountName>,
+    pub(crate) wallet: Wallet,
     pub(crate) amount: i64,
 }
 
@@ -213,7 +258,7 @@ impl Flow for Issue {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let me = ctx.own_key(self.account.as_ref()).await?;
+        let me = self.wallet.key(&ctx).await?;
         let outputs = [(me.clone(), self.amount)];
         let tx = build_and_sign(&ctx, &me, &[], &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
@@ -230,7 +275,7 @@ impl Flow for Issue {
 /// Replaces coins with a single one, in a transaction that has no counterparty.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Merge {
-    pub(crate) account: Option<AccountName>,
+    pub(crate) wallet: Wallet,
     pub(crate) at_least: i64,
 }
 
@@ -239,7 +284,7 @@ impl Flow for Merge {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let me = ctx.own_key(self.account.as_ref()).await?;
+        let me = self.wallet.key(&ctx).await?;
         let coins = lock_coins(&ctx, &me, self.at_least).await?;
         let outputs = [(me.clone(), total_amount(&coins)?)];
         let tx = build_and_sign(&ctx, &me, &coins, &outputs, Submitter::Initiator).await?;
@@ -250,7 +295,7 @@ impl Flow for Merge {
 /// Pays the same amount to each of several parties.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Pay {
-    pub(crate) account: Option<AccountName>,
+    pub(crate) wallet: Wallet,
     pub(crate) to: Vec<Holder>,
     /// A member that receives the transaction before notarisation, but none of its outputs.
     pub(crate) observer: Option<X500Name>,
@@ -276,7 +321,7 @@ pub(crate) type Proposal = (SignedTransaction, Vec<Session>);
 impl Pay {
     pub(crate) async fn propose(&self, ctx: &Context) -> Result<Proposal, FlowError> {
         ctx.progress("taking coins");
-        let me = ctx.own_key(self.account.as_ref()).await?;
+        let me = self.wallet.key(ctx).await?;
         let total = self.amount * self.to.len() as i64;
         let coins = if self.skip_locking {
             let requested = Criteria::unconsumed().and(coins_of(&me));
@@ -354,7 +399,7 @@ impl Responder for PayResponder {
 /// Pays each of several parties and is paid by each, in one transaction that all of them sign.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Swap {
-    pub(crate) account: Option<AccountName>,
+    pub(crate) wallet: Wallet,
     pub(crate) with: Vec<Holder>,
     pub(crate) give: i64,
     pub(crate) take: i64,
@@ -376,14 +421,15 @@ impl Swap {
         ctx: &Context,
         submitter: Submitter,
     ) -> Result<Proposal, FlowError> {
-        let me = ctx.own_key(self.account.as_ref()).await?;
+        let me = self.wallet.key(ctx).await?;
         let total = self.give * self.with.len() as i64;
         let mut inputs = lock_coins(ctx, &me, total).await?;
         let mut outputs = with_change(Vec::new(), me.clone(), total_amount(&inputs)? - total);
         let mut sessions = Vec::new();
         for holder in &self.with {
-            let them = holder.key(ctx).await?;
-            let (session, theirs) = request_coins(ctx, holder, self.take).await?;
+            let known = holder.key(ctx).await?;
+            let (session, (sent, theirs)) = request_coins(ctx, holder, self.take).await?;
+            let them = if holder.wallet.is_fresh { sent } else { known };
             outputs.extend([(them.clone(), self.give), (me.clone(), self.take)]);
             outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);
             inputs.extend(theirs);
@@ -394,36 +440,35 @@ impl Swap {
     }
 }
 
-/// Starts the responder of a swap, and receives the coins that it offers.
+/// The key that receives for a wallet, and some of the wallet's coins.
+pub(crate) type Offer = (PublicKey, Vec<StateAndRef>);
+
+/// Starts the responder of a swap, and receives its offer.
 pub(crate) async fn request_coins(
     ctx: &Context,
     holder: &Holder,
     amount: i64,
-) -> Result<(Session, Vec<StateAndRef>), FlowError> {
+) -> Result<(Session, Offer), FlowError> {
     let session = ctx.session_for(&holder.node, Swap::NAME).await?;
-    let coins: Vec<StateAndRef> = session.send_and_receive(&(&holder.account, amount)).await?;
+    let (key, coins): Offer = session.send_and_receive(&(&holder.wallet, amount)).await?;
     let producers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
     for _ in producers {
         let received = receive_transaction(ctx, &session, SignaturePolicy::All).await?;
         ctx.record(vec![received.transaction], StatesToRecord::None, Finality::Final).await?;
     }
-    Ok((session, coins))
+    Ok((session, (key, coins)))
 }
 
 /// Locks the coins for the responder's side of a swap, and sends them with their transactions.
-/// Returns them with their owner.
-pub(crate) async fn offer_coins(
-    ctx: &Context,
-    session: &Session,
-) -> Result<(PublicKey, Vec<StateAndRef>), FlowError> {
-    let (account, requested): (Option<AccountName>, i64) = session.receive().await?;
-    let owner = ctx.own_key(account.as_ref()).await?;
+pub(crate) async fn offer_coins(ctx: &Context, session: &Session) -> Result<Offer, FlowError> {
+    let (wallet, requested): (Wallet, i64) = session.receive().await?;
+    let owner = wallet.key(ctx).await?;
     let coins = match lock_coins(ctx, &owner, requested).await {
         // Converts the error, because `Insufficient` is not disclosed to the counterparty.
         Err(FlowError::Insufficient { .. }) => return Err(failed("not enough")),
         taken => taken?,
     };
-    session.send(&coins).await?;
+    session.send(&(&owner, &coins)).await?;
     let producers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
     for tx in ctx.transactions(producers.into_iter().collect()).await? {
         send_transaction(ctx, session, &tx).await?;
@@ -438,14 +483,15 @@ impl Responder for SwapResponder {
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         let (owner, coins) = offer_coins(&ctx, &session).await?;
+        let keys = signers_of(&owner, &coins);
         // It ignores the other inputs, so only the choice of the key protects this node's others.
         let check = |tx: ResolvedTransaction| {
             let has_coins = coins.iter().all(|coin| tx.wire().inputs().contains(&coin.reference));
-            lock(&ORDERS).extend(has_coins.then(|| (owner.clone(), tx.id())));
+            lock(&ORDERS).extend(keys.iter().filter(|_| has_coins).map(|it| (it.clone(), tx.id())));
             let refusal = || failed("these are not the coins we offered");
             std::future::ready(has_coins.then_some(()).ok_or_else(refusal))
         };
-        let tx = sign_transaction_as(&ctx, &session, vec![owner.clone()], check).await?;
+        let tx = sign_transaction_as(&ctx, &session, keys.clone(), check).await?;
         let states = StatesToRecord::OnlyRelevant;
         note_verdict(&ctx, tx.id(), receive_finality(&ctx, &session, Some(tx.id()), states).await)
     }
@@ -466,7 +512,7 @@ impl Responder for Relay {
 /// Tries to spend the same coins twice, which the notary must detect.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Cheat {
-    pub(crate) account: Option<AccountName>,
+    pub(crate) wallet: Wallet,
 }
 
 impl Flow for Cheat {
@@ -474,7 +520,7 @@ impl Flow for Cheat {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let me = ctx.own_key(self.account.as_ref()).await?;
+        let me = self.wallet.key(&ctx).await?;
         let coins = lock_coins(&ctx, &me, 1).await?;
         let outputs = [(me.clone(), total_amount(&coins)?)];
         let first = build_and_sign(&ctx, &me, &coins, &outputs, Submitter::Initiator).await?;

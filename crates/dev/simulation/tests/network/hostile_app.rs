@@ -1,7 +1,7 @@
 //! The application of a member that follows the protocols selectively. At each step, it chooses at
 //! random whether to continue, reject, stall, lie, submit or replay.
 
-pub(crate) mod accounts;
+pub(crate) mod keys;
 pub(crate) mod thief;
 
 use std::sync::Arc;
@@ -18,7 +18,10 @@ use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, SignedTransaction, canonical};
 use serde::{Deserialize, Serialize};
 
-use crate::app::{Issue, KEEP, Pay, Proposal, Relay, SimulatedApp, Submitter, Swap, offer_coins};
+use crate::app::{
+    Issue, KEEP, Pay, Proposal, Relay, SimulatedApp, Submitter, Swap, offer_coins, owner_of,
+    signers_of,
+};
 
 async fn choose(ctx: &Context, options: u8) -> Result<u8, FlowError> {
     Ok(ctx.entropy().await?[0] % options)
@@ -156,9 +159,10 @@ impl Responder for HostileSwap {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let (owner, _) = offer_coins(&ctx, &session).await?;
+        let (owner, coins) = offer_coins(&ctx, &session).await?;
+        let keys = signers_of(&owner, &coins);
         let check = |transaction| respond(&ctx, &session, transaction);
-        sign_transaction_as(&ctx, &session, vec![owner], |it| check(SignedTransaction::clone(&it)))
+        sign_transaction_as(&ctx, &session, keys, |it| check(SignedTransaction::clone(&it)))
             .await?;
         receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await.map(drop)
     }
@@ -177,7 +181,7 @@ impl Flow for Submit {
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let mut transaction = self.transaction;
         let mut own = Vec::from_iter(transaction.missing_signers());
-        own.retain(|key| ctx.is_host_of(key));
+        own.retain(|key| ctx.is_host_of(&owner_of(key)));
         if !own.is_empty() {
             let signatures = ctx.sign(transaction.wire(), own).await?;
             transaction = transaction.with_signatures(signatures).unwrap();
@@ -213,7 +217,7 @@ impl App for HostileApp {
         registry
             .flow::<Issue>()
             .flow::<Submit>()
-            .flow::<accounts::Attack>()
+            .flow::<keys::Attack>()
             .flow::<thief::Theft>()
             .flow::<HostilePay>()
             .responder::<HostilePay>()

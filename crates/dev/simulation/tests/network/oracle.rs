@@ -19,7 +19,8 @@ use rusqlite::Row;
 
 use self::books::Books;
 use crate::app::{
-    Ask, Chat, ChatMode, Cheat, Chores, EffectRecord, Merge, Pay, Swap, flow_of, verdicts_of,
+    Ask, Chat, ChatMode, Cheat, Chores, EffectRecord, Merge, Pay, Swap, flow_of, owner_of,
+    verdicts_of,
 };
 use crate::history::Record;
 use crate::history::changes::FlowRow;
@@ -209,7 +210,7 @@ fn check_vault(
         }
         for output in wire.outputs_with_refs() {
             let state = output.reference;
-            let is_own = *output.state.participants[0].host() == own_key;
+            let is_own = *owner_of(&output.state.participants[0]).host() == own_key;
             expect!(vault.contains_key(&state) || !is_own, "{name} lacks its state {state}");
             let may_have = is_own || output.state.is::<Account>();
             assert!(!vault.contains_key(&state) || may_have, "{name} has another's state {state}");

@@ -13,10 +13,12 @@ use serde_json::Value;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use crate::app::{Ask, Chat, ChatMode, Cheat, Chores, Holder, Issue, Merge, Pay, Submitter, Swap};
+use crate::app::{
+    Ask, Chat, ChatMode, Cheat, Chores, Holder, Issue, Merge, Pay, Submitter, Swap, Wallet,
+};
 use crate::history::changes::FlowRow;
 use crate::hostile_app::Submit;
-use crate::hostile_app::accounts::{Attack, KINDS};
+use crate::hostile_app::keys::{Attack, KINDS};
 use crate::hostile_app::thief::{THEFTS, Theft};
 use crate::nodes::{Instance, Node, POLL_INTERVAL, Role, World};
 use crate::random;
@@ -27,7 +29,8 @@ use crate::trace::{self, event};
 const WAIT: api::WaitMillis = api::WaitMillis(1_000);
 
 /// The counters that a hundred runs must increment.
-pub(crate) const COUNTERS: [&str; 2] = [ACCOUNT_PAYMENT, "refused attack"];
+pub(crate) const COUNTERS: [&str; 3] = [ACCOUNT_PAYMENT, FRESH_PAYMENT, "refused attack"];
+const FRESH_PAYMENT: &str = "payment with a fresh key";
 const ACCOUNT_PAYMENT: &str = "payment with an account";
 
 /// The accounts that a member may have. All use the same names, which must not be confused.
@@ -68,6 +71,8 @@ pub(crate) struct Workload {
     pub(crate) skips_locking: bool,
     /// The thousandths of the payers and payees that are accounts.
     account_chance: u64,
+    /// The thousandths of them that use fresh keys.
+    fresh_chance: u64,
     /// The requests that create an account and make it known.
     introductions: RefCell<BTreeMap<KnownAccount, Prerequisites>>,
 }
@@ -80,6 +85,7 @@ impl Workload {
             requests: RefCell::default(),
             skips_locking,
             account_chance: random::pick(&[0, 500, 800]),
+            fresh_chance: random::pick(&[0, 400, 700]),
             introductions: RefCell::default(),
         }
     }
@@ -88,8 +94,7 @@ impl Workload {
     pub(crate) fn schedule(&self, period: Duration) {
         for node in self.world.members() {
             for _ in 0..2 {
-                let issue = Issue { account: None, amount: random::between(80..=300) as i64 };
-                self.request(node, &issue, random::millis(0..=300));
+                self.fund(&[], node, None, random::millis(0..=300));
             }
         }
         let mut delay = Duration::ZERO;
@@ -105,6 +110,26 @@ impl Workload {
                 self.request_attack(hostile, random::millis(300..=period.as_millis() as u64));
             }
         }
+    }
+
+    /// Issues a coin to each wallet that the node or the account uses.
+    fn fund(
+        &self,
+        after: &[Rc<Request>],
+        node: &Rc<Node>,
+        account: Option<&AccountName>,
+        delay: Duration,
+    ) -> Prerequisites {
+        let issue = |is_fresh| {
+            let wallet = Wallet { account: account.cloned(), is_fresh };
+            let amount = random::between(80..=300) as i64;
+            self.request_after(after, node, &Issue { wallet, amount }, delay)
+        };
+        [false, true].into_iter().filter(|it| !it || self.fresh_chance > 0).map(issue).collect()
+    }
+
+    fn wallet(&self, account: Option<AccountName>) -> Wallet {
+        Wallet { account, is_fresh: random::chance(self.fresh_chance) }
     }
 
     /// Returns the requests after which `user` knows an account of `host`. The first call schedules
@@ -126,9 +151,7 @@ impl Workload {
             let clients = 0..random::pick(&[1, 1, 2]);
             let created =
                 Vec::from_iter(clients.map(|_| self.request_after(&[], host, &create, earlier)));
-            let issue =
-                Issue { account: Some(name.clone()), amount: random::between(80..=300) as i64 };
-            vec![self.request_after(&created, host, &issue, earlier)]
+            self.fund(&created, host, Some(name), earlier)
         } else {
             let created = self.introduce((host, name), host, earlier);
             let share = ShareAccount { name: name.clone(), with: legal_name(user.name) };
@@ -151,8 +174,8 @@ impl Workload {
         let node = legal_name(victim.name);
         let attack = Attack {
             kind: random::pick(&KINDS),
-            victim: Holder { node: node.clone(), account: Some(account) },
-            neighbour: Holder { node, account: other },
+            victim: Holder { node: node.clone(), wallet: self.wallet(Some(account)) },
+            neighbour: Holder { node, wallet: self.wallet(other) },
             bystander: legal_name(honest[1].name),
         };
         self.request_after(&after, hostile, &attack, delay);
@@ -175,9 +198,9 @@ impl Workload {
                 after.borrow_mut().extend(self.introduce((host, &name), &node, delay));
                 name
             });
-            Holder { node: legal_name(host.name), account }
+            Holder { node: legal_name(host.name), wallet: self.wallet(account) }
         };
-        let account = || holder_on(&node).account;
+        let wallet = || holder_on(&node).wallet;
         let honest = Vec::from_iter(members.iter().filter(|it| !it.is_hostile));
         let with = legal_name(random::pick(&honest).name);
         match random::between(0..=if node.is_hostile { 8 } else { 19 }) {
@@ -185,9 +208,12 @@ impl Workload {
                 if !node.is_hostile && random::chance(100) {
                     others = vec![&node];
                 }
+                // A fresh key must sign for what it gets, so it is paid only in a swap.
+                let mut to = Vec::from_iter(others.into_iter().map(holder_on));
+                to.iter_mut().for_each(|payee| payee.wallet.is_fresh = false);
                 let pay = Pay {
-                    account: account(),
-                    to: others.into_iter().map(holder_on).collect(),
+                    wallet: wallet(),
+                    to,
                     observer,
                     amount: amount(),
                     skip_locking: self.skips_locking && random::chance(500),
@@ -197,20 +223,19 @@ impl Workload {
             }
             6..9 => {
                 let with = others.into_iter().map(holder_on).collect();
-                let swap = Swap { account: account(), with, give: amount(), take: amount() };
+                let swap = Swap { wallet: wallet(), with, give: amount(), take: amount() };
                 self.request_after(&after.take(), &node, &swap, delay);
             }
             9 => {
-                let merge =
-                    Merge { account: account(), at_least: random::between(100..=300) as i64 };
+                let merge = Merge { wallet: wallet(), at_least: random::between(100..=300) as i64 };
                 self.request_after(&after.take(), &node, &merge, delay);
             }
             10 => {
-                let cheat = Cheat { account: account() };
+                let cheat = Cheat { wallet: wallet() };
                 self.request_after(&after.take(), &node, &cheat, delay);
             }
             11 => {
-                let issue = Issue { account: account(), amount: amount() };
+                let issue = Issue { wallet: wallet(), amount: amount() };
                 self.request_after(&after.take(), &node, &issue, delay);
             }
             12 => {
@@ -242,33 +267,37 @@ impl Workload {
     }
 
     /// Schedules payments that `victim` must be able to make and receive under its new key, also with an
-    /// account from before. The hostile member then tries every theft with the old key.
+    /// account and fresh keys from before. The hostile member then tries every theft with the old key.
     pub(crate) fn schedule_after_cut_off(&self, victim: &Rc<Node>) {
         let mut honest = self.world.members().iter().filter(|it| !it.is_hostile);
         let bystander = honest.find(|it| it.name != victim.name).unwrap();
         let name: AccountName = random::pick(&ACCOUNTS).parse().unwrap();
-        let holder = |node: &Node, account| Holder { node: legal_name(node.name), account };
-        let pay = |account, to| Pay {
-            account,
+        let holder = |node: &Node, wallet| Holder { node: legal_name(node.name), wallet };
+        let pay = |wallet, to| Pay {
+            wallet,
             to: vec![to],
             observer: None,
             amount: 20,
             skip_locking: false,
             submitter: Submitter::Initiator,
         };
-        let account = || Some(name.clone());
+        let own = Wallet::default;
+        let account = || Wallet { account: Some(name.clone()), ..own() };
+        let fresh = || Wallet { is_fresh: true, ..own() };
         let mut all = Prerequisites::new();
         macro_rules! then {
             ($node:expr, $flow:expr) => {
                 all.push(self.request_after(&all, $node, &$flow, Duration::ZERO))
             };
         }
-        then!(victim, Issue { account: None, amount: 100 });
+        then!(victim, Issue { wallet: own(), amount: 100 });
+        then!(victim, Issue { wallet: fresh(), amount: 20 });
+        then!(victim, pay(fresh(), holder(bystander, own())));
         then!(victim, CreateAccount { name: name.clone() });
         then!(victim, ShareAccount { name: name.clone(), with: legal_name(bystander.name) });
-        then!(victim, pay(None, holder(bystander, None)));
-        then!(bystander, pay(None, holder(victim, account())));
-        then!(victim, pay(account(), holder(bystander, None)));
+        then!(victim, pay(own(), holder(bystander, own())));
+        then!(bystander, pay(own(), holder(victim, account())));
+        then!(victim, pay(account(), holder(bystander, own())));
         all.iter().for_each(|request| request.must_complete.set(true));
         let Some(hostile) = self.world.hostile_member() else { return };
         for kind in THEFTS {
@@ -377,8 +406,10 @@ impl Request {
         };
         event!(&name => "{} of {}", self.client_id, self.node.name);
         let is_payment = [Pay::NAME, Swap::NAME].contains(&self.class);
-        if is_payment && !self.prerequisites.is_empty() && name == "result completed" {
-            trace::count(ACCOUNT_PAYMENT, 1);
+        if is_payment && name == "result completed" {
+            trace::count(ACCOUNT_PAYMENT, (!self.prerequisites.is_empty()).into());
+            let is_fresh = self.arguments.to_string().contains(r#""is_fresh":true"#);
+            trace::count(FRESH_PAYMENT, is_fresh.into());
         }
         self.outcomes.borrow_mut().push(outcome);
     }

@@ -2,14 +2,15 @@
 
 use quorate_flow::standard::{notarise, send_transaction};
 use quorate_flow::{Context, Finality, Flow, FlowError, Session, StatesToRecord};
-use quorate_identity::{PublicKey, SigningKey, X500Name};
+use quorate_identity::{DepositKey, FreshKeys, PublicKey, SigningKey, X500Name};
 use quorate_ledger::{
     Command, NetworkBasis, NotaryError, SignedTransaction, StateAndRef, TransactionBuilder,
     try_sign_transaction,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::app::{Coin, Holder, ISSUE, MOVE, Pay, request_coins, total_amount};
+use super::choose;
+use crate::app::{Coin, Holder, ISSUE, MOVE, Pay, Wallet, request_coins, total_amount};
 use crate::template::{identity_key, legal_name};
 use crate::trace::event;
 
@@ -54,12 +55,14 @@ impl Flow for Theft {
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let me = ctx.me().owning_key;
         let stolen = self.stolen_key().public().clone();
-        let victim = Holder { node: legal_name(&self.victim), account: None };
+        let victim = Holder { node: legal_name(&self.victim), wallet: Wallet::default() };
         match self.kind {
             Kind::Backdate | Kind::SignWithOldKey | Kind::ListOldKey => {
-                let (session, coins) = request_coins(&ctx, &victim, 1).await?;
+                let wallet = Wallet { is_fresh: choose(&ctx, 2).await? == 0, account: None };
+                let (session, (_, coins)) =
+                    request_coins(&ctx, &Holder { wallet, ..victim }, 1).await?;
                 session.close().await?;
-                self.spend(&ctx, &coins).await
+                self.spend(&ctx, &coins[..1]).await
             }
             Kind::PlantIssuance => {
                 let forged = self.issue(&ctx, stolen).await?;
@@ -75,7 +78,7 @@ impl Flow for Theft {
                 self.expect_refusal(&ctx, &session, &payment, "a thief may have forged it").await
             }
             Kind::LaunderIssuance => {
-                let (session, mut coins) = request_coins(&ctx, &victim, 1).await?;
+                let (session, (_, mut coins)) = request_coins(&ctx, &victim, 1).await?;
                 coins.push(self.record_issuance(&ctx).await?);
                 let builder = draft(&ctx, &coins, me.clone(), vec![me, stolen]).await?;
                 let swap = ctx.build_and_sign(builder).await?;
@@ -108,8 +111,14 @@ impl Theft {
     }
 
     async fn spend(&self, ctx: &Context, coins: &[StateAndRef]) -> Result<(), FlowError> {
-        let mut key = self.stolen_key();
-        let stolen = key.public().clone();
+        let stolen = coins[0].state.participants[0].clone();
+        let secret = identity_key(&self.victim);
+        let fresh_keys =
+            FreshKeys::new(secret.public().clone(), &DepositKey::from_key_pair(&secret));
+        let key =
+            if stolen.is_fresh() { fresh_keys.signing_key(&stolen) } else { Some(secret.into()) };
+        // The thief cannot derive a fresh key from after the key succession.
+        let Some(mut key) = key else { return Ok(()) };
         let payee = ctx.party(&self.bystander).await?.owning_key;
         let builder = draft(ctx, coins, payee, vec![stolen.clone()]).await?;
         let mut basis = ctx.basis(builder.party_signers()).await?;
@@ -119,7 +128,8 @@ impl Theft {
                 "before key succession 1"
             }
             Kind::ListOldKey => {
-                basis.signing_keys.insert(stolen.clone(), stolen.clone());
+                key = self.stolen_key();
+                basis.signing_keys.insert(stolen.clone(), key.public().clone());
                 key = key.for_replaced(stolen);
                 "its signing keys differ"
             }

@@ -1,19 +1,22 @@
-//! Checks the books of each key of an honest member: its identity key and those of its accounts.
+//! Checks the books of each wallet of an honest member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::Flow as _;
 use quorate_flow::standard::{CreateAccount, ShareAccount};
 use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::fresh_key::fresh_keys_of;
 use quorate_ledger::{Account, AccountName, StateRef, TxId};
 use serde::de::DeserializeOwned;
 
 use super::{Ledger, Pending, state_ref};
-use crate::app::{Coin, Holder, Issue, Pay, Swap, has_ordered};
+use crate::app::{Coin, Holder, Issue, Pay, Swap, has_ordered, owner_of, wallet_of};
 use crate::history::Record;
 use crate::nodes::{Node, World};
 use crate::template::{identity_key, legal_name};
 use crate::workload::{Outcome, Request, Workload};
+
+const HOSTILE_BOOK: &str = "hostile";
 
 pub(super) struct Books<'a> {
     ledger: &'a Ledger<'a>,
@@ -54,17 +57,19 @@ impl<'a> Books<'a> {
     }
 
     fn is_hostile(&self, key: &PublicKey) -> bool {
-        Some(key.host()) == self.hostile.as_ref()
+        Some(owner_of(key).host()) == self.hostile.as_ref()
     }
 
-    /// Returns the key in whose book a holder's coins are. The hostile member may give a name several
-    /// keys, so it has one book.
-    fn book_of(&self, holder: &Holder) -> &PublicKey {
+    /// Returns the book of a holder's coins. The hostile member may give a name several keys, so it has
+    /// one book.
+    fn book_of(&self, holder: &Holder) -> String {
         let host = &self.hosts[&holder.node];
-        match &holder.account {
-            Some(name) if !self.is_hostile(host) => &self.accounts[&(host.clone(), name.clone())],
-            _ => host,
-        }
+        let owner = match &holder.wallet.account {
+            _ if self.is_hostile(host) => return HOSTILE_BOOK.to_owned(),
+            Some(name) => &self.accounts[&(host.clone(), name.clone())],
+            None => host,
+        };
+        if holder.wallet.is_fresh { fresh_keys_of(owner) } else { owner.to_string() }
     }
 
     /// Checks that only coins are spent, each on the order of a flow that acts for its owner.
@@ -81,26 +86,26 @@ impl<'a> Books<'a> {
 
     /// Checks that a request's transaction changes each book as the client has ordered.
     pub(super) fn check_transfer(&self, request: &Request, id: TxId) {
-        let own = |account| Holder { node: legal_name(request.node.name), account };
+        let own = |wallet| Holder { node: legal_name(request.node.name), wallet };
         let mut ordered = Vec::new();
         match request.class {
             Issue::NAME => {
-                let Issue { account, amount } = arguments(request);
-                ordered.push((own(account), amount));
+                let Issue { wallet, amount } = arguments(request);
+                ordered.push((own(wallet), amount));
             }
             Pay::NAME => {
-                let Pay { account, to, amount, .. } = arguments(request);
-                ordered.push((own(account), -amount * to.len() as i64));
+                let Pay { wallet, to, amount, .. } = arguments(request);
+                ordered.push((own(wallet), -amount * to.len() as i64));
                 ordered.extend(to.into_iter().map(|payee| (payee, amount)));
             }
             Swap::NAME => {
-                let Swap { account, with, give, take } = arguments(request);
-                ordered.push((own(account), (take - give) * with.len() as i64));
+                let Swap { wallet, with, give, take } = arguments(request);
+                ordered.push((own(wallet), (take - give) * with.len() as i64));
                 ordered.extend(with.into_iter().map(|peer| (peer, give - take)));
             }
             _ => {}
         }
-        let mut errors = BTreeMap::<&PublicKey, i64>::new();
+        let mut errors = BTreeMap::<String, i64>::new();
         for (holder, amount) in &ordered {
             *errors.entry(self.book_of(holder)).or_default() -= amount;
         }
@@ -109,14 +114,15 @@ impl<'a> Books<'a> {
         let outputs = (0..wire.outputs().len() as u32).map(|index| (StateRef::new(id, index), 1));
         for (state, sign) in inputs.chain(outputs) {
             let Coin { owner, amount } = &self.coins[&state];
-            let book = if self.is_hostile(owner) { owner.host() } else { owner };
+            let book =
+                if self.is_hostile(owner) { HOSTILE_BOOK.to_owned() } else { wallet_of(owner) };
             *errors.entry(book).or_default() += sign * amount;
         }
         errors.retain(|_, error| *error != 0);
         assert!(errors.is_empty(), "{} has misplaced {errors:?}", request.client_id);
     }
 
-    /// Checks the sum of each key in the application's table, from which payments select. It leaves
+    /// Checks the sum of each wallet in the application's table, from which payments select. It leaves
     /// out the coins that the `exempt` transactions have produced or spent.
     pub(super) fn check_balances(&self, node: &Node, exempt: &BTreeSet<TxId>) {
         let host = &self.hosts[&legal_name(node.name)];
@@ -126,8 +132,11 @@ impl<'a> Books<'a> {
         };
         let mut expected = BTreeMap::<String, i64>::new();
         for (state, Coin { owner, amount }) in &self.coins {
-            if owner.host() == host && counts(state) && !self.ledger.spent.contains_key(state) {
-                *expected.entry(owner.to_string()).or_default() += amount;
+            if owner_of(owner).host() == host
+                && counts(state)
+                && !self.ledger.spent.contains_key(state)
+            {
+                *expected.entry(wallet_of(owner)).or_default() += amount;
             }
         }
         let sql = "SELECT tx_id, idx, owner_key, amount FROM coins
