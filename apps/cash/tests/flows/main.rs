@@ -6,6 +6,7 @@ mod accounts;
 mod backchains;
 mod currencies;
 mod escrow;
+mod fresh_keys;
 mod guide;
 mod insurance;
 mod key_successions;

@@ -1,5 +1,5 @@
-//! Applications that do what Corda's samples `stockpaydividend` and `supplychain` do, with only the SDK.
-//! [`crate::insurance`] has another sample.
+//! Applications that do what Corda's samples `stockpaydividend`, `supplychain` and `whistleblower` do, with
+//! only the SDK. [`crate::insurance`] has another sample.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_app_test::{MockNetwork, party};
 use quorate_cash::{Amount, CashApp, Currency, Money};
 use quorate_flow::prelude::*;
+use quorate_flow::standard::ChangeNotary;
 use quorate_testkit::assert_contains;
 use quorate_tokens::{
     EvolvableKind, FungibleKind, Names, NonFungible, NonFungibleKind, Payment, Symbol, evolvable,
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::accounts::{create, pounds, share};
+use crate::fresh_keys::can_identify;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Share;
@@ -199,6 +201,97 @@ impl Responder for Bill {
     }
 }
 
+/// An accusation against a company, which names neither the reporter nor the investigator.
+#[derive(Serialize, Deserialize, BorshSerialize, BorshDeserialize)]
+struct Report {
+    company: Party,
+    reporter: PublicKey,
+    investigator: PublicKey,
+}
+
+impl ContractState for Report {
+    const TYPE: &str = "samples.Report.State";
+    const CONTRACT: &str = "samples.Report";
+
+    fn participants(&self) -> Vec<PublicKey> {
+        vec![self.reporter.clone(), self.investigator.clone()]
+    }
+}
+
+fn verify_report(tx: &LedgerTransaction) -> Result<(), ContractViolation> {
+    let reports = tx.outputs_of::<Report>()?;
+    let mut keys = reports.iter().flat_map(Report::participants);
+    keys.try_for_each(|key| tx.require_signer(Accuse::NAME, &key))
+}
+
+#[derive(Serialize, Deserialize)]
+struct Accuse {
+    company: X500Name,
+    investigator: X500Name,
+}
+
+impl Flow for Accuse {
+    const NAME: &str = "samples.Accuse";
+    type Output = StateRef;
+
+    async fn call(self, ctx: Context) -> Result<StateRef, FlowError> {
+        let reporter = ctx.fresh_key(&ctx.own_key(None).await?).await?;
+        let sessions = [ctx.session(&self.investigator).await?];
+        let investigator: PublicKey = sessions[0].send_and_receive(&reporter).await?;
+        let company = ctx.party(&self.company).await?;
+        let report = Report { company, reporter: reporter.clone(), investigator };
+        let notary = ctx.default_notary().await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(ctx.new_state(&report, &notary).await?)
+            .add_command(Command::new(Self::NAME, report.participants()));
+        let signed = ctx.build_and_sign_as(builder, vec![reporter]).await?;
+        let signed = collect_signatures(&ctx, &signed, &sessions).await?;
+        Ok(StateRef::new(finalise(&ctx, &signed, &sessions).await?.id(), 0))
+    }
+}
+
+impl Responder for Accuse {
+    const INITIATED_BY: &str = Self::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let reporter: PublicKey = session.receive().await?;
+        let investigator = ctx.fresh_key(&ctx.own_key(None).await?).await?;
+        session.send(&investigator).await?;
+        let check = async |tx: ResolvedTransaction| match &tx.wire().outputs_of::<Report>()?[..] {
+            [report] if report.reporter == reporter => Ok(()),
+            _ => Err(FlowError::failed("the transaction is not the peer's report")),
+        };
+        let id = sign_transaction_as(&ctx, &session, vec![investigator], check).await?.id();
+        receive_finality(&ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await.map(drop)
+    }
+}
+
+/// The investigator shows a report to the company.
+#[derive(Serialize, Deserialize)]
+struct Confront {
+    report: StateRef,
+}
+
+impl Flow for Confront {
+    const NAME: &str = "samples.Confront";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let (_, report) = ctx.state_of::<Report>(self.report).await?;
+        send_states(&ctx, &ctx.session(&report.company.name).await?, &[self.report]).await
+    }
+}
+
+impl Responder for Confront {
+    const INITIATED_BY: &str = Self::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let report: Report = receive_states(&ctx, &session).await?.remove(0).read()?;
+        assert_eq!(ctx.owner_of(&report.reporter).await?, None);
+        Ok(())
+    }
+}
+
 struct Samples;
 
 impl App for Samples {
@@ -217,6 +310,7 @@ impl App for Samples {
             non_fungible::contract::<Cargo>(),
             contract_of::<Receipt>(verify_dividend),
             contract_of::<Invoice>(verify_invoice),
+            contract_of::<Report>(verify_report),
         ]
     }
 
@@ -233,6 +327,7 @@ impl App for Samples {
         evolvable::register_flows::<Share>(registry);
         non_fungible::register_flows::<Cargo>(registry);
         registry.flow::<Claim>().responder::<Claim>().flow::<Bill>().responder::<Bill>();
+        registry.flow::<Accuse>().responder::<Accuse>().flow::<Confront>().responder::<Confront>();
     }
 }
 
@@ -345,4 +440,72 @@ fn supply_chain_runs_between_the_accounts_of_three_nodes() {
     let returned = run(&mut net, "Buyer", "samples.Cargo.Move", back);
     run(&mut net, "Seller", "samples.Cargo.Redeem", json!({ "token": returned }));
     assert!(net.node("Seller").states::<NonFungible<Cargo>>().is_empty());
+}
+
+fn accuse(net: &mut MockNetwork) -> StateRef {
+    let flow = Accuse { company: party("Company").name, investigator: party("Auditor").name };
+    net.run("Reporter", flow).unwrap()
+}
+
+fn add_other_notary(net: &mut MockNetwork) {
+    net.add_notary("Other");
+    let notaries = ["Notary", "Other"].map(|it| party(it).name);
+    net.configure("Reporter", "quorate", json!({ "acceptedNotaries": notaries }));
+}
+
+#[test]
+fn accused_company_cannot_identify_the_reporter() {
+    let mut net = network(&["Reporter", "Auditor", "Company"]);
+    let report = accuse(&mut net);
+    assert_eq!(["Reporter", "Auditor"].map(|it| net.node(it).states::<Report>().len()), [1, 1]);
+    net.run("Auditor", Confront { report }).unwrap();
+    assert!(net.node("Company").transaction(report.tx).is_some());
+    assert!(!can_identify(&net, "Company", "Reporter"));
+}
+
+#[test]
+fn parties_change_the_notary_of_a_report_once_they_have_shared_their_keys() {
+    let mut net = network(&["Reporter", "Auditor", "Company"]);
+    add_other_notary(&mut net);
+    let states = vec![accuse(&mut net)];
+    let Report { reporter, investigator, .. } = net.node("Auditor").states().remove(0);
+    let change = |net: &mut MockNetwork| {
+        net.run("Auditor", ChangeNotary { states: states.clone(), notary: party("Other").name })
+    };
+    let share = |net: &mut MockNetwork, node, key: &PublicKey, with| {
+        net.run(node, ShareKey { key: key.clone(), with: party(with).name })
+    };
+    assert_contains(&change(&mut net).unwrap_err(), "quorate.ShareKey");
+    assert_contains(&share(&mut net, "Auditor", &reporter, "Company").unwrap_err(), "the owner of");
+    share(&mut net, "Reporter", &reporter, "Auditor").unwrap();
+    assert_contains(&change(&mut net).unwrap_err(), "only a participant");
+    share(&mut net, "Auditor", &investigator, "Reporter").unwrap();
+    let report = StateRef::new(change(&mut net).unwrap(), 0);
+    net.run("Auditor", Confront { report }).unwrap();
+    assert!(!can_identify(&net, "Company", "Reporter"));
+}
+
+#[test]
+fn non_fungible_token_passes_through_a_fresh_key() {
+    let mut net = network(&["Seller", "Shipper", "Buyer"]);
+    let mut token = run(&mut net, "Seller", "samples.Cargo.Issue", json!({ "details": "crate" }));
+    for (node, recipient, is_fresh) in [("Seller", "Shipper", true), ("Shipper", "Buyer", false)] {
+        let recipient = party(recipient).name;
+        let step = json!({ "token": token, "recipient": recipient, "toFreshKey": is_fresh });
+        token = run(&mut net, node, "samples.Cargo.Move", step);
+    }
+    assert_eq!(net.node("Buyer").states::<NonFungible<Cargo>>().len(), 1);
+    assert!(!can_identify(&net, "Buyer", "Shipper"));
+}
+
+#[test]
+fn one_host_signs_a_notary_change_with_many_keys() {
+    let mut net = MockNetwork::new(Arc::new(Samples), &["Reporter", "Auditor", "Company"]);
+    add_other_notary(&mut net);
+    let states = Vec::from_iter((0..101).map(|_| accuse(&mut net)));
+    for Report { reporter, investigator, .. } in net.node("Auditor").states() {
+        net.run("Reporter", ShareKey { key: reporter, with: party("Auditor").name }).unwrap();
+        net.run("Auditor", ShareKey { key: investigator, with: party("Reporter").name }).unwrap();
+    }
+    net.run("Auditor", ChangeNotary { states, notary: party("Other").name }).unwrap();
 }

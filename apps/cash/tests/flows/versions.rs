@@ -9,7 +9,7 @@ use quorate_ledger::{Contract, ContractViolation, LedgerTransaction};
 use super::*;
 
 /// The cash application and its contract under another code, with these predecessors.
-struct Version2(Vec<SecureHash>);
+pub(crate) struct Version2(pub(crate) Vec<SecureHash>);
 
 impl Contract for Version2 {
     fn name(&self) -> &str {

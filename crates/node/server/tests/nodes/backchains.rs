@@ -121,7 +121,7 @@ async fn start_with_coin(world: &TestNetwork, length: u32) -> (ActiveNode, State
 }
 
 /// Runs a query that selects one number on a node's database.
-async fn number(world: &TestNetwork, organisation: &str, sql: &str) -> u64 {
+pub(crate) async fn number(world: &TestNetwork, organisation: &str, sql: &str) -> u64 {
     let store = connect_store(&world.directory(organisation)).await;
     let row = store.ad_hoc_query(sql, 1).await.unwrap().remove(0);
     store.close().await;

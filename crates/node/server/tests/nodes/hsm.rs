@@ -11,8 +11,10 @@ use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::softhsm::{PIN, Tokens, library, with_token};
+use serde_json::json;
 
 use crate::database_outages::{DETECTION_LIMIT, wait_for_status};
+use crate::fresh_keys::pay_with;
 use crate::world::*;
 
 const TOKEN: &str = "quorate nodes";
@@ -98,6 +100,9 @@ async fn pay_through_outage(tokens: Tokens) {
     .await;
     pay(&client_b, "5", "PartyA").await.unwrap();
     crate::accounts::trade(&client_a, &client_b).await;
+    pay_with(&client_b, "5", "PartyA", json!({ "toFreshKey": true })).await;
+    until("PartyA has the cash", async || balance(&client_a).await == 15_000).await;
+    pay_with(&client_a, "5", "PartyB", json!({ "fromFreshKeys": true })).await;
     stop_all([a, b, notary]).await;
 }
 

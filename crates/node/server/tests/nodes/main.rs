@@ -29,6 +29,7 @@ mod database_outages;
 mod deposits;
 mod diagnostics;
 mod forgeries;
+mod fresh_keys;
 mod grants;
 mod health;
 mod hostile_members;
