@@ -167,6 +167,7 @@ fn application_guides_quote_tested_code() {
         ("tutorials/oracle.md", "examples/oracle"),
         ("tutorials/delivery-against-payment.md", "examples/bonds"),
         ("how-to/use-tokens.md", "apps/cash/tests/flows"),
+        ("how-to/fresh-keys.md", "apps/cash/tests/flows"),
         ("how-to/app-features.md", "apps/cash/tests/flows"),
         ("how-to/test-an-app.md", "examples"),
     ] {
