@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::limits::MAX_SIGNATURES;
 use quorate_ledger::{SignedTransaction, TransactionSignature, WireTransaction, canonical};
 
 use crate::commit::StatesToRecord;
@@ -14,9 +15,6 @@ use crate::standard::backchain::{ResolvedOffer, accept, offer, receive_and_verif
 use crate::standard::cancellation::settle;
 use crate::standard::finality::PARTY_TIMEOUT;
 use crate::standard::notarise::add_signatures;
-
-/// Maximum number of signatures that one party may return.
-const MAX_SIGNATURES: usize = 100;
 
 /// Without a notary, a signer could never be sure that its signature will not be used.
 const NO_SUBMITTER: &str = "a transaction with several signers needs a notary; name its submitter \
