@@ -22,6 +22,9 @@ use super::totals::{describe_refusal, own_outputs};
 const STALE_ISSUANCE: &str = "no notary has signed this issuance, and the key of a signer has since \
     been replaced, so a thief may have made it";
 
+const REPLACED_FRESH_KEY: &str =
+    "it gives a state to a fresh key that has since been replaced, so a thief may have made it";
+
 /// Returns whether a command requires the signature of this node or an account, and the transaction has it. A recovery
 /// verifies only required signatures, so any other may be forged. A signature is not consent,
 /// because the node may have signed only a tear-off.
@@ -92,6 +95,13 @@ pub(super) fn objection(
         || (is_under_current_key(node, wire) && has_signed_with_fresh_key(node, transaction))
     {
         return None;
+    }
+    // An application cannot recognise a fresh key, so it would not check that key's states.
+    let mut participants = wire.outputs().iter().flat_map(|it| &it.participants);
+    if !is_under_current_key(node, wire)
+        && participants.any(|key| node.prepared.fresh_keys.owner_of(key).is_some())
+    {
+        return Some(describe_refusal(node, wire, REPLACED_FRESH_KEY));
     }
     if let Some(reason) = notary_objection(node, wire) {
         return Some(describe_refusal(node, wire, &reason));
