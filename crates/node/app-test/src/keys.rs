@@ -1,12 +1,11 @@
 //! The keys of a mock node, which a key succession can replace.
 
-use quorate_flow::HostError;
+use quorate_flow::FlowError;
 use quorate_identity::{
     CertificateAuthority, DepositKey, FreshKeys, KeyPair, PublicKey, SecureHash, SigningKey,
 };
 use quorate_ledger::network::{KeySuccession, KeySuccessions, SignedKeySuccession};
 
-use crate::host::internal;
 use crate::parties::{key, party};
 
 pub(crate) struct Keys {
@@ -39,10 +38,12 @@ impl Keys {
         &self,
         key: &PublicKey,
         successions: &KeySuccessions,
-    ) -> Result<SigningKey, HostError> {
+    ) -> Result<SigningKey, FlowError> {
         let fresh_keys = self.fresh_keys();
         if key.host() != self.owning_key() && fresh_keys.owner_of(key).is_none() {
-            return Err(internal(format!("this node does not hold the private key of {key}")));
+            return Err(FlowError::internal(format!(
+                "this node does not hold the private key of {key}"
+            )));
         }
         let current = SigningKey::from(self.pairs.last().expect("a node has a key").clone());
         if successions.replacement_of(key, successions.count()).is_some() {

@@ -385,16 +385,14 @@ pub(crate) async fn sign(
     ctx: &Context,
     builder: TransactionBuilder,
 ) -> Result<SignedTransaction, FlowError> {
-    let builder = match ctx.network_parameters().await? {
-        Some(hash) => builder.parameters(hash),
-        None => builder,
-    };
-    let builder = builder.submitter(ctx.me().owning_key);
-    let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
+    let wire = ctx.build(builder.submitter(ctx.me().owning_key)).await?;
     sign_wire(ctx, wire).await
 }
 
-async fn sign_wire(ctx: &Context, wire: WireTransaction) -> Result<SignedTransaction, FlowError> {
+pub(crate) async fn sign_wire(
+    ctx: &Context,
+    wire: WireTransaction,
+) -> Result<SignedTransaction, FlowError> {
     let signatures = ctx.sign(&wire, vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(failed)
 }

@@ -143,7 +143,11 @@ impl Flow for Create {
                 notary: notary.clone(),
             });
         }
-        let signed = sign(&ctx, builder).await?;
+        // With a submitter, an issuance to a peer would need the notary.
+        let signed = match self.is_secret {
+            true => crate::app::sign_wire(&ctx, ctx.build(builder).await?).await?,
+            false => sign(&ctx, builder).await?,
+        };
         let tx = signed.id();
         if self.is_secret {
             ctx.record(vec![signed], StatesToRecord::OnlyRelevant, Finality::Final).await?;

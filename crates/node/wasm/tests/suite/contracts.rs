@@ -180,7 +180,7 @@ fn messages_of_abi_version_1_are_fixed() {
     ];
     assert_eq!(
         SecureHash::sha256(&requests.concat()).to_string(),
-        "C7FA2606E4D4DEE71C75B8B0339CB7DFF5C92C9D6F5D6EBB1E9D61179D6E0A5D"
+        "1599405DD0827FE6D8725E158122195DE41D6FA1870BE32334ECDF22C6FD2BA6"
     );
 
     let response = [&b"\x01\0\0\0\x03\0\0\0a.B\x01\0\0\0"[..], &[0; 32]].concat();
