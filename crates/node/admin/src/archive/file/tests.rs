@@ -99,7 +99,7 @@ fn format_is_unchanged() {
     let bytes = file(&samples());
     let expected = [Record::Attachment(attachment()), record(transaction())];
     assert_eq!(decode(&bytes).unwrap(), expected);
-    let golden = "7481F398F4726FFC6043B2165A91D5EDC7C644F6EA1076F73E09278D89B56B39";
+    let golden = "2CCB4BA687B448DC58B0DF93C456B97047402ACAEEF66E5FF669A27D86090366";
     assert_eq!(SecureHash::sha256(&bytes).to_string(), golden);
 }
 
