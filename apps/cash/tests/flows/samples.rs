@@ -258,7 +258,7 @@ impl Responder for Accuse {
         let investigator = ctx.fresh_key(&ctx.own_key(None).await?).await?;
         session.send(&investigator).await?;
         let check = async |tx: ResolvedTransaction| match &tx.wire().outputs_of::<Report>()?[..] {
-            [report] if report.reporter == reporter => Ok(()),
+            [report] if report.reporter == reporter && tx.is_signed_by(&reporter) => Ok(()),
             _ => Err(FlowError::failed("the transaction is not the peer's report")),
         };
         let id = sign_transaction_as(&ctx, &session, vec![investigator], check).await?.id();

@@ -364,7 +364,7 @@ async fn recover(
         true => "`quorate node recover --fetch-only` is running or was interrupted",
         false => "`quorate node recover` is running or was interrupted",
     };
-    if options.fetch_only && node.prepared.has_new_key().await? {
+    if options.fetch_only && node.prepared.needs_recovery_for_new_key().await? {
         return Err(RecoveryError::NotReset);
     }
     restore::under_quarantine(node, reason, async |writer| {

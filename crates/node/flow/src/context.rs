@@ -272,6 +272,8 @@ impl Context {
 
     /// Returns whether a transaction needs no notary, and has a signer that was replaced after it was
     /// built. The thief of that key could have made it at any time.
+    ///
+    /// For a verified transaction, this equals `KeySuccessions::is_stale`. The journal keeps the result.
     pub(crate) async fn is_stale(&self, wire: &WireTransaction) -> Result<bool, FlowError> {
         if wire.needs_notary() {
             return Ok(false);

@@ -160,7 +160,8 @@ pub const MAX_MAP_POLL_MILLIS: u32 = 86_400_000;
 /// Maximum length of a host name, in bytes.
 pub const MAX_HOST_BYTES: usize = 253;
 
-/// Maximum number of components in a transaction. The `+ 4` counts the notary, the time window,
+/// Maximum number of components in a transaction. `MAX_SIGNATURES` counts the signing keys.
+/// The `+ 5` counts the notary, the time window,
 /// the network parameters hash, the submitter and the number of key successions.
 pub(crate) const MAX_COMPONENTS: usize = MAX_INPUTS
     + MAX_REFERENCES

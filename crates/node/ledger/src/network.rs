@@ -140,20 +140,20 @@ crate::reference::serde_as_text!(NetworkHostAndPort);
 pub struct PartyAndCertificate {
     path: CertificatePath,
     /// The party's owning key, if a key succession has replaced it with the certified key.
-    replaced_key: Option<PublicKey>,
+    replaced_owning_key: Option<PublicKey>,
 }
 
 impl PartyAndCertificate {
     /// Creates the party that the leaf certificate of `path` identifies.
     pub fn new(path: CertificatePath) -> Self {
-        Self { path, replaced_key: None }
+        Self { path, replaced_owning_key: None }
     }
 
     /// Claims that the certified key signs for `owning_key`. [`KeySuccessions::admits`] checks that.
     #[must_use]
     pub fn signing_for(self, owning_key: &PublicKey) -> Self {
         let is_replaced = owning_key != self.signing_key();
-        Self { replaced_key: is_replaced.then(|| owning_key.clone()), ..self }
+        Self { replaced_owning_key: is_replaced.then(|| owning_key.clone()), ..self }
     }
 
     /// Returns the name and the owning key, without validating the path.
@@ -168,7 +168,7 @@ impl PartyAndCertificate {
 
     /// Returns the key by which the ledger names the party.
     pub fn owning_key(&self) -> &PublicKey {
-        self.replaced_key.as_ref().unwrap_or(self.signing_key())
+        self.replaced_owning_key.as_ref().unwrap_or(self.signing_key())
     }
 
     /// Returns the certified key.

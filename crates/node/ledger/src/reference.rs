@@ -149,7 +149,7 @@ impl StateRef {
     /// `count`. It treats the marker as a reference state of each transaction that states `count`.
     pub fn cut_off_marker(count: u32) -> Self {
         let id = SecureHash::sha256_parts(&[b"quorate cut-off marker", &count.to_be_bytes()]);
-        // Any member can spend a state with the index of a cancellation marker.
+        // With the index of a cancellation marker, any member could spend it by cancelling this ID.
         Self::new(TxId::new(id), CUT_OFF_INDEX)
     }
 

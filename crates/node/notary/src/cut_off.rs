@@ -64,7 +64,7 @@ impl CutOffs {
         if spent > 0 {
             let key_successions = due.start + spent;
             self.spent.store(key_successions, Ordering::Relaxed);
-            tracing::info!(key_successions, "the notary refuses transactions that state fewer");
+            tracing::info!(key_successions, "the notary has cut off the replaced keys");
         }
     }
 

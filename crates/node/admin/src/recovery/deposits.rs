@@ -40,14 +40,14 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// The key under which a parcel was sealed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Key {
+enum SealedUnder {
     Current,
     Replaced,
 }
 
 pub(super) struct DepositRecovery<'a> {
     ledger: &'a Ledger<'a>,
-    /// One for each [`Key`].
+    /// One for each [`SealedUnder`].
     spools: [Spool; 2],
     replaced_keys: Vec<DepositKey>,
     repairs: Repairs,
@@ -104,13 +104,13 @@ impl<'a> DepositRecovery<'a> {
         if !recovery.report.unrepaired.is_empty() {
             recovery.save_unrepaired(&workers).await?;
         }
-        for key in [Key::Current, Key::Replaced] {
+        for key in [SealedUnder::Current, SealedUnder::Replaced] {
             recovery.complete_and_tag(key, on_progress).await?;
         }
         Ok(recovery)
     }
 
-    fn spool(&mut self, key: Key) -> &mut Spool {
+    fn spool(&mut self, key: SealedUnder) -> &mut Spool {
         &mut self.spools[key as usize]
     }
 
@@ -181,11 +181,13 @@ impl<'a> DepositRecovery<'a> {
                 has_current_parcel = true;
                 for piece in pieces {
                     items.extend(
-                        self.spool(Key::Current).assemble(piece).map_err(TemporaryDirectory)?,
+                        self.spool(SealedUnder::Current)
+                            .assemble(piece)
+                            .map_err(TemporaryDirectory)?,
                     );
                 }
             }
-            self.keep_missing(Key::Current, items).await?;
+            self.keep_missing(SealedUnder::Current, items).await?;
         }
         // This comes last, so that it also shows a restore during the reading.
         let receipt = match node.peers().ask(worker, StoreParcels::default(), QUERY_TIMEOUT).await {
@@ -205,7 +207,7 @@ impl<'a> DepositRecovery<'a> {
     /// otherwise block every recovery.
     async fn read_replaced(&mut self, sealed: &[u8]) -> Result<(), RecoveryError> {
         let opened = self.replaced_keys.iter().find_map(|key| parcel::open(key, sealed));
-        let spool = self.spool(Key::Replaced);
+        let spool = self.spool(SealedUnder::Replaced);
         let mut items = Vec::new();
         for piece in opened.map(|it| it.pieces).unwrap_or_default() {
             match spool.assemble(piece) {
@@ -214,7 +216,7 @@ impl<'a> DepositRecovery<'a> {
                 Err(error) => return Err(TemporaryDirectory(error)),
             }
         }
-        // A later item must not displace a genuine one.
+        // A thief's invalid item would replace the genuine one with the same ID in the spool.
         items.retain_mut(|item| match item {
             Item::Transaction(Deposit { transaction, states, .. }) => {
                 *states = (*states).min(StatesToRecord::OnlyRelevant);
@@ -226,10 +228,14 @@ impl<'a> DepositRecovery<'a> {
             }
             Item::Repaired(_) => false,
         });
-        self.keep_missing(Key::Replaced, items).await
+        self.keep_missing(SealedUnder::Replaced, items).await
     }
 
-    async fn keep_missing(&mut self, key: Key, items: Vec<Item>) -> Result<(), RecoveryError> {
+    async fn keep_missing(
+        &mut self,
+        key: SealedUnder,
+        items: Vec<Item>,
+    ) -> Result<(), RecoveryError> {
         let mut deposits = Vec::new();
         for item in items {
             match item {
@@ -280,7 +286,7 @@ impl<'a> DepositRecovery<'a> {
     /// Adds the notaries' signatures, and stores the client tags of the lost flows.
     async fn complete_and_tag(
         &mut self,
-        key: Key,
+        key: SealedUnder,
         on_progress: OnProgress<'_>,
     ) -> Result<(), RecoveryError> {
         let order = self.spool(key).in_order();
@@ -295,7 +301,7 @@ impl<'a> DepositRecovery<'a> {
             let untagged = self.untagged(&batch).await?;
             for deposit in batch {
                 let id = deposit.transaction.id();
-                if key == Key::Current && deposit.states != StatesToRecord::None {
+                if key == SealedUnder::Current && deposit.states != StatesToRecord::None {
                     self.consented.insert(id);
                 }
                 let rank = self.rank(&deposit.transaction);
@@ -369,7 +375,7 @@ impl<'a> DepositRecovery<'a> {
         on_progress: OnProgress<'_>,
     ) -> Result<(), RecoveryError> {
         self.report.unrecovered = Examples::default();
-        let order = self.spool(Key::Current).in_order();
+        let order = self.spool(SealedUnder::Current).in_order();
         let mut rest = order.as_slice();
         while !rest.is_empty() {
             on_progress(
@@ -377,7 +383,7 @@ impl<'a> DepositRecovery<'a> {
                 (order.len() - rest.len()) as u64,
                 order.len() as u64,
             );
-            let batch = self.next_batch(Key::Current, &mut rest)?;
+            let batch = self.next_batch(SealedUnder::Current, &mut rest)?;
             self.record_batch(batch).await?;
         }
         Ok(())
@@ -392,13 +398,13 @@ impl<'a> DepositRecovery<'a> {
         on_progress: OnProgress<'_>,
     ) -> Result<(), RecoveryError> {
         let Some(worker) = self.databases.keys().next().cloned() else { return Ok(()) };
-        let order = self.spool(Key::Replaced).in_order();
+        let order = self.spool(SealedUnder::Replaced).in_order();
         let mut rest = order.as_slice();
         let no_consent = BTreeSet::new();
         while !rest.is_empty() {
             let done = (order.len() - rest.len()) as u64;
             on_progress("Verifying deposits under the old key", done, order.len() as u64);
-            let mut batch = self.next_batch(Key::Replaced, &mut rest)?;
+            let mut batch = self.next_batch(SealedUnder::Replaced, &mut rest)?;
             batch.retain(|it| it.transaction.missing_signers().is_empty());
             let held = self.holdings(batch.iter().map(|it| it.transaction.id()).collect()).await?;
             let mut recorder = Recorder::new(self.ledger, accepted, &no_consent, &worker);
@@ -420,7 +426,7 @@ impl<'a> DepositRecovery<'a> {
         before: Option<&Holding>,
     ) -> Result<(), RecoveryError> {
         let id = transaction.id();
-        let added = match self.restore_attachments(Key::Replaced, &transaction).await? {
+        let added = match self.restore_attachments(SealedUnder::Replaced, &transaction).await? {
             Some(problem) => Err(problem),
             None => {
                 let added = recorder.add(&transaction, &[], false, states, before).await?;
@@ -445,7 +451,7 @@ impl<'a> DepositRecovery<'a> {
                 return Ok(());
             }
         }
-        self.spool(Key::Replaced).remove(id);
+        self.spool(SealedUnder::Replaced).remove(id);
         Ok(())
     }
 
@@ -470,7 +476,7 @@ impl<'a> DepositRecovery<'a> {
                 Some(parent) => {
                     Some(format!("transaction {parent} of its backchain is not available"))
                 }
-                None => self.restore_attachments(Key::Current, &transaction).await?,
+                None => self.restore_attachments(SealedUnder::Current, &transaction).await?,
             };
             if let Some(problem) = problem {
                 if is_final && states != StatesToRecord::None {
@@ -499,7 +505,7 @@ impl<'a> DepositRecovery<'a> {
                 held.contains_key(&id),
             ));
             unit.deliveries.extend(deliveries);
-            self.spool(Key::Current).remove(id);
+            self.spool(SealedUnder::Current).remove(id);
         }
         self.ledger.writer.commit(unit).await?;
         Ok(())
@@ -539,7 +545,7 @@ impl<'a> DepositRecovery<'a> {
     /// Stores the missing attachments of a transaction, or describes one that is not available.
     async fn restore_attachments(
         &self,
-        key: Key,
+        key: SealedUnder,
         transaction: &SignedTransaction,
     ) -> Result<Option<String>, RecoveryError> {
         for &id in transaction.wire().attachments() {
@@ -561,7 +567,11 @@ impl<'a> DepositRecovery<'a> {
         Ok(None)
     }
 
-    fn next_batch(&self, key: Key, rest: &mut &[TxId]) -> Result<Vec<Deposit>, RecoveryError> {
+    fn next_batch(
+        &self,
+        key: SealedUnder,
+        rest: &mut &[TxId],
+    ) -> Result<Vec<Deposit>, RecoveryError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while batch.len() < MAX_BATCH_TRANSACTIONS

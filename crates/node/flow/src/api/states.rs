@@ -51,7 +51,7 @@ impl Context {
     }
 
     /// Builds a transaction with a random salt, and with the current network parameters and key
-    /// successions, whatever `builder` names. Once a network has had a key succession, its nodes refuse
+    /// successions, whatever `builder` names. Once a network has had a key succession, its notaries refuse
     /// a transaction that is built in any other way.
     ///
     /// # Errors

@@ -173,6 +173,15 @@ impl Context {
         Ok(owner)
     }
 
+    /// Makes the flow act for those of `keys` that are fresh keys of this node, as a native flow does
+    /// when it signs. Its checks would otherwise overlook their states.
+    pub(crate) async fn find_fresh_keys(&self, keys: &[PublicKey]) -> Result<(), FlowError> {
+        for key in keys.iter().filter(|key| key.is_fresh() && !self.has_fresh_key(key)) {
+            self.owner_of(key).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn has_fresh_key(&self, key: &PublicKey) -> bool {
         FRESH_KEYS.with_borrow(|keys| keys.contains(key))
     }
@@ -232,6 +241,7 @@ impl Context {
         transaction: &WireTransaction,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
+        self.find_fresh_keys(&by).await?;
         call(Call::Sign(Box::new(transaction.clone()), by)).await
     }
 

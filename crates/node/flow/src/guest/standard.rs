@@ -54,7 +54,7 @@ pub async fn collect_signatures(
 }
 
 async fn sign_offer<C, F>(
-    _: &Context,
+    ctx: &Context,
     session: &Session,
     keys: Vec<PublicKey>,
     check: C,
@@ -63,6 +63,7 @@ where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
+    ctx.find_fresh_keys(&keys).await?;
     call_with_check(Call::SignTransaction(session.handle, keys), check).await
 }
 

@@ -20,6 +20,7 @@ impl Flow for ShareKey {
         if !self.key.is_fresh() {
             return Err(FlowError::failed(format!("{} is not a fresh key", self.key)));
         }
+        // Unlike a query, this also finds the link for a limited user.
         let stored = match ctx.key_link(&self.key).await? {
             Some(link) => ctx.transactions(vec![link.reference.tx]).await?.pop(),
             None => None,

@@ -115,7 +115,9 @@ impl App for StandardApp {
     fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
         match recovered.transaction.outputs() {
             [output] if output.is::<Account>() || output.is::<KeyLink>() => Ok(Consent::default()),
-            _ => Err(FlowError::failed("the transaction does not create an account")),
+            _ => {
+                Err(FlowError::failed("the transaction creates neither an account nor a key link"))
+            }
         }
     }
 

@@ -35,8 +35,8 @@ impl Flow for ChangeNotary {
             .find(|notary| notary.identity.name == self.notary)
             .ok_or_else(|| FlowError::unknown(format_args!("notary '{}'", self.notary)))?;
         let to = &new_notary.identity;
-        let is_succession = has_retired_notary(&ctx, self.states[0], &notaries).await?;
-        let states = if is_succession {
+        let is_notary_succession = has_retired_notary(&ctx, self.states[0], &notaries).await?;
+        let states = if is_notary_succession {
             // The vault cannot decide this, because a forgery may have consumed the states there.
             ctx.states(self.states).await?
         } else {
@@ -46,7 +46,7 @@ impl Flow for ChangeNotary {
         let participants = states.iter().flat_map(|it| &it.state.participants).cloned().collect();
         let signers = ReplacementSigners::find(&ctx, participants).await?;
         let mut own = signers.own.clone();
-        let builder = match is_succession {
+        let builder = match is_notary_succession {
             true => notary_change::succession_builder(&states, to),
             false => notary_change::builder(&states, to),
         };

@@ -113,8 +113,8 @@ where
     sign_transaction_as(ctx, session, vec![ctx.me().owning_key], check).await
 }
 
-/// Like [`sign_transaction_if`], but signs with exactly these keys of this node or its accounts. The
-/// transaction must require all of them. A signature covers every command that lists its key.
+/// Like [`sign_transaction_if`], but signs with exactly these keys of this node, its accounts or its fresh
+/// keys. The transaction must require all of them. A signature covers every command that lists its key.
 ///
 /// The session identifies only the peer's node, and not the customer for whom that acts.
 pub async fn sign_transaction_as<C, F>(

@@ -55,7 +55,7 @@ pub(super) async fn check_stale_issuances<H: Host>(
     if count == 0 {
         return Ok(());
     }
-    // A non-validating notary signs before the parties if the submitter asks for that.
+    // The notary's signature alone decides nothing, because a non-validating one can sign before the parties.
     let is_undecided = is_new && !transaction.missing_signers().is_empty();
     let mut stale_signers: BTreeMap<TxId, BTreeSet<&Party>> = BTreeMap::new();
     for &reference in wire.inputs().iter().chain(wire.references()) {
@@ -80,7 +80,8 @@ pub(super) async fn check_stale_issuances<H: Host>(
     Ok(())
 }
 
-/// Another application's command does not count, because an oracle signs that without seeing the inputs.
+/// Returns whether `party` or one of its accounts signs a command of the state's application, a notary change
+/// or an upgrade. Another application's command does not count, because an oracle does not see the inputs.
 fn is_confirmed_by(wire: &WireTransaction, state: &TransactionState, party: &Party) -> bool {
     let is_replacement = wire.is_notary_change() || wire.is_contract_upgrade();
     let app = app_of(&state.contract.name);

@@ -116,7 +116,7 @@ impl MapFollower {
     /// available, and then spawns the task that keeps polling.
     pub async fn start(mut self, map: MapHandle, tasks: &Tasks) -> MapService {
         let started = Instant::now();
-        self.add_revocations(&Arc::clone(&self.state.map), &map).await;
+        self.add_crls_and_key_successions(&Arc::clone(&self.state.map), &map).await;
         self.poll(&map, STARTUP_TIMEOUT).await;
         let _ = timeout(REQUEST_TIMEOUT, self.members.download()).await;
         self.apply(&map).await;
@@ -165,7 +165,7 @@ impl MapFollower {
         let received = received.unwrap_or(Err(MapServiceError::Timeout(limit)));
         if let Ok(received) = &received {
             // This is safe even for a replayed map, because no CRL undoes a revocation.
-            self.add_revocations(received, map).await;
+            self.add_crls_and_key_successions(received, map).await;
         }
         // Compare first with the held map. Another instance may have stored a later map while the
         // response was under way, which does not make the response a replay.
@@ -177,7 +177,7 @@ impl MapFollower {
         if let Some(stored) = self.record.map()
             && self.context.supersedes(&stored, &self.state.map)
         {
-            self.add_revocations(&stored, map).await;
+            self.add_crls_and_key_successions(&stored, map).await;
             self.state.map = stored;
         }
         self.members.set_listed(&self.state.map.content.node_infos);
@@ -217,7 +217,7 @@ impl MapFollower {
     }
 
     /// Passes on the CRLs and the key successions.
-    async fn add_revocations(&mut self, from: &HeldMap, map: &MapHandle) {
+    async fn add_crls_and_key_successions(&mut self, from: &HeldMap, map: &MapHandle) {
         let decode = |bytes: &Vec<u8>| {
             let crl = canonical::decode::<Crl>("CRL", bytes, MAX_NETWORK_MAP_BYTES);
             if let Err(error) = &crl

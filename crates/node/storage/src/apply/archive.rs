@@ -15,7 +15,6 @@ use crate::sql::{batch, int, values};
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}
      WHERE v.state IS NOT NULL");
-// An archive does not say what was hidden. Peers had to send an archived transaction again anyway.
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
     "INSERT INTO archived_transactions (tx_id, archive, visibility, evidence)
@@ -39,6 +38,7 @@ batch!(DELETE_ATTACHMENTS, 0, [id: Bytes],
     "DELETE FROM attachments WHERE id {in d.id}");
 
 // A later archive may have raised the visibility. A copy that arrived again may be in flight.
+// An archive does not store the hidden flag, so every imported transaction is hidden.
 batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded: Int],
     "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation, hidden)
      SELECT d.tx, d.content, 1, COALESCE(

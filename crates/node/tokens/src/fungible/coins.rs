@@ -71,7 +71,7 @@ pub(super) struct Split<K: FungibleKind> {
 pub(super) struct CoinFilter<'a> {
     pub(super) owner: &'a PublicKey,
     /// If `owner` is a fresh key, the key for which it stands. The coins of all its fresh keys are selected.
-    pub(super) fresh_keys_of: Option<&'a PublicKey>,
+    pub(super) fresh_owner: Option<&'a PublicKey>,
     /// Selects only coins issued by one of these parties. If empty, any issuer is accepted.
     pub(super) issuers: &'a [Party],
     /// Never selects coins issued by one of these parties.
@@ -111,8 +111,9 @@ impl<K: FungibleKind> Coins<K> {
         amount: Amount<K::Unit>,
         filter: CoinFilter<'_>,
     ) -> FlowError {
-        let fresh = CoinFilter { fresh_keys_of: Some(filter.owner), ..filter };
-        if let FlowError::Coded { message, .. } = &mut error
+        let fresh = CoinFilter { fresh_owner: Some(filter.owner), ..filter };
+        if let FlowError::Coded { code, message, .. } = &mut error
+            && code == NOT_ENOUGH_TOKENS
             && !filter.owner.is_fresh()
             && let Ok(notaries) = notaries(ctx, None).await
             && let Ok(sums) =
@@ -441,7 +442,7 @@ impl<'a> CoinFilter<'a> {
     pub(super) fn owned_by(owner: &'a PublicKey) -> Self {
         Self {
             owner,
-            fresh_keys_of: None,
+            fresh_owner: None,
             issuers: &[],
             rejected_issuers: &[],
             excluded: &[],
@@ -460,7 +461,7 @@ impl<'a> CoinFilter<'a> {
         let names = notaries.iter().map(|notary| notary.name.clone());
         let equals =
             |column, value: String| Criteria::column(K::NAMES.schema, column, Cmp::Equal, value);
-        let owner = self.fresh_keys_of.map_or_else(|| self.owner.to_string(), fresh_keys_of);
+        let owner = self.fresh_owner.map_or_else(|| self.owner.to_string(), fresh_keys_of);
         let mut criteria = Criteria::unconsumed()
             .and(equals(K::NAMES.unit_column, unit.to_string()))
             .and(equals(OWNER_KEY, owner))

@@ -152,7 +152,7 @@ impl<K: FungibleKind> Payment<K> {
 
     fn filter<'a>(&'a self, fresh_owner: Option<&'a PublicKey>) -> CoinFilter<'a> {
         CoinFilter {
-            fresh_keys_of: fresh_owner,
+            fresh_owner,
             notary: self.notary.as_ref(),
             issuers: &self.issuers,
             excluded: &self.excluded,
@@ -177,6 +177,12 @@ impl<K: FungibleKind> Payment<K> {
     /// Fails if the payer has too little, and with the errors of [`finalise`].
     pub async fn pay(&self, ctx: &Context) -> Result<Paid<K::Unit>, FlowError> {
         let amount = self.total()?;
+        if self.payees.iter().any(|(key, _)| key.is_fresh() && *key != self.payer) {
+            return Err(FlowError::internal(
+                "a fresh key must sign for what it gets; pay its owner with \
+                 `Payment::to_fresh_keys`, or use `Payment::add_to` and collect its signature",
+            ));
+        }
         let fresh_owner = self.fresh_owner(ctx).await?;
         let filter = self.filter(fresh_owner.as_ref());
         let mut coins = Coins::select(ctx, amount, filter, true).await?;

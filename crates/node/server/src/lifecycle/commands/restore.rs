@@ -345,7 +345,7 @@ where
     E: From<quorate_storage::Error> + From<CommitError>,
 {
     let store = &prepared.store;
-    if is_reset(store).await? && !prepared.has_new_key().await? {
+    if is_reset(store).await? && !prepared.needs_recovery_for_new_key().await? {
         return Ok(0);
     }
     // This comes first, because peers would drop messages of the old epochs as duplicates.

@@ -98,7 +98,7 @@ impl PreparedNode {
             }
             verified.map_err(|error| self.describe(database, error))?;
         }
-        if self.has_new_key().await? {
+        if self.needs_recovery_for_new_key().await? {
             if !self.configuration.read_only {
                 self.store.quarantine(NEW_KEY_REASON).await?;
             }
@@ -108,7 +108,7 @@ impl PreparedNode {
     }
 
     /// Returns whether the node has replaced its identity key since the last recovery.
-    pub async fn has_new_key(&self) -> Result<bool, StoreError> {
+    pub async fn needs_recovery_for_new_key(&self) -> Result<bool, StoreError> {
         let replaced = self.keys.replaced().len();
         if replaced == 0 {
             return Ok(false);
