@@ -50,6 +50,24 @@ fn flows_survive_a_crash_at_every_commit() {
 }
 
 #[test]
+fn package_pays_with_fresh_keys_and_checks_their_issuers() {
+    let mut network = MockNetwork::new(packaged(), &["Alice", "Bob", "Carol"]);
+    network.configure("Carol", "quorate", json!({ "acceptedIssuers": { "cash": [] } }));
+    let mut pay = |from, to, from_fresh_keys: bool| {
+        issue(&mut network, "Alice");
+        issue(&mut network, "Alice");
+        let mut arguments = payment(to);
+        arguments["toFreshKey"] = true.into();
+        arguments["fromFreshKeys"] = from_fresh_keys.into();
+        network.run_by_name(from, "cash.Payment", arguments)
+    };
+    pay("Alice", "Bob", false).unwrap();
+    assert_error(pay("Bob", "Carol", true), "does not accept");
+    pay("Bob", "Alice", true).unwrap();
+    assert_eq!(balance(&network, "Bob"), 0);
+}
+
+#[test]
 fn package_describes_itself_as_the_native_app_does() {
     let state = super::issue("Alice").wire().outputs()[0].clone();
     let describe = |app: &dyn App| {
