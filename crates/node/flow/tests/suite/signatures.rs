@@ -1,5 +1,6 @@
 //! Collecting signatures, as the initiator and as a signer.
 
+use quorate_ledger::limits::MAX_SIGNATURES;
 use quorate_ledger::{Command, SignedTransaction, TransactionBuilder};
 use quorate_testkit::assert_contains;
 
@@ -25,7 +26,7 @@ fn signatures_of_all_peers_are_collected() {
     let tx = signed(payment("You", &parties), &["Me"]);
     let mut node = Node::new().call(Call::Collect, &tx, &["You", "Other"]);
     assert_eq!(node.recorded(), [IN_FLIGHT]);
-    for (peer, count) in [("You", 1), ("Other", 100)] {
+    for (peer, count) in [("You", 1), ("Other", MAX_SIGNATURES)] {
         node.receive(peer, acceptance());
         node.receive(peer, data(encode_signatures(&vec![signature(peer, &tx); count])));
     }
@@ -38,7 +39,7 @@ fn invalid_signatures_void_the_transaction() {
     for payload in [
         vec![1],
         encode_signatures(&[signature("You", &tx), wrong_signature("Other")]),
-        encode_signatures(&vec![signature("You", &tx); 101]),
+        encode_signatures(&vec![signature("You", &tx); MAX_SIGNATURES + 1]),
     ] {
         let mut node = Node::new().call(Call::Collect, &tx, &["You"]);
         node.receive("You", acceptance());

@@ -24,8 +24,8 @@ async fn workers_share_decisions(#[values(Sqlite, Postgres)] engine: Engine) {
 
     cluster.start(1).await;
     let mut first = spend(&["a"]);
-    // A row that a database rejected would stop every worker.
-    first.inputs.push(StateRef::new(state("a").tx, u32::MAX - 1));
+    // A row that a database rejected would stop every worker. The two higher indices are those of markers.
+    first.inputs.push(StateRef::new(state("a").tx, u32::MAX - 2));
     let first = first.build();
     cluster.assert_signs(0, &first).await;
     cluster.assert_signs(1, &first).await;
