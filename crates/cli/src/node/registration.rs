@@ -178,7 +178,7 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
     let is_needed = registration.is_needed();
     let keys = registration.install(crate::now())?;
     let name = keys.name();
-    let request_file = succession::request_file(directory, &keys);
+    let request_file = directory.join(succession::REQUEST_FILE);
     let directory = directory.display();
     if !is_needed {
         show!("{name} is already registered. To change that, pass --renew or --replace-keys.");
@@ -188,7 +188,7 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
     show!("The earliest certificate expiry is {}.", keys.expires_at());
     show!("Back up {directory}, and copy it to the node's other instances, if it has any.");
     if mode == Mode::ReplaceIdentity
-        && let Some(request) = succession::requests(&keys).pop()
+        && let Some(request) = succession::request(&keys)
     {
         show!("Send {} to the network's operator.", request_file.display());
         show!("Confirm its hash to the operator by another channel: {}", request.hash());

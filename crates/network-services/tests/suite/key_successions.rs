@@ -17,8 +17,8 @@ on_both_engines!(only_the_root_replaces_the_key_of_a_revoked_member);
 
 fn request(party: Party, signing_key: &PublicKey) -> KeySuccessionRequest {
     let keys = FreshKeys::new(party.owning_key.clone(), &DepositKey::from_secret(&[1; 32]));
-    let link_secret = keys.link_secret().clone();
-    KeySuccessionRequest { party, signing_key: signing_key.clone(), link_secret }
+    let link_secrets = vec![keys.link_secret().clone()];
+    KeySuccessionRequest { party, signing_key: signing_key.clone(), link_secrets }
 }
 
 fn signed_by(signer: &Identity, request: &KeySuccessionRequest) -> KeySuccessions {

@@ -62,7 +62,7 @@ impl Keys {
             previous: earlier.as_slice().last().map_or(SecureHash::ZERO, |it| it.hash()),
             party: party(&self.organisation),
             signing_key: pair.public().clone(),
-            link_secret: self.fresh_keys().link_secret().clone(),
+            link_secrets: vec![self.fresh_keys().link_secret().clone()],
         };
         self.pairs.push(pair);
         let signed =

@@ -438,9 +438,9 @@ impl<'a> Registration<'a> {
         dir.save(&keys)?;
         fail::fail_point!("registration::after_key_stores");
         if self.mode == Mode::ReplaceIdentity
-            && let Some(request) = succession::requests(&keys).pop()
+            && let Some(request) = succession::request(&keys)
         {
-            let file = succession::request_file(dir.options.directory, &keys);
+            let file = dir.options.directory.join(succession::REQUEST_FILE);
             quorate_atomic_file::replace(&file, &request.encode(), SECRET_MODE)
                 .map_err(|source| dir.directory_error(source))?;
         }

@@ -32,7 +32,7 @@ fn sign(node: &Node) -> KeySuccessions {
         previous: SecureHash::ZERO,
         party: Party::new(legal_name(node.name), stolen.public().clone()),
         signing_key: successor_key(node.name).public().clone(),
-        link_secret: secrets.link_secret().clone(),
+        link_secrets: vec![secrets.link_secret().clone()],
     };
     let ca = CertificateAuthority::development();
     let signed = SignedKeySuccession::sign(content, ca.root_identity()).unwrap();

@@ -29,15 +29,16 @@ pub struct KeySuccession {
     pub party: Party,
     /// The key that signs for the party from now on.
     pub signing_key: PublicKey,
-    /// Lets every member recognise the fresh keys that the party made under its previous signing key.
-    pub link_secret: LinkSecret,
+    /// Let every member recognise the fresh keys that the party has made under any earlier signing key. A
+    /// key succession therefore does not depend on which earlier requests the root has signed.
+    pub link_secrets: Vec<LinkSecret>,
 }
 
 impl KeySuccession {
     /// Returns the request that this key succession grants.
     pub fn request(&self) -> KeySuccessionRequest {
-        let Self { party, signing_key, link_secret, .. } = self.clone();
-        KeySuccessionRequest { party, signing_key, link_secret }
+        let Self { party, signing_key, link_secrets, .. } = self.clone();
+        KeySuccessionRequest { party, signing_key, link_secrets }
     }
 }
 
@@ -49,8 +50,8 @@ pub struct KeySuccessionRequest {
     pub party: Party,
     /// See [`KeySuccession::signing_key`].
     pub signing_key: PublicKey,
-    /// See [`KeySuccession::link_secret`].
-    pub link_secret: LinkSecret,
+    /// See [`KeySuccession::link_secrets`].
+    pub link_secrets: Vec<LinkSecret>,
 }
 
 impl KeySuccessionRequest {
@@ -218,9 +219,9 @@ impl KeySuccessions {
 
     /// Returns the statement that would grant `request` as the next key succession.
     pub fn next(&self, request: KeySuccessionRequest) -> KeySuccession {
-        let KeySuccessionRequest { party, signing_key, link_secret } = request;
+        let KeySuccessionRequest { party, signing_key, link_secrets } = request;
         let previous = self.0.last().map_or(SecureHash::ZERO, SignedKeySuccession::hash);
-        KeySuccession { number: self.count() + 1, previous, party, signing_key, link_secret }
+        KeySuccession { number: self.count() + 1, previous, party, signing_key, link_secrets }
     }
 
     /// Returns the number of the latest key succession of the member `name`, or 0.
@@ -245,7 +246,7 @@ impl KeySuccessions {
         let applied = || self.0.iter().take(count as usize).map(SignedKeySuccession::content);
         let replaces = |it: &&KeySuccession| {
             let host = &it.party.owning_key;
-            key.host() == host || it.link_secret.matches(host, key)
+            key.host() == host || it.link_secrets.iter().any(|it| it.matches(host, key))
         };
         let host = &applied().find(replaces)?.party.owning_key;
         applied().rfind(|it| it.party.owning_key == *host)

@@ -195,7 +195,7 @@ fn key_successions() {
     let keys = quorate_identity::FreshKeys::new(party.owning_key.clone(), &secret);
     let signing_key = key("Successor").public().clone();
     let request =
-        KeySuccessionRequest { party, signing_key, link_secret: keys.link_secret().clone() };
+        KeySuccessionRequest { party, signing_key, link_secrets: vec![keys.link_secret().clone()] };
     insta::assert_snapshot!("key_succession_request", dump(&request.encode()));
     let signed = SignedKeySuccession::sign(KeySuccessions::default().next(request), &identity());
     let all = KeySuccessions::from_stored(vec![signed.unwrap()]).unwrap();

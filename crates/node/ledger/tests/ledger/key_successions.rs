@@ -29,7 +29,7 @@ fn successions(all: &[(&str, &str, &str)]) -> KeySuccessions {
             previous: signed.last().map_or(SecureHash::ZERO, SignedKeySuccession::hash),
             party: party(name),
             signing_key: public(new),
-            link_secret: fresh_keys(name, old).link_secret().clone(),
+            link_secrets: vec![fresh_keys(name, old).link_secret().clone()],
         };
         signed.push(SignedKeySuccession::sign(content, ca.root_identity()).unwrap());
     }

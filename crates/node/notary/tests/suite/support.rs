@@ -213,7 +213,7 @@ pub(crate) fn key_successions(count: u32) -> KeySuccessions {
             previous: signed.last().map_or(SecureHash::ZERO, SignedKeySuccession::hash),
             party: party.clone(),
             signing_key: KeyPair::generate(SignatureScheme::Ed25519).public().clone(),
-            link_secret: secrets.link_secret().clone(),
+            link_secrets: vec![secrets.link_secret().clone()],
         };
         signed.push(SignedKeySuccession::sign(content, ca.root_identity()).unwrap());
     }

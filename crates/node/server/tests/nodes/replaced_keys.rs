@@ -42,7 +42,7 @@ fn replace_identity(world: &TestNetwork) {
     let certificates = directory.join("certificates");
     new.save(&certificates, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD)
         .unwrap();
-    let content = KeySuccessions::default().next(succession::requests(&new).remove(0));
+    let content = KeySuccessions::default().next(succession::request(&new).unwrap());
     let signed = SignedKeySuccession::sign(content, ca.root_identity()).unwrap();
     let all = KeySuccessions::from_stored(vec![signed]).unwrap();
     for node in ["PartyA", "Notary"] {

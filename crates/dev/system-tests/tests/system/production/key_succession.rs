@@ -54,9 +54,9 @@ async fn wait_for_log(network: &mut Network, label: &str, text: &str) -> Result<
     within(TIMEOUT, text, async || node.log().contains(text)).await.with_context(|| node.tail())
 }
 
-/// Does the operator's part, for the `number`th request of `node`.
-fn grant(operator: &Operator, node: &LocalNode, number: u32) -> Result<()> {
-    let file = node.directory.join(format!("certificates/key-succession-{number}.request"));
+/// Does the operator's part, for the request of `node`.
+fn grant(operator: &Operator, node: &LocalNode) -> Result<()> {
+    let file = node.directory.join("certificates/key-succession.request");
     let hash = SecureHash::sha256(&fs::read(&file)?).to_string();
     let printed = fs::read_to_string(node.directory.join("registration.log"))?;
     ensure!(printed.contains(&hash), "{printed}");
@@ -132,7 +132,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
 
     operator.register(node, &["--replace-identity"]).await?;
     command(node, &["recover"]).assert_failure(&["key successions do not match"]);
-    grant(operator, node, 1)?;
+    grant(operator, node)?;
     node.spawn()?;
     wait_for_log(network, "PartyB", "the node has a new identity key").await?;
     let node = network.node("PartyB");
@@ -182,7 +182,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     node.kill()?;
     operator.run(&["revoke", name_b.as_str()]).assert_success(&[]);
     operator.register(node, &["--replace-identity"]).await?;
-    grant(operator, node, 2)?;
+    grant(operator, node)?;
     command(node, &["recover"]).assert_contains(&["the node can run again"]);
     node.start().await?;
     wait_for_members(network, 3).await?;

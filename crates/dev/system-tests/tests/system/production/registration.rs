@@ -266,7 +266,7 @@ async fn replace_identity(uses_hsm: bool) -> Result<()> {
     let sealed = old_secret.seal(b"deposit");
     let opens = Vec::from_iter(new.earlier_secrets().iter().map(|it| it.open(&sealed).is_some()));
     assert_eq!((opens, new_secret.open(&sealed)), (vec![true], None));
-    assert!(member.store("key-succession-1.request").exists());
+    assert!(member.store("key-succession.request").exists());
     Ok(())
 }
 

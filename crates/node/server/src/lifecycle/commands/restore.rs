@@ -85,8 +85,8 @@ pub enum RecoveryError {
     /// The node's key store and the network's key successions do not match.
     #[error(
         "the network's key successions do not match this node's identity keys; ask the network's \
-         operator to publish one for each certificates/key-succession-N.request, in order, or use \
-         the node's latest certificates directory"
+         operator to sign and publish certificates/key-succession.request, or use the node's \
+         latest certificates directory"
     )]
     KeySuccession,
     /// The network map service has not listed the node under its new key.
