@@ -17,7 +17,7 @@ pub(crate) fn check(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
         [iou] if iou.borrower == *me => {
             check_output_contracts(transaction, &[Iou::CONTRACT, Cash::CONTRACT])?;
             let cash = transaction.outputs_of::<Cash>()?.into_iter();
-            let received = cash.filter(|it| *it.owner.host() == me.owning_key);
+            let received = cash.filter(|it| recovered.is_own(&it.owner));
             Ok(Consent { issuers: received.map(|it| it.issuer).collect(), ..Consent::default() })
         }
         _ => Err(FlowError::failed("a sale must produce only one IOU, with this node as borrower")),

@@ -195,7 +195,12 @@ fn only_the_borrower_consents_to_a_recovered_transfer() {
         .unwrap();
     let settings = &serde_json::json!({});
     let check = |me: &str| {
-        IouApp.check_recovered(Recovered { transaction: &transfer, me: &party(me), settings })
+        IouApp.check_recovered(Recovered {
+            transaction: &transfer,
+            me: &party(me),
+            fresh_keys: &[],
+            settings,
+        })
     };
     assert_eq!(check("Alice").unwrap().known_parties, [party("Bob")]);
     assert!(check("Bob").is_err());

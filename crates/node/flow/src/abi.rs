@@ -52,7 +52,7 @@ pub enum Input {
     MapState(u32, TransactionState),
     /// `App::check_recovered`, with the fields of `Recovered`. Returns the consent, or the error as
     /// JSON.
-    CheckRecovered(Box<WireTransaction>, Party, Json<serde_json::Value>),
+    CheckRecovered(Box<WireTransaction>, Party, Vec<PublicKey>, Json<serde_json::Value>),
 }
 
 /// What a flow module provides.

@@ -52,8 +52,13 @@ pub fn run_flows(app: &impl App, input: &[u8]) -> Vec<u8> {
         Input::LegalNames(flow) => encode(&registry().legal_names(&flow)),
         Input::ReadState(state) => encode(&Json(app.read_state(&state))),
         Input::ReadHolding(state) => encode(&app.read_holding(&state)),
-        Input::CheckRecovered(transaction, me, Json(settings)) => {
-            let recovered = Recovered { transaction: &transaction, me: &me, settings: &settings };
+        Input::CheckRecovered(transaction, me, fresh_keys, Json(settings)) => {
+            let recovered = Recovered {
+                transaction: &transaction,
+                me: &me,
+                fresh_keys: &fresh_keys,
+                settings: &settings,
+            };
             encode(&app.check_recovered(recovered).map_err(Json))
         }
         Input::MapState(schema, state) => {

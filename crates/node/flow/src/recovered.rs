@@ -2,7 +2,7 @@
 //! [`App::check_recovered`](crate::App::check_recovered).
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::Party;
+use quorate_identity::{Party, PublicKey};
 use quorate_ledger::WireTransaction;
 
 /// A valid transaction that gives this node a state, and that the node has not signed. Another
@@ -13,8 +13,17 @@ pub struct Recovered<'a> {
     pub transaction: &'a WireTransaction,
     /// The party on whose behalf this node acts.
     pub me: &'a Party,
+    /// The node's own fresh keys among the participants of the outputs.
+    pub fresh_keys: &'a [PublicKey],
     /// The section `apps.<name>` of the node's configuration, or an empty object.
     pub settings: &'a serde_json::Value,
+}
+
+impl Recovered<'_> {
+    /// Returns whether a participant of an output is this node, one of its accounts or a fresh key of either.
+    pub fn is_own(&self, key: &PublicKey) -> bool {
+        *key.host() == self.me.owning_key || self.fresh_keys.contains(key)
+    }
 }
 
 /// An application's acceptance of a [`Recovered`] transaction. The default has no conditions.

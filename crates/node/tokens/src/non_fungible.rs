@@ -192,7 +192,7 @@ pub async fn check_issuers<K: NonFungibleKind>(
 pub fn check_recovered<K: NonFungibleKind>(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
     K::NAMES.check_only_moves(recovered.transaction)?;
     let mut received = recovered.transaction.outputs_of::<NonFungible<K>>()?;
-    received.retain(|token| *token.owner.host() == recovered.me.owning_key);
+    received.retain(|token| recovered.is_own(&token.owner));
     Ok(Consent {
         issuers: received.into_iter().map(|it| it.issuer).collect(),
         ..Consent::default()

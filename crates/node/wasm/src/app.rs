@@ -193,10 +193,11 @@ impl App for WasmApp {
     }
 
     fn check_recovered(&self, recovered: Recovered<'_>) -> Result<Consent, FlowError> {
-        let Recovered { transaction, me, settings } = recovered;
+        let Recovered { transaction, me, fresh_keys, settings } = recovered;
         let input = Input::CheckRecovered(
             Box::new(transaction.clone()),
             me.clone(),
+            fresh_keys.to_vec(),
             Json(settings.clone()),
         );
         match self.flows.query::<Result<Consent, Json<FlowError>>>(&input) {

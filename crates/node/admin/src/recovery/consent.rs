@@ -22,9 +22,6 @@ use super::totals::{describe_refusal, own_outputs};
 const STALE_ISSUANCE: &str = "no notary has signed this issuance, and the key of a signer has since \
     been replaced, so a thief may have made it";
 
-const REPLACED_FRESH_KEY: &str =
-    "it gives a state to a fresh key that has since been replaced, so a thief may have made it";
-
 /// Returns whether a command requires the signature of this node or an account, and the transaction has it. A recovery
 /// verifies only required signatures, so any other may be forged. A signature is not consent,
 /// because the node may have signed only a tear-off.
@@ -96,13 +93,6 @@ pub(super) fn objection(
     {
         return None;
     }
-    // An application cannot recognise a fresh key, so it would not check that key's states.
-    let mut participants = wire.outputs().iter().flat_map(|it| &it.participants);
-    if !is_under_current_key(node, wire)
-        && participants.any(|key| node.prepared.fresh_keys.owner_of(key).is_some())
-    {
-        return Some(describe_refusal(node, wire, REPLACED_FRESH_KEY));
-    }
     if let Some(reason) = notary_objection(node, wire) {
         return Some(describe_refusal(node, wire, &reason));
     }
@@ -136,7 +126,10 @@ fn app_objection(
     let me = &node.prepared.keys.party();
     let empty = serde_json::json!({});
     let settings = node.prepared.configuration.app_settings.get(name).unwrap_or(&empty);
-    let check = || app.check_recovered(Recovered { transaction, me, settings });
+    let participants = transaction.outputs().iter().flat_map(|output| &output.participants);
+    let own = participants.filter(|key| node.prepared.fresh_keys.owner_of(key).is_some());
+    let fresh_keys = &Vec::from_iter(own.cloned());
+    let check = || app.check_recovered(Recovered { transaction, me, fresh_keys, settings });
     let consent = match catch_unwind(AssertUnwindSafe(check)) {
         Ok(Ok(consent)) => consent,
         Ok(Err(error)) => return Some(format!("application '{name}' does not accept it: {error}")),

@@ -491,7 +491,7 @@ pub(super) fn check_is_payment<K: FungibleKind>(
 /// issuances, and for what [`ReceiveMove`](super::ReceiveMove) accepts.
 pub fn check_recovered<K: FungibleKind>(recovered: Recovered<'_>) -> Result<Consent, FlowError> {
     let Recovered { transaction, me, .. } = recovered;
-    let is_own = |key: &PublicKey| *key.host() == me.owning_key;
+    let is_own = |key: &PublicKey| recovered.is_own(key);
     let received = own_outputs::<K>(transaction, is_own)?;
     // The contract ensures that the issuer has signed the command that issues the tokens.
     let is_own_issuance = !received.is_empty()

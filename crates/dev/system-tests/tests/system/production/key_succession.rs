@@ -106,7 +106,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     let bens_issuance = cash(&b, "cash.Issue", 100, json!({ "account": "ben" })).await?;
     cash(&a, "cash.Issue", 100, json!({})).await?;
     cash(&a, "cash.Payment", 10, to_ben.clone()).await?;
-    let to_fresh_key = cash(&a, "cash.Payment", 20, to_fresh.clone()).await?;
+    cash(&a, "cash.Payment", 20, to_fresh.clone()).await?;
     wait_until_idle(network).await?;
     assert_eq!(balances(&b).await?, [50.0, 20.0, 110.0]);
 
@@ -137,18 +137,18 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     wait_for_log(network, "PartyB", "the node has a new identity key").await?;
     let node = network.node("PartyB");
     node.kill()?;
-    let mut genuine = Vec::new();
+    let mut expected = vec![forgery.as_str()];
     if loses_database {
         lose_database(node)?;
-        genuine.extend([&own_issuance, &bens_issuance, &to_fresh_key].map(String::as_str));
+        expected.extend([own_issuance.as_str(), bens_issuance.as_str()]);
+        expected.sort_unstable();
     }
-    let mut expected = [&genuine[..], &[&forgery]].concat();
-    expected.sort_unstable();
     let recovered = command(node, &["recover"]);
     assert_eq!(held(&recovered), expected, "{}", recovered.text());
     if loses_database {
-        let recovered =
-            command(node, &[&["recover", "--fetch-only", "--accept"], &genuine[..]].concat());
+        let accept =
+            ["recover", "--fetch-only", "--accept", &own_issuance, "--accept", &bens_issuance];
+        let recovered = command(node, &accept);
         assert_eq!(held(&recovered), [&forgery], "{}", recovered.text());
     }
     node.run(&["acknowledge", "recovery"])?;

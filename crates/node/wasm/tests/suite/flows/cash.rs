@@ -102,7 +102,12 @@ fn package_consents_to_a_recovered_payment_but_not_to_another_partys_issuance() 
         payment = payment.add_input(StateRef::new(issuance.id(), index));
     }
     let payment = payment.build([1; 32]).unwrap();
-    let recovered = Recovered { transaction: &payment, me: &party("Alice"), settings: &json!({}) };
+    let recovered = Recovered {
+        transaction: &payment,
+        me: &party("Alice"),
+        fresh_keys: &[],
+        settings: &json!({}),
+    };
     let app = packaged();
     assert_eq!(app.check_recovered(recovered).unwrap().issuers, [party("Alice")]);
     let issued = Recovered { transaction: issuance.wire(), ..recovered };
