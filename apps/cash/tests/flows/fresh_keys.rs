@@ -46,6 +46,7 @@ fn payments_never_mix_fresh_keys_with_the_identity_key() {
     assert_contains(&error, "pay with `fromFreshKeys: true`");
     let error = pay_with(&mut net, ("Bob", true), "51", ("Carol", false)).unwrap_err();
     assert_contains(&error, "50.00 GBP available");
+    assert_contains(&error, "first pay yourself with `toFreshKey: true`");
 
     pay_with(&mut net, ("Bob", true), "45", ("Carol", true)).unwrap();
     assert_eq!([balance(&net, "Bob"), balance(&net, "Carol")], ["10.00 GBP", "45.00 GBP"]);

@@ -292,6 +292,83 @@ impl Responder for Confront {
     }
 }
 
+/// The buyer's receipt for cargo, which it must get in the same transaction.
+#[derive(Serialize, Deserialize, BorshSerialize, BorshDeserialize)]
+struct Delivery {
+    buyer: PublicKey,
+    cargo: UniqueId,
+    issuer: Party,
+}
+
+impl ContractState for Delivery {
+    const TYPE: &str = "samples.Delivery.State";
+    const CONTRACT: &str = "samples.Delivery";
+
+    fn participants(&self) -> Vec<PublicKey> {
+        vec![self.buyer.clone()]
+    }
+}
+
+fn verify_delivery(tx: &LedgerTransaction) -> Result<(), ContractViolation> {
+    tx.outputs_of::<Delivery>()?.iter().try_for_each(|it| {
+        non_fungible::require_received::<Cargo>(tx, &it.buyer, it.cargo, &it.issuer)
+    })
+}
+
+/// The buyer takes delivery of the last of `cargo`. A dishonest one also moves the others, which the seller
+/// has sent in sessions that it has abandoned.
+#[derive(Serialize, Deserialize)]
+struct Collect {
+    seller: X500Name,
+    cargo: Vec<StateRef>,
+    is_receipt_wrong: bool,
+}
+
+impl Flow for Collect {
+    const NAME: &str = "samples.Collect";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let buyer = ctx.own_key(None).await?;
+        let notary = ctx.default_notary().await?;
+        let mut builder = TransactionBuilder::new(notary.clone());
+        let mut last = None;
+        for state in &self.cargo {
+            let session = ctx.session(&self.seller).await?;
+            session.send(state).await?;
+            let cargo;
+            (builder, cargo) =
+                non_fungible::receive::<Cargo>(&ctx, &session, builder, &buyer).await?;
+            last = Some((session, cargo));
+        }
+        let (session, NonFungible { id, issuer, .. }) = last.unwrap();
+        let cargo = if self.is_receipt_wrong { ctx.unique_id().await? } else { id };
+        let delivery = Delivery { buyer, cargo, issuer };
+        let builder = builder
+            .add_output(ctx.new_state(&delivery, &notary).await?)
+            .add_command(Command::new(Self::NAME, delivery.participants()));
+        let sessions = [session];
+        let signed =
+            collect_signatures(&ctx, &ctx.build_and_sign(builder).await?, &sessions).await?;
+        finalise(&ctx, &signed, &sessions).await.map(drop)
+    }
+}
+
+impl Responder for Collect {
+    const INITIATED_BY: &str = Self::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let buyer = ctx.party(session.counterparty()).await?.owning_key;
+        let seller = ctx.own_key(None).await?;
+        let cargo = session.receive().await?;
+        let sent = non_fungible::send::<Cargo>(&ctx, &session, cargo, &seller).await?;
+        let check = async |tx: ResolvedTransaction| sent.check(&tx, &buyer, &[]);
+        let id =
+            sign_transaction_as(&ctx, &session, vec![sent.token.owner.clone()], check).await?.id();
+        receive_finality(&ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await.map(drop)
+    }
+}
+
 struct Samples;
 
 impl App for Samples {
@@ -311,6 +388,7 @@ impl App for Samples {
             contract_of::<Receipt>(verify_dividend),
             contract_of::<Invoice>(verify_invoice),
             contract_of::<Report>(verify_report),
+            contract_of::<Delivery>(verify_delivery),
         ]
     }
 
@@ -328,6 +406,7 @@ impl App for Samples {
         non_fungible::register_flows::<Cargo>(registry);
         registry.flow::<Claim>().responder::<Claim>().flow::<Bill>().responder::<Bill>();
         registry.flow::<Accuse>().responder::<Accuse>().flow::<Confront>().responder::<Confront>();
+        registry.flow::<Collect>().responder::<Collect>();
     }
 }
 
@@ -508,4 +587,21 @@ fn one_host_signs_a_notary_change_with_many_keys() {
         net.run("Auditor", ShareKey { key: investigator, with: party("Reporter").name }).unwrap();
     }
     net.run("Auditor", ChangeNotary { states, notary: party("Other").name }).unwrap();
+}
+
+#[test]
+fn seller_signs_only_for_the_token_that_it_has_sent() {
+    let mut net = network(&["Seller", "Buyer"]);
+    let cargo: [StateRef; 2] = ["tea", "gold"].map(|details| {
+        let issued = run(&mut net, "Seller", "samples.Cargo.Issue", json!({ "details": details }));
+        serde_json::from_value(issued).unwrap()
+    });
+    let mut collect = |cargo: &[StateRef], is_receipt_wrong| {
+        let seller = party("Seller").name;
+        net.run("Buyer", Collect { seller, cargo: cargo.to_vec(), is_receipt_wrong })
+    };
+    assert_contains(&collect(&cargo, false).unwrap_err(), "that its owner has not sent");
+    assert_contains(&collect(&cargo[..1], true).unwrap_err(), "must receive the Cargo");
+    collect(&cargo[..1], false).unwrap();
+    assert_eq!(net.node("Buyer").states::<NonFungible<Cargo>>()[0].details, "tea");
 }

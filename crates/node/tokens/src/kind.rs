@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::{Context, FlowError};
-use quorate_identity::{Party, X500Name};
+use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::{Command, ContractViolation, LedgerTransaction, WireTransaction};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -120,6 +120,23 @@ impl Names {
 
     pub(crate) fn unknown_command(&self, kind: &str) -> ContractViolation {
         ContractViolation::new(format!("{kind} is not a command of the {} contract", self.noun))
+    }
+
+    /// Fails if one of the `payers` would sign a command other than the move and `others`.
+    pub(crate) fn check_signed_commands(
+        &self,
+        wire: &WireTransaction,
+        payers: &[PublicKey],
+        others: &[&str],
+    ) -> Result<(), FlowError> {
+        let is_signed = |it: &&Command| it.signers.iter().any(|key| payers.contains(key));
+        let is_expected = |kind: &str| kind == self.move_command || others.contains(&kind);
+        match wire.commands().iter().filter(is_signed).find(|it| !is_expected(&it.kind)) {
+            Some(Command { kind, .. }) => {
+                Err(FlowError::failed(format!("the payer has not agreed to sign {kind}")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Fails unless a transaction has only this contract's outputs, and only moves tokens.

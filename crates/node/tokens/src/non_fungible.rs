@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_flow::standard::{
-    ResolvedTransaction, collect_signatures, finalise, receive_finality_if,
+    ResolvedTransaction, collect_signatures, finalise, receive_finality_if, receive_states,
+    send_states,
 };
 use quorate_flow::{
     Consent, Context, Flow, FlowError, FlowRegistry, LockTarget, Recovered, Responder, Session,
@@ -172,6 +173,101 @@ pub fn add_move<K: NonFungibleKind>(
     let command = Command::new(K::NAMES.move_command, [token.owner.clone()]);
     let moved = NonFungible { owner: to.clone(), ..token };
     Ok(builder.add_input(state).add_output(state.successor(&moved)).merge_command(command))
+}
+
+/// Locks the token `state` of `owner`, and sends it to a peer that runs [`receive`] and builds the
+/// transaction. Call [`SentToken::check`] before you sign that.
+///
+/// # Errors
+/// Fails like [`lock`].
+pub async fn send<K: NonFungibleKind>(
+    ctx: &Context,
+    session: &Session,
+    state: StateRef,
+    owner: &PublicKey,
+) -> Result<SentToken<K>, FlowError> {
+    let (_, token) = lock::<K>(ctx, state, owner).await?;
+    send_states(ctx, session, &[state]).await?;
+    Ok(SentToken { state, token })
+}
+
+/// Receives the token that a peer has [sent](send), and adds its move to a transaction. Also returns the
+/// token, whose `owner` must sign. The caller must check that it is the agreed one.
+///
+/// # Errors
+/// Fails unless the peer sends one such token. If this node hosts `to`, it must also accept the issuer.
+pub async fn receive<K: NonFungibleKind>(
+    ctx: &Context,
+    session: &Session,
+    builder: TransactionBuilder,
+    to: &PublicKey,
+) -> Result<(TransactionBuilder, NonFungible<K>), FlowError> {
+    let states = receive_states(ctx, session).await?;
+    let [state] = &states[..] else {
+        return Err(session.malformed("one token", format!("it has {} states", states.len())));
+    };
+    let token: NonFungible<K> = state.read()?;
+    if ctx.is_host_of(to) {
+        ctx.check_issuer(K::NAMES.app, &token.issuer).await?;
+    }
+    Ok((add_move::<K>(builder, state, to)?, token))
+}
+
+/// The token that [`send`] has sent to a peer.
+#[derive(Debug, Clone)]
+#[must_use = "check the peer's transaction before you sign it"]
+pub struct SentToken<K: NonFungibleKind> {
+    state: StateRef,
+    /// The token before its move. Sign with its `owner`, which may be a fresh key.
+    pub token: NonFungible<K>,
+}
+
+impl<K: NonFungibleKind> SentToken<K> {
+    /// Checks that the owner's signature on a peer's transaction moves this token to `to`, and no other
+    /// token of this kind.
+    ///
+    /// `commands` are the kinds of the other commands that the owner may sign. The caller must check
+    /// what those do, and that the owner receives what was agreed in return.
+    pub fn check(
+        &self,
+        tx: &ResolvedTransaction,
+        to: &PublicKey,
+        commands: &[&str],
+    ) -> Result<(), FlowError> {
+        let Self { state, token } = self;
+        K::NAMES.check_signed_commands(tx.wire(), std::slice::from_ref(&token.owner), commands)?;
+        let noun = K::NAMES.noun;
+        for input in tx.inputs().iter().filter(|it| it.state.is::<NonFungible<K>>()) {
+            if input.reference != *state && input.read::<NonFungible<K>>()?.owner == token.owner {
+                return Err(FlowError::failed(format!(
+                    "the transaction also spends a {noun} that its owner has not sent"
+                )));
+            }
+        }
+        tx.require_input(*state)?;
+        let moved = NonFungible { owner: to.clone(), ..token.clone() };
+        match tx.outputs_of::<NonFungible<K>>()?.contains(&moved) {
+            true => Ok(()),
+            false => Err(FlowError::failed(format!("the {noun} does not go to the agreed owner"))),
+        }
+    }
+}
+
+/// A rule for a contract: the transaction gives `owner` the token `id` of `issuer`, which it did not own.
+pub fn require_received<K: NonFungibleKind>(
+    tx: &LedgerTransaction,
+    owner: &PublicKey,
+    id: UniqueId,
+    issuer: &Party,
+) -> Result<(), ContractViolation> {
+    let is_owned = |tokens: Vec<NonFungible<K>>| {
+        tokens.iter().any(|it| it.id == id && it.issuer == *issuer && it.owner == *owner)
+    };
+    if is_owned(tx.outputs_of()?) && !is_owned(tx.inputs_of()?) {
+        return Ok(());
+    }
+    let noun = K::NAMES.noun;
+    Err(ContractViolation::new(format!("{owner} must receive the {noun} {id} of {}", issuer.name)))
 }
 
 /// Like [`fungible::check_issuers`](crate::fungible::check_issuers).

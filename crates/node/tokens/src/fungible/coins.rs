@@ -104,26 +104,32 @@ impl<K: FungibleKind> Coins<K> {
         Ok(coins)
     }
 
-    /// Adds to a shortage that the owner has further coins under fresh keys, which its balance includes.
+    /// Adds to a shortage that the owner has further coins in its other pool, which its balance includes.
     async fn explain(
         ctx: &Context,
         mut error: FlowError,
         amount: Amount<K::Unit>,
         filter: CoinFilter<'_>,
     ) -> FlowError {
-        let fresh = CoinFilter { fresh_owner: Some(filter.owner), ..filter };
-        if let FlowError::Coded { code, message, .. } = &mut error
-            && code == NOT_ENOUGH_TOKENS
-            && !filter.owner.is_fresh()
-            && let Ok(notaries) = notaries(ctx, None).await
-            && let Ok(sums) =
-                gathering::balances_by_notary::<K>(ctx, amount, fresh, &notaries).await
-            && !sums.is_empty()
-        {
-            message.push_str(
+        let (other_pool, hint) = match filter.fresh_owner {
+            Some(owner) => (
+                CoinFilter { owner, fresh_owner: None, ..filter },
+                "; more is held under the owner's own key: first pay yourself with `toFreshKey: true`",
+            ),
+            None => (
+                CoinFilter { fresh_owner: Some(filter.owner), ..filter },
                 "; more is held under fresh keys: pay with `fromFreshKeys: true`, either the \
                  recipient or yourself",
-            );
+            ),
+        };
+        if let FlowError::Coded { code, message, .. } = &mut error
+            && code == NOT_ENOUGH_TOKENS
+            && let Ok(notaries) = notaries(ctx, None).await
+            && let Ok(sums) =
+                gathering::balances_by_notary::<K>(ctx, amount, other_pool, &notaries).await
+            && !sums.is_empty()
+        {
+            message.push_str(hint);
         }
         error
     }

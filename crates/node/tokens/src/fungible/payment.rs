@@ -371,14 +371,7 @@ impl<K: FungibleKind> SentPayment<K> {
     /// what those do, and that the payer receives what was agreed in return.
     pub fn check(&self, tx: &ResolvedTransaction, commands: &[&str]) -> Result<(), FlowError> {
         let is_payer = |key: &PublicKey| self.payers.contains(key);
-        let mut signed = tx.wire().commands().iter().filter(|it| it.signers.iter().any(is_payer));
-        let is_expected = |kind: &str| kind == K::NAMES.move_command || commands.contains(&kind);
-        if let Some(other) = signed.find(|it| !is_expected(&it.kind)) {
-            return Err(FlowError::failed(format!(
-                "the payer has not agreed to sign {}",
-                other.kind
-            )));
-        }
+        K::NAMES.check_signed_commands(tx.wire(), &self.payers, commands)?;
         // Without positions, one output could satisfy two payers, and the peer keep the other's tokens.
         let outputs = tx.outputs_of::<Fungible<K>>()?;
         let inputs = tx.inputs().iter().filter(|it| it.state.is::<Fungible<K>>());
