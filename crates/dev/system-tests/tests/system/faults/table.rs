@@ -163,7 +163,7 @@ table! {
     isolated_node:
         "All instances lose their path to all peers",
         HotHot, PeersSilentForAll => StaysAndNames("no notary is available");
-    orderer_needs_recovery_for_new_key:
+    orderer_has_new_key:
         "An orderer restarts with a TLS key that its channel does not list",
         Orderer, NewTlsKey => NotReady("another TLS certificate");
     orderer_is_ahead:
