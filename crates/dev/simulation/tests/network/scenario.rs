@@ -66,8 +66,7 @@ pub(crate) async fn run(templates: &Path, directory: &Path) {
     scenario.settle().await;
 
     let replaces_key = random::chance(if world.hostile_member().is_some() { 600 } else { 250 });
-    // The member's recovery would report the deposits that the notary has lost, and refuse client IDs.
-    if replaces_key && !world.notary_nodes().iter().any(|node| node.has_lost_flows.get()) {
+    if replaces_key {
         scenario.replace_key(&random::pick(&world.members()[..2]), templates).await;
     }
     if let Some(hostile) = world.hostile_member() {
