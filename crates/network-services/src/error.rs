@@ -36,7 +36,7 @@ pub enum Error {
     /// The database lacks the signed map with this serial.
     #[error(
         "the database is quarantined, because it has lost commits: it lacks the network map with \
-         the serial {0}; bring back its latest copy, or repeat the lost revocations and parameter \
+         the serial {0}; bring back its latest copy, or repeat the lost revocations, imports and parameter \
          changes and then run `quorate network resume`"
     )]
     Quarantined(u64),

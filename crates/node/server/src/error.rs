@@ -43,6 +43,12 @@ pub enum NodeError {
          whether it may register again with `quorate node initial-registration --replace-keys`"
     )]
     CertificateRevoked,
+    /// The database was recovered under a later identity key than this instance has.
+    #[error(
+        "a key succession has replaced this instance's identity key; copy the certificates \
+         directory from the instance that ran `quorate node recover`, and never the other way"
+    )]
+    KeyReplaced,
     /// A CRL of the node's own CAs is missing or older than the configuration allows.
     #[error(
         "a CRL of the network is missing or has expired, so this node refuses its peers; restore \
@@ -390,7 +396,7 @@ impl NodeError {
             Self::Keys(error) if error.is_transient() => {
                 FailureReason::transient("security-module")
             }
-            Self::CertificateRevoked => FailureReason::permanent("keys"),
+            Self::CertificateRevoked | Self::KeyReplaced => FailureReason::permanent("keys"),
             Self::CrlUnavailable => FailureReason::transient("keys"),
             Self::CannotSign(_) => FailureReason::transient("security-module"),
             Self::Keys(_) | Self::CertificateExpired(_) => FailureReason::permanent("keys"),

@@ -23,7 +23,7 @@ use quorate_testkit::poll::until;
 
 use crate::accounts::{create, issue_to, wait_for_pounds};
 use crate::deposits::parcels;
-use crate::ledger_recovery::{delete_database, edit_notary, recover};
+use crate::ledger_recovery::{back_up, delete_database, edit_notary, recover};
 use crate::map_service::keys_in;
 use crate::world::*;
 
@@ -131,6 +131,7 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     plant(&world, &old_key.seal(&plaintext), 10_000).await;
     plant(&world, b"not a parcel", QUOTA).await;
 
+    let with_old_key = back_up(&world, "PartyA");
     replace_identity(&world);
     let notary = world.start("Notary").await;
     let known = async || notary.client().await.network_map_snapshot().await.unwrap().len();
@@ -160,5 +161,13 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     assert_eq!(create(&client, "ann").await, ann);
     // This needs a deposit.
     issue_to(&client, "ann", 1).await;
-    stop_all([a, notary]).await;
+    a.stop().await;
+
+    // An instance that still has the stolen key must not take the database over.
+    let [old, certificates] = [with_old_key.path(), &directory].map(|it| it.join("certificates"));
+    std::fs::remove_dir_all(&certificates).unwrap();
+    quorate_testkit::directory::copy(&old, &certificates).unwrap();
+    let error = world.try_start("PartyA").await.err().unwrap();
+    assert_contains(&error, "has replaced this instance's identity key");
+    notary.stop().await;
 }

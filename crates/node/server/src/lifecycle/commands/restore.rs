@@ -90,7 +90,10 @@ pub enum RecoveryError {
     )]
     KeySuccession,
     /// The network map service has not listed the node under its new key.
-    #[error("cannot publish the node info with the new identity key; see the log, and try again")]
+    #[error(
+        "cannot publish the node info with the new identity key; see the log, and try again. If \
+         the node was revoked again, first run `quorate node initial-registration --replace-keys`"
+    )]
     NotListed,
     /// A recovery cannot keep its temporary files.
     #[error("cannot use temporary files; set TMPDIR to a writable directory with free space")]

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_identity::PublicKey;
 use quorate_node_keys::describe_owner;
 use quorate_runtime::Tasks;
 use quorate_storage::{CommitError, Error as StoreError, Protection, Store, UnitOfWork};
@@ -21,8 +22,8 @@ use crate::lifecycle::prepared::{IDENTITY_SETTING, PreparedNode};
 /// The high-water mark of the node's own database, in the base directory.
 const NODE_MARK: &str = "high-water-mark";
 
-/// The setting with the number of identity keys that the node had replaced at its last recovery.
-const REPLACED_KEYS_SETTING: &str = "replacedKeys";
+/// The setting with the number and the signing key of the node's key succession at its last recovery.
+const SIGNING_KEY_SETTING: &str = "signingKey";
 
 const NEW_KEY_REASON: &str = "the node has a new identity key, so the witnesses under its old key can \
     no longer show a rollback, and a thief may have spent its states";
@@ -41,6 +42,14 @@ pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) enum Database {
     Own,
     SharedNotary,
+}
+
+/// How this instance's signing key relates to the one under which the database was last recovered.
+#[derive(PartialEq, Eq)]
+enum KeyStatus {
+    Recorded,
+    Replaced,
+    New,
 }
 
 impl PreparedNode {
@@ -98,29 +107,51 @@ impl PreparedNode {
             }
             verified.map_err(|error| self.describe(database, error))?;
         }
-        if self.needs_recovery_for_new_key().await? {
-            if !self.configuration.read_only {
-                self.store.quarantine(NEW_KEY_REASON).await?;
+        match self.key_status().await? {
+            KeyStatus::Recorded => Ok(()),
+            KeyStatus::Replaced => Err(NodeError::KeyReplaced),
+            KeyStatus::New => {
+                if !self.configuration.read_only {
+                    self.store.quarantine(NEW_KEY_REASON).await?;
+                }
+                Err(self.quarantined(NEW_KEY_REASON.to_owned()))
             }
-            return Err(self.quarantined(NEW_KEY_REASON.to_owned()));
         }
-        Ok(())
     }
 
     /// Returns whether the node has replaced its identity key since the last recovery.
     pub async fn needs_recovery_for_new_key(&self) -> Result<bool, StoreError> {
-        let replaced = self.keys.replaced().len();
-        if replaced == 0 {
-            return Ok(false);
+        Ok(self.key_status().await? == KeyStatus::New)
+    }
+
+    async fn key_status(&self) -> Result<KeyStatus, StoreError> {
+        let setting = self.store.setting(SIGNING_KEY_SETTING).await?;
+        let first = || (0, self.keys.owning_key().clone());
+        let (recorded_number, recorded_key): (u32, PublicKey) =
+            setting.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_else(first);
+        Ok(match self.key_number() {
+            _ if recorded_key == *self.keys.legal_identity().key().public() => KeyStatus::Recorded,
+            Some(number) if number < recorded_number => KeyStatus::Replaced,
+            _ => KeyStatus::New,
+        })
+    }
+
+    /// Returns the number of the known key succession that has granted the signing key, or 0 for the first.
+    fn key_number(&self) -> Option<u32> {
+        if self.keys.replaced().is_empty() {
+            return Some(0);
         }
-        let recorded = self.store.setting(REPLACED_KEYS_SETTING).await?;
-        Ok(recorded.and_then(|it| it.parse().ok()).unwrap_or(0_usize) < replaced)
+        let key = self.keys.legal_identity().key().public();
+        let network = self.network.borrow();
+        let mut all = network.key_successions().as_slice().iter().map(|it| it.content());
+        all.find(|it| it.signing_key == *key).map(|it| it.number)
     }
 
     /// Adds to `unit` that a recovery has reset the database under the current identity key.
     pub(crate) fn record_key(&self, unit: &mut UnitOfWork) {
-        if let replaced @ 1.. = self.keys.replaced().len() {
-            unit.settings.push((REPLACED_KEYS_SETTING.to_owned(), Some(replaced.to_string())));
+        if let Some(number @ 1..) = self.key_number() {
+            let value = serde_json::json!([number, self.keys.legal_identity().key().public()]);
+            unit.settings.push((SIGNING_KEY_SETTING.to_owned(), Some(value.to_string())));
         }
     }
 
