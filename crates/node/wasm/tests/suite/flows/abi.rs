@@ -127,7 +127,12 @@ fn encodings_are_stable() {
         Input::ReadState(state()),
         Input::ReadHolding(state()),
         Input::MapState(1, state()),
-        Input::CheckRecovered(Box::new((**tx.wire()).clone()), party("Alice"), Json(json!({}))),
+        Input::CheckRecovered(
+            Box::new((**tx.wire()).clone()),
+            party("Alice"),
+            vec![party("Bob").owning_key],
+            Json(json!({})),
+        ),
     ];
     let selected = Selected { states: tx.wire().outputs_with_refs(), ..Selected::default() };
     let row = vec![1.into(), "a".into(), vec![1].into(), ColumnValue::Null];
