@@ -188,7 +188,8 @@ async fn final_delivery_may_continue_a_state_under_an_unlisted_notary() {
     let victim = v.client().await;
     let shared = Create { sizes: vec![0, 0], ..Create::under("Old").with("Mallory") };
     let shared = shared.run(&victim).await;
-    until("the issuance is final", async || mallory.transaction(shared[0].tx).await.is_ok()).await;
+    let states = async || mallory.vault_query(VaultQuery::default()).await.unwrap().states;
+    until("the issuance is final", async || states().await.len() == 2).await;
     let update = |index: usize| Create {
         inputs: vec![shared[index]],
         informs: true,
