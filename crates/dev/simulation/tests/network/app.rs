@@ -389,7 +389,9 @@ impl Responder for PayResponder {
         };
         let result =
             receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, accept).await;
-        match offered.get() {
+        // The node refuses this after `accept`, and so has not agreed. The payer can still notarise it.
+        let is_refused = matches!(&result, Err(FlowError::Failed(it)) if it.contains("no account"));
+        match offered.get().filter(|_| !is_refused) {
             Some(id) => note_verdict(&ctx, *id, result),
             None => result.map(drop),
         }
