@@ -268,7 +268,10 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         warmup: Duration::from_secs(arguments.warmup),
         window: Duration::from_secs(arguments.seconds),
     };
-    for scenario in &arguments.scenarios {
+    // The scenario `payment` would count the accounts' coins as its own, and issue none.
+    let mut scenarios = Vec::from_iter(&arguments.scenarios);
+    scenarios.sort_by_key(|it| **it == Scenario::AccountPayment);
+    for scenario in scenarios {
         let mut flow = issuance(currency);
         if *scenario != Scenario::Issue {
             flow["recipient"] = json!(recipient);
