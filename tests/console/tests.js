@@ -60,7 +60,7 @@ async function payByForm(tab, recipient, amount) {
   for (const link of ["Flows", "Start a flow", /^cash\.Payment/]) await tab.follow(tab.link(link));
   await tab.page.getByLabel("Amount").fill(amount);
   await tab.page.getByLabel("Currency").fill("GBP");
-  await tab.page.getByLabel("Recipient").selectOption(recipient);
+  await tab.page.getByLabel("Recipient", { exact: true }).selectOption(recipient);
   await tab.follow(tab.button("Start flow"));
   await tab.waitForText("Completed", "h1");
 }
@@ -339,7 +339,7 @@ nodeStep("the keyboard is enough", async (tab) => {
   };
   const fillIn = async (fields) => {
     for (const [label, text] of Object.entries(fields)) {
-      await tabTo(page.getByLabel(label));
+      await tabTo(page.getByLabel(label).first());
       await keyboard.type(text);
     }
   };

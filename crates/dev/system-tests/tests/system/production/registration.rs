@@ -449,12 +449,14 @@ async fn notary_cluster_joins_through_the_doorman() -> Result<()> {
         durable: false,
         nodes: ["PartyA", "PartyB"].map(NodeSpec::single).into(),
     })?;
+    let issuer = cluster.network.node("PartyA").name.to_string();
     let mut has_notary = false;
     for node in &cluster.network.nodes {
         // Discard everything that the bootstrapper wrote.
         let old = dir.path().join(node.name.organisation());
         fs::rename(&node.directory, &old)?;
-        let settings = fs::read_to_string(old.join("node.conf"))? + "\nbuiltInApps = [cash]";
+        let settings = fs::read_to_string(old.join("node.conf"))?
+            + &format!("\nbuiltInApps = [cash]\napps.quorate.acceptedIssuers.cash = [{issuer:?}]");
         let member = Member::new(node.directory.clone(), &settings)?.of(&operator)?;
         let is_worker = fs::rename(old.join("ordering"), member.0.join("ordering")).is_ok();
         if is_worker && has_notary {
