@@ -101,7 +101,7 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
     };
     let signer = key.public().clone();
     let succession =
-        ((1_u32, hash, evidence_query.notary.clone(), signer.clone(), hash), key.sign(b""));
+        ((1_u32, hash, evidence_query.notary.clone(), signer.clone(), vec![hash]), key.sign(b""));
     let status = SignedNotaryStatus::sign(&key.into(), &request, status).unwrap();
     let at = Timestamp::from_seconds(1);
     let recent = vec![Conflict { at, requester: name.clone(), tx: id, state, state_count: 1 }];
