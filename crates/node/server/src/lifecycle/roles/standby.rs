@@ -171,6 +171,8 @@ impl<'a> Standby<'a> {
                     interval
                 }
                 Ok(Poll::HeldByOther(member)) => {
+                    // An instance that is about to exit must never report that it can take over.
+                    self.check_not_taken(&member.lease)?;
                     self.report(&member, on_event)?;
                     member.expires_in.clamp(FAST_POLL_INTERVAL.min(interval), interval)
                 }
@@ -269,8 +271,10 @@ impl<'a> Standby<'a> {
         if let Some(spent) = prepared.spent_states() {
             spent.check_bound().await?;
         }
-        if let Some(generation) = self.state.interrupted {
-            self.check_not_taken(generation).await?;
+        if self.state.interrupted.is_some()
+            && let Some(lease) = lease::current(&prepared.store, LEASE_RESOURCE).await?
+        {
+            self.check_not_taken(&lease)?;
         }
         if let Some(check) = ReplicationCheck::new(prepared) {
             check.run().await?;
@@ -295,19 +299,16 @@ impl<'a> Standby<'a> {
         Ok(!self.membership.observe().await?.iter().any(is_command))
     }
 
-    /// Fails if another instance holds the lease that this instance last held in `generation`.
-    async fn check_not_taken(&self, generation: u64) -> Result<(), NodeError> {
-        let lease = lease::current(&self.prepared.store, LEASE_RESOURCE).await?;
-        let own = self.membership.holder();
-        let is_taken = |lease: &Lease| {
-            lease.generation > generation && !lease.released && lease.holder != *own
-        };
-        let Some(lease) = lease.filter(is_taken) else {
+    /// Fails if another instance holds the lease whose loss ends this process.
+    fn check_not_taken(&self, lease: &Lease) -> Result<(), NodeError> {
+        let is_held_by_other = !lease.released && lease.holder != *self.membership.holder();
+        let is_lost = |generation: &u64| is_held_by_other && lease.generation > *generation;
+        let Some(generation) = self.state.interrupted.filter(is_lost) else {
             return Ok(());
         };
         let holder = lease.holder.instance();
         Err(NodeError::Renewal(quorate_storage::Error::Fenced {
-            resource: lease.resource,
+            resource: lease.resource.clone(),
             generation,
             current_holder: format!("generation {} of {holder}", lease.generation),
         }))
