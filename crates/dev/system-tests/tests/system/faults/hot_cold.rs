@@ -300,7 +300,7 @@ async fn apply_fault(
     Ok(elapsed)
 }
 
-/// Returns the labels of the active instance and the standby.
+/// Returns the labels of the active instance and of a standby that can take over.
 async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
     let first = format!("{node}-1");
     let second = format!("{node}-2");
@@ -311,11 +311,16 @@ async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
         }
         let first_role = network.node(&first).role().await;
         let second_role = network.node(&second).role().await;
-        match (first_role.as_str(), second_role.as_str()) {
-            ("active", "standby") => Ok((first.clone(), second.clone())),
-            ("standby", "active") => Ok((second.clone(), first.clone())),
-            roles => Err(format!("{node} has the roles {roles:?}")),
-        }
+        let (hot, cold) = match (first_role.as_str(), second_role.as_str()) {
+            ("active", "standby") => (&first, &second),
+            ("standby", "active") => (&second, &first),
+            roles => bail!("{node} has the roles {roles:?}"),
+        };
+        // After an outage, an instance is an unhealthy standby until it finds that its lease was
+        // taken. With `whenLost = EXIT`, it then exits.
+        let (status, report) = network.node(cold).get("/readyz?standby=ok").await?;
+        ensure!(status == 200, "{cold} cannot take over: {report}");
+        Ok((hot.clone(), cold.clone()))
     });
     Ok(found.await?)
 }
