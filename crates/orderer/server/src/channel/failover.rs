@@ -15,7 +15,8 @@
 //!
 //! To avoid split votes, followers campaign in a fixed order that differs per channel. A follower
 //! that gets a vote request from a candidate with an older log campaigns at once. After a split
-//! vote, the candidates retry in the fixed order.
+//! vote, the candidates retry in the fixed order. They also do so if Raft's timeouts have caused the
+//! election, because the next timeout would double the pause.
 
 use std::time::Duration;
 
@@ -52,7 +53,8 @@ pub(super) struct FastFailover {
     leaderless: Option<LeaderlessPeriod>,
 }
 
-/// The period after a presumed leader crash in which followers campaign before Raft's timeout.
+/// The period after a presumed leader crash or a split vote, in which followers campaign before
+/// Raft's timeout.
 #[derive(Debug)]
 struct LeaderlessPeriod {
     /// The time at which this follower next starts a Raft election.
@@ -65,6 +67,18 @@ struct LeaderlessPeriod {
     rank: u32,
     /// The term in which both this follower and another member were candidates.
     contested_term: Option<Term>,
+}
+
+impl LeaderlessPeriod {
+    fn new(now: Duration, heartbeat_interval: Duration, rank: u32) -> Self {
+        Self {
+            rank,
+            pre_vote_backoff: heartbeat_interval / 8,
+            contested_term: None,
+            next_campaign: now + heartbeat_interval.saturating_mul(rank) / 2,
+            end: now + heartbeat_interval.saturating_mul(FAILOVER_HEARTBEATS),
+        }
+    }
 }
 
 impl FastFailover {
@@ -145,6 +159,11 @@ impl FastFailover {
             }
         }
         let heartbeat_interval = self.heartbeat_interval;
+        if self.leaderless.is_none() && is_from_rival(message, group) {
+            // These candidates do not know the order, because they have forgotten the leader.
+            let rank = u32::from(message.from < message.to);
+            self.leaderless = Some(LeaderlessPeriod::new(now, heartbeat_interval, rank));
+        }
         let Some(leaderless) = &mut self.leaderless else {
             return;
         };
@@ -160,9 +179,7 @@ impl FastFailover {
         if status.role.state == GroupState::Follower && group.is_ahead_of_candidate(message) {
             leaderless.next_campaign = now;
         } else if other_is_campaigning {
-            let delay = if status.role.state == GroupState::Candidate
-                && Term(message.term) == status.term
-            {
+            let delay = if is_from_rival(message, group) {
                 leaderless.contested_term = Some(status.term);
                 // With other voters present, one of the two candidates may still win.
                 heartbeat_interval / 2
@@ -189,13 +206,7 @@ impl FastFailover {
             );
             group.clear_leader();
             let rank = self.campaign_rank(consenters);
-            self.leaderless = Some(LeaderlessPeriod {
-                rank,
-                pre_vote_backoff: heartbeat_interval / 8,
-                contested_term: None,
-                next_campaign: now + heartbeat_interval.saturating_mul(rank) / 2,
-                end: now + heartbeat_interval.saturating_mul(FAILOVER_HEARTBEATS),
-            });
+            self.leaderless = Some(LeaderlessPeriod::new(now, heartbeat_interval, rank));
         }
         let Some(leaderless) = &mut self.leaderless else {
             return;
@@ -229,5 +240,13 @@ impl FastFailover {
         // Rotate the order by channel name, or one orderer would become the leader of all channels.
         let first = first_candidate(self.label.channel(), candidates.len()).0 as usize - 1;
         u32::try_from((position + candidates.len() - first) % candidates.len()).unwrap_or(0)
+    }
+}
+
+/// Returns whether `message` asks for a vote in the term in which this member is a candidate too.
+fn is_from_rival(message: &Message, group: &Group) -> bool {
+    message.msg_type == MessageType::MsgRequestVote && {
+        let status = group.status();
+        status.role.state == GroupState::Candidate && Term(message.term) == status.term
     }
 }

@@ -229,6 +229,26 @@ fn split_vote_resolves_before_election_timeout() {
     assert_eq!(slow, []);
 }
 
+/// Both followers of a silent leader may time out at the same tick. That must not cost a second
+/// election timeout, of which the longest is 20 heartbeat intervals.
+#[test]
+fn silent_leader_is_replaced_within_one_election_timeout() {
+    let mut slow = Vec::new();
+    for seed in 0..200 {
+        let mut world = Simulation::new(2_800 + seed);
+        world.hides_crashes = true;
+        world.delay = 20;
+        let first = elect(&mut world);
+        world.advance(1_000);
+        world.crash(first);
+        let died = world.now;
+        world.run_until("another leader", 30, elected);
+        let elapsed = world.now - died;
+        slow.extend((elapsed > 22 * HEARTBEAT).then_some((seed, elapsed)));
+    }
+    assert_eq!(slow, []);
+}
+
 /// A failed port probe or a broken connection does not trigger an election while the leader's
 /// heartbeats arrive.
 #[test]

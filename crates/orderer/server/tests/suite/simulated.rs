@@ -126,6 +126,8 @@ pub(crate) struct Simulation {
     pub(crate) pull_delay: u64,
     /// The percentage of probes that wrongly report a running leader as dead.
     pub(crate) false_alarm_percent: u64,
+    /// Whether probes miss a crashed leader, as when its process is suspended or its host loses power.
+    pub(crate) hides_crashes: bool,
     /// The percentage of forwarded messages that reach a leader that can neither verify them nor
     /// check their term.
     pub(crate) basic_leader_percent: u64,
@@ -239,6 +241,7 @@ impl Simulation {
             delay: 3,
             pull_delay: 3,
             false_alarm_percent: 0,
+            hides_crashes: false,
             basic_leader_percent: 30,
             channel_options: ChannelOptions::default(),
             cut: BTreeSet::new(),
@@ -646,7 +649,7 @@ impl Simulation {
             Delivery::Probe(leader, timeout, _) => {
                 // A partition only sometimes breaks the connection visibly.
                 let apart = self.is_cut(to, leader) && self.rng.random_bool(0.3);
-                if self.nodes.contains_key(&leader)
+                if (self.nodes.contains_key(&leader) || self.hides_crashes)
                     && !apart
                     && self.rng.random_range(0..100) >= self.false_alarm_percent
                 {
