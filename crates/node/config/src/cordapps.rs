@@ -74,5 +74,6 @@ fn grants(section: &Section<'_>) -> Grants {
         sign: apps("sign"),
         sign_tear_offs: section.boolean_or("signTearOffs", false),
         attachments: section.boolean_or("attachments", false),
+        fresh_keys: section.boolean_or("freshKeys", false),
     }
 }

@@ -68,6 +68,9 @@ pub struct Grants {
     pub sign_tear_offs: bool,
     /// Whether they may use the stored attachments, which belong to no application.
     pub attachments: bool,
+    /// Whether they may find out the owner of any fresh key, and sign with any of the node's. Without
+    /// this, a flow can use only the keys that it creates or finds as participants in the vault.
+    pub fresh_keys: bool,
 }
 
 impl NetworkView {

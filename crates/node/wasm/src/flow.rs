@@ -271,7 +271,11 @@ impl GuestFlow<'_> {
             Call::PartyOfKey(key) => reply(ctx.party_of_key(&key).await),
             Call::FindAccount(lookup) => reply(ctx.find_account(lookup).await),
             Call::CheckIssuer(app, issuer) => reply(ctx.check_issuer(&app, &issuer).await),
-            Call::FreshKey(owner) => reply(ctx.fresh_key(&owner).await),
+            Call::FreshKey(owner) => {
+                let key = ctx.fresh_key(&owner).await?;
+                self.guard.remember_created(&key);
+                reply(Ok(key))
+            }
             Call::OwnerOf(key) => reply(ctx.owner_of(&key).await),
             Call::Members => reply(ctx.members().await),
             Call::Notaries => reply(ctx.notaries().await),

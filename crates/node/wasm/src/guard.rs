@@ -5,7 +5,7 @@
 //! Decision 0057 explains the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
+use std::{mem, slice};
 
 use quorate_flow::abi::{Call, Json};
 use quorate_flow::standard::{ChangeNotary, ShareKey, UpgradeContract};
@@ -55,12 +55,21 @@ pub(crate) struct Guard<'a> {
     known: BTreeMap<StateRef, String>,
     /// The attachments whose content the flow has supplied.
     supplied: BTreeSet<AttachmentId>,
+    /// The fresh keys that the flow has created, or found as participants in the vault. The flow's
+    /// limit on exchanged bytes bounds their number.
+    fresh_keys: BTreeSet<PublicKey>,
 }
 
 // Calls.
 impl<'a> Guard<'a> {
     pub(crate) fn new(app: &'a str, ctx: &'a Context) -> Self {
-        Self { app, ctx, known: BTreeMap::new(), supplied: BTreeSet::new() }
+        Self {
+            app,
+            ctx,
+            known: BTreeMap::new(),
+            supplied: BTreeSet::new(),
+            fresh_keys: BTreeSet::new(),
+        }
     }
 
     /// Refuses a call that exceeds the grants, and narrows its vault criteria to them.
@@ -88,8 +97,9 @@ impl<'a> Guard<'a> {
             | Call::ReceiveIdentities(_) => Ok(()),
             // A payer needs this, and it lists nothing.
             Call::FindAccount(_) => Ok(()),
-            // A key cannot be guessed, and signing with it needs the same grants as with any other.
-            Call::FreshKey(_) | Call::OwnerOf(_) => Ok(()),
+            // Signing with it needs the same grants as with any other key.
+            Call::FreshKey(_) => Ok(()),
+            Call::OwnerOf(key) => self.require_keys(slice::from_ref(key)).await,
             // Any member can find this out with a payment.
             Call::CheckIssuer(app, _) if is_valid_app_name(app) => Ok(()),
             Call::CheckIssuer(app, _) => {
@@ -101,9 +111,9 @@ impl<'a> Guard<'a> {
             Call::Transactions(_) | Call::States(_) => Ok(()),
             // Every session has a screen.
             Call::ReceiveTransaction(..)
-            | Call::SignTransaction(..)
             | Call::ReceiveFinality(..)
             | Call::ReceiveFinalityIf(..) => Ok(()),
+            Call::SignTransaction(_, by) => self.require_keys(by).await,
 
             Call::OpenSession(_, flow) => self.require_name("open a session for the flow", flow),
             Call::SideEffect(name, _) => self.require_name("use the side effect", name),
@@ -122,7 +132,7 @@ impl<'a> Guard<'a> {
                 LockTarget::References(states) => self.require_states(Access::Sign, states).await,
                 LockTarget::Count(_) => self.narrow(Access::Sign, criteria, Apps::new()).await,
                 LockTarget::Sum { schema, .. } => {
-                    self.narrow_to_schema(schema, std::slice::from_mut(criteria)).await
+                    self.narrow_to_schema(schema, slice::from_mut(criteria)).await
                 }
             },
             Call::SelectStates(Json(request)) => {
@@ -138,6 +148,7 @@ impl<'a> Guard<'a> {
             Call::MissingAttachments(ids) => self.require_attachments(ids).await,
 
             Call::Sign(wire, by) => {
+                self.require_keys(by).await?;
                 self.require(Access::Sign, signed_apps(wire, by)).await?;
                 self.require_transactions(Access::Sign, vec![wire.as_ref()]).await
             }
@@ -169,7 +180,10 @@ impl<'a> Guard<'a> {
                     let flow: UpgradeContract = parse_arguments(arguments)?;
                     self.require(Access::Sign, [app_of(&flow.contract).to_owned()].into()).await
                 }
-                ShareKey::NAME => Ok(()),
+                ShareKey::NAME => {
+                    let flow: ShareKey = parse_arguments(arguments)?;
+                    self.require_keys(&[flow.key]).await
+                }
                 _ => Err(forbid(self.app, format!("run the flow '{name}'"))),
             },
         }
@@ -179,7 +193,9 @@ impl<'a> Guard<'a> {
     pub(crate) async fn check_states(&mut self, states: &[StateAndRef]) -> Result<(), FlowError> {
         let apps = Apps::from_iter(states.iter().map(|it| app_of(&it.state.contract.name).into()));
         self.require(Access::Read, apps).await?;
-        self.remember(states);
+        for found in states {
+            self.remember_one(found.reference, &found.state.contract.name);
+        }
         Ok(())
     }
 
@@ -211,11 +227,19 @@ impl<'a> Guard<'a> {
         })
     }
 
-    /// Notes the applications of `states`. This grants nothing.
+    /// Notes the applications of `states`, which must come from the vault, and lets the flow use their
+    /// fresh participants. Those have signed the states, so a package cannot choose them.
     pub(crate) fn remember<'s>(&mut self, states: impl IntoIterator<Item = &'s StateAndRef>) {
         for found in states {
             self.remember_one(found.reference, &found.state.contract.name);
+            let participants = found.state.participants.iter();
+            self.fresh_keys.extend(participants.filter(|key| key.is_fresh()).cloned());
         }
+    }
+
+    /// Lets the flow use a fresh key that it has created.
+    pub(crate) fn remember_created(&mut self, key: &PublicKey) {
+        self.fresh_keys.insert(key.clone());
     }
 
     pub(crate) fn remember_outputs(&mut self, wire: &WireTransaction) {
@@ -366,6 +390,17 @@ impl Guard<'_> {
         Err(self.lacks("use the node's attachments", "attachments"))
     }
 
+    /// A package could otherwise take a fresh key from another application's backchain, and find out
+    /// whether it is this node's. The result does not depend on that.
+    async fn require_keys(&mut self, keys: &[PublicKey]) -> Result<(), FlowError> {
+        let is_usable = |key: &PublicKey| !key.is_fresh() || self.fresh_keys.contains(key);
+        if keys.iter().all(is_usable) || self.grants().await?.fresh_keys {
+            return Ok(());
+        }
+        let action = "use a fresh key that its flow has neither created nor found in the vault";
+        Err(self.lacks(action, "freshKeys"))
+    }
+
     /// The states may be hidden, so this relies on contracts to accept a signature only for the
     /// commands that list its key.
     async fn require_tear_off(
@@ -376,6 +411,7 @@ impl Guard<'_> {
         if !self.grants().await?.sign_tear_offs {
             return Err(self.lacks("sign a tear-off", "signTearOffs"));
         }
+        self.require_keys(by).await?;
         let app = self.app;
         let hidden = |error| forbid(app, format!("sign this tear-off: {error}"));
         tear_off.check_all_visible(ComponentGroup::Notary).map_err(hidden)?;

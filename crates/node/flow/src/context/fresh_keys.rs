@@ -52,7 +52,8 @@ impl Context {
     /// [has been made known](crate::standard::ShareKey) to it. Any other kind of key is its own owner.
     ///
     /// Do not let a peer find out the result for a key of its choice. It could try a key from a backchain
-    /// on every member.
+    /// on every member. A package needs the operator's grant `freshKeys`, unless the flow has created
+    /// the key or found it as a participant in the vault.
     pub async fn owner_of(&self, key: &PublicKey) -> Result<Option<PublicKey>, FlowError> {
         if !key.is_fresh() {
             return Ok(Some(key.clone()));

@@ -2,10 +2,11 @@
 //! already has her signature where a route needs one. Each route works once it is granted.
 
 use quorate_cash::cash::move_command;
-use quorate_flow::standard::{ChangeNotary, UpgradeContract};
+use quorate_flow::standard::{ChangeNotary, ShareKey, UpgradeContract};
 use quorate_flow::{
     AttachmentHandle, ContentId, Flow, Grants, LockTarget, SelectionRequest, SignaturePolicy,
 };
+use quorate_identity::PublicKey;
 use quorate_ledger::vault::{
     AggregateQuery, Cmp, Criteria, Field, Group, Sort, SortKey, StateStatus, VaultQuery,
 };
@@ -220,6 +221,42 @@ fn attachments_need_a_grant_unless_the_flow_supplies_them() {
     }
     let script = script([Call::StoreAttachment(FILE.to_vec()), Call::Attachment(id), finish("1")]);
     assert_eq!(run(&mut victim(&script, Grants::default())), Ok(json!(1)));
+}
+
+/// Pays one coin from Bob to a fresh key of Alice, and returns that key.
+fn pay_to_fresh_key(network: &mut MockNetwork) -> PublicKey {
+    let amount = json!({ "amount": 1, "currency": "GBP" });
+    network.run_by_name("Bob", "cash.Issue", amount.clone()).unwrap();
+    let mut payment = amount;
+    payment["recipient"] = json!(party("Alice").name);
+    payment["toFreshKey"] = true.into();
+    network.run_by_name("Bob", "cash.Payment", payment).unwrap();
+    network.run_until_idle();
+    network.node("Alice").states::<Cash>().remove(0).owner
+}
+
+#[test]
+fn fresh_key_of_another_application_needs_a_grant() {
+    let mut funded = MockNetwork::new(Arc::new(CashApp), &["Alice", "Bob"]);
+    let key = pay_to_fresh_key(&mut funded);
+    let wire = own().add_command(Command::new("evil.Do", [key.clone()])).build([2; 32]).unwrap();
+    let share = json!(ShareKey { key: key.clone(), with: party("Bob").name });
+    let remedy = "grants.evil.freshKeys = true";
+    for call in [
+        Call::OwnerOf(key.clone()),
+        Call::StandardFlow(ShareKey::NAME.to_owned(), Json(share)),
+        Call::Sign(Box::new(wire), vec![key.clone()]),
+        Call::SignTransaction(FIRST, vec![key.clone()]),
+    ] {
+        assert_needs(&call, read_only(), remedy, Grants { fresh_keys: true, ..read_only() });
+    }
+
+    // A query finds the key only if the package may read the cash.
+    let query = Call::Query(Json(VaultQuery::default()));
+    funded.install("Alice", script([query, Call::OwnerOf(key), finish("1")]).load().unwrap());
+    assert_error(run(&mut funded), remedy);
+    grant(&mut funded, "Alice", read_only());
+    run(&mut funded).unwrap();
 }
 
 #[test]

@@ -106,7 +106,7 @@ impl Script {
 /// Returns the grants that let the guest do anything with cash.
 pub(crate) fn all_grants() -> Grants {
     let sign = ["cash".to_owned()].into();
-    Grants { sign, sign_tear_offs: true, attachments: true, ..Grants::default() }
+    Grants { sign, sign_tear_offs: true, attachments: true, fresh_keys: true, ..Grants::default() }
 }
 
 pub(crate) fn grant(network: &mut MockNetwork, node: &str, grants: Grants) {
