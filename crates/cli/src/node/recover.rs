@@ -12,7 +12,7 @@ use quorate_ledger::TxId;
 use quorate_node::NodeOptions;
 use quorate_node_admin::recovery::{
     DepositReport, Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport,
-    StateTotals, UNDETECTABLE, recover_node,
+    SignedReport, StateTotals, UNDETECTABLE, recover_node,
 };
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
@@ -103,6 +103,7 @@ pub(super) async fn run(
     if !options.dry_run {
         print_counts(&report);
     }
+    print_signed(&report.signed);
     print_states(&report, options.dry_run);
     print_conclusion(&report, options.dry_run);
     Ok(exit_code(report.is_complete()))
@@ -216,6 +217,22 @@ fn print_counts(report: &RecoveryReport) {
 fn print_totals(totals: &StateTotals) {
     for line in totals.lines() {
         show!("  {line}");
+    }
+}
+
+fn print_signed(signed: &SignedReport) {
+    if signed.transactions.count == 0 {
+        return;
+    }
+    show!(
+        "The database lacked {} transaction(s) with this node's signature. If it has lost no commit, \
+         a thief or a copy of the node has made them:",
+        signed.transactions.count
+    );
+    print_examples(&signed.transactions, ToString::to_string);
+    if !signed.issued.is_empty() {
+        show!("They have issued:");
+        print_totals(&signed.issued);
     }
 }
 

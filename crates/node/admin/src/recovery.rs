@@ -10,6 +10,7 @@
 
 mod consent;
 mod deposits;
+mod held;
 mod ledger;
 mod member;
 mod notaries;
@@ -99,6 +100,8 @@ pub struct RecoveryReport {
     pub unasked: Vec<String>,
     /// The valid transactions whose states lack consent, each with those states and the reason.
     pub held: BTreeMap<TxId, String>,
+    /// What was signed in the node's name, and the database lacked.
+    pub signed: SignedReport,
     /// What came from the node's deposits.
     pub deposits: DepositReport,
     /// What the notaries reported.
@@ -179,6 +182,16 @@ impl RecoveryReport {
             false => self.problems().join("; "),
         }
     }
+}
+
+/// The transactions that this run has added, and that have the signature of the node, an account or a
+/// fresh key. If the database has lost no commit, a copy of the node or a thief has made them.
+#[derive(Debug, Default)]
+pub struct SignedReport {
+    /// Their IDs.
+    pub transactions: Examples<TxId>,
+    /// The outputs of those that have no inputs.
+    pub issued: StateTotals,
 }
 
 /// What the notaries' workers returned of the node's deposits.
@@ -446,7 +459,7 @@ async fn fetch(
             break;
         }
     }
-    let mut held = consent::review_stored(ledger, &findings.held, &options.accepted).await?;
+    let mut held = held::review_stored(ledger, &findings.held, &options.accepted).await?;
     let (members, returned): (_, Vec<_>) =
         members.into_iter().map(MemberRecovery::into_report).unzip();
     held.extend(deposits.held.into_iter().filter(|(id, _)| !findings.declined.contains(id)));
@@ -459,6 +472,7 @@ async fn fetch(
         deposits: deposits.report,
         members,
         held,
+        signed: ledger.take_signed(),
         unasked,
         notaries: notaries::compare(ledger, findings, on_progress).await?,
     })

@@ -4,19 +4,16 @@
 //! node's deposit or its request to the notary, from its applications or from the operator. Nothing that
 //! a replaced key has signed is consent, because a thief may have signed it (decision 0069).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use quorate_flow::{App, Finality, Recording, Recovered, Settings, StatesToRecord};
+use quorate_flow::{App, Recovered, Settings};
 use quorate_ledger::account::Account;
 use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::fresh_key::KeyLink;
 use quorate_ledger::{ContractState as _, SignedTransaction, TxId, WireTransaction};
 use quorate_node::OfflineNode;
-use quorate_node::restore::RecoveryError;
-use quorate_storage::UnitOfWork;
 
-use super::ledger::Ledger;
 use super::totals::{describe_refusal, own_outputs};
 
 const STALE_ISSUANCE: &str = "no notary has signed this issuance, and the key of a signer has since \
@@ -147,35 +144,4 @@ fn app_objection(
         consent.issuers.iter().try_for_each(check)
     });
     accepted.err().map(|error| error.to_string())
-}
-
-/// Decides again on the stored transactions that an earlier recovery has `held` or that the operator
-/// has `accepted`, because their member may no longer return them. Returns those that stay held.
-pub(super) async fn review_stored(
-    ledger: &Ledger<'_>,
-    held: &[TxId],
-    accepted: &BTreeSet<TxId>,
-) -> Result<BTreeMap<TxId, String>, RecoveryError> {
-    let ids = Vec::from_iter(held.iter().chain(accepted).copied());
-    let own_name = &ledger.node.prepared.configuration.my_legal_name;
-    let mut holdings = ledger.holdings(own_name, &ids).await?;
-    holdings.retain(|_, it| it.is_final && it.states == StatesToRecord::None);
-    let mut still_held = BTreeMap::new();
-    for id in holdings.into_keys() {
-        let Some(stored) = ledger.transactions(&[id]).await?.remove(&id) else {
-            continue;
-        };
-        if let Some(objection) = objection(ledger.node, accepted, &stored.transaction) {
-            still_held.insert(id, objection);
-            continue;
-        }
-        let mut unit = UnitOfWork::new();
-        unit.recordings.push(Recording::of_stored(
-            stored.transaction,
-            StatesToRecord::OnlyRelevant,
-            Finality::Final,
-        ));
-        ledger.writer.commit(unit).await?;
-    }
-    Ok(still_held)
 }

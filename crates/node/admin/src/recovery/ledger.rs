@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use quorate_flow::{AttachmentHandle, Audience, Finality, Recording, StatesToRecord};
 use quorate_identity::X500Name;
-use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId};
+use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId, WireTransaction};
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{LEASE_RESOURCE, OfflineNode};
 use quorate_node_flow_runner::contracts::Contracts;
@@ -17,6 +18,8 @@ use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
     DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, Writer, migrate,
 };
+
+use super::{SignedReport, consent};
 
 pub(super) struct Ledger<'a> {
     pub(super) node: &'a OfflineNode,
@@ -29,6 +32,7 @@ pub(super) struct Ledger<'a> {
     keeps_flows: bool,
     /// Set once a lost transaction has shown that the node uses fresh keys.
     hides_history: AtomicBool,
+    signed: Mutex<SignedReport>,
 }
 
 /// Creates a temporary directory for confidential transactions.
@@ -81,6 +85,7 @@ impl<'a> Ledger<'a> {
             temporary: None,
             keeps_flows,
             hides_history: AtomicBool::new(false),
+            signed: Mutex::default(),
         }
     }
 
@@ -101,8 +106,24 @@ impl<'a> Ledger<'a> {
         finality: Finality,
         is_stored: bool,
     ) -> Recording {
+        if !is_stored && consent::has_signed(self.node, &transaction) {
+            self.note_signed(transaction.wire());
+        }
         let is_hidden = is_stored || self.hides_history.load(Ordering::Relaxed);
         Recording { transaction, states, finality, is_hidden }
+    }
+
+    fn note_signed(&self, wire: &WireTransaction) {
+        let mut signed = self.signed.lock().unwrap_or_else(PoisonError::into_inner);
+        signed.transactions.add(wire.id());
+        if wire.inputs().is_empty() {
+            wire.outputs().iter().for_each(|state| signed.issued.add_issued(self.node, state));
+        }
+    }
+
+    /// Returns what the [recordings](Self::recording) so far have added in the node's name.
+    pub(super) fn take_signed(&self) -> SignedReport {
+        std::mem::take(&mut self.signed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the temporary database, if this is a dry run.

@@ -49,9 +49,19 @@ impl StateTotals {
     }
 
     pub(super) fn add(&mut self, node: &OfflineNode, state: &TransactionState) {
+        let is_observed = !restore::relevance(node).is_relevant(&state.participants);
+        self.add_as(node, state, is_observed);
+    }
+
+    /// Like [`Self::add`], but does not mark other parties' states as observed.
+    pub(super) fn add_issued(&mut self, node: &OfflineNode, state: &TransactionState) {
+        self.add_as(node, state, false);
+    }
+
+    fn add_as(&mut self, node: &OfflineNode, state: &TransactionState, is_observed: bool) {
         let holding = node.prepared.applications.read_holding(state);
         let kind = Kind {
-            is_observed: !restore::relevance(node).is_relevant(&state.participants),
+            is_observed,
             state_type: state.state_type.clone(),
             asset: holding.as_ref().map(|it| (describe_unit(node, it), it.decimals)),
         };

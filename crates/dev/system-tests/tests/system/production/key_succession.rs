@@ -118,7 +118,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     directory::copy(&node.directory, &original)?;
     node.start().await?;
     let thief = network.client("PartyB")?;
-    cash(&thief, "cash.Payment", 5, to_a.clone()).await?;
+    let theft = cash(&thief, "cash.Payment", 5, to_a.clone()).await?;
     let forgery = cash(&thief, "cash.Issue", 1_000, json!({})).await?;
     wait_until_idle(network).await?;
 
@@ -150,6 +150,8 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
             ["recover", "--fetch-only", "--accept", &own_issuance, "--accept", &bens_issuance];
         let recovered = command(node, &accept);
         assert_eq!(held(&recovered), [&forgery], "{}", recovered.text());
+    } else {
+        recovered.assert_contains(&["lacked 2 transaction(s)", &theft, "They have issued:"]);
     }
     node.run(&["acknowledge", "recovery"])?;
     node.start().await?;
@@ -173,6 +175,8 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     lose_database(node)?;
     let recovered = command(node, &["recover"]);
     assert_eq!(held(&recovered), [&forgery], "{}", recovered.text());
+    // No check can refuse what the current key has deposited, so the report shows it.
+    recovered.assert_contains(&["with this node's signature", "1150.00 GBP issued by O=PartyB"]);
     node.start().await?;
     let b = network.client("PartyB")?;
     assert_eq!(balances(&b).await?, [5.0, 7.0, 6.0]);
