@@ -1,4 +1,4 @@
-//! Describes the arguments of a flow to clients: their JSON Schema, and which are legal names.
+//! Parses the arguments of a flow, and describes them to clients: their JSON Schema, and which are legal names.
 //!
 //! No annotation is needed. Each field is probed with sample values, and counts as a legal name
 //! if deserialisation fails with the parse error of [`X500Name`].
@@ -12,6 +12,18 @@ use serde_json::{Map, Value, json};
 
 /// A string that is not a valid X.500 name.
 const INVALID_NAME: &str = "?";
+
+/// Parses the arguments of a flow. An error starts with the field that is invalid.
+pub(crate) fn parse<F: DeserializeOwned>(arguments: &str) -> Result<F, serde_json::Error> {
+    // Tracking the path costs time, so only a failure repeats the parsing with it.
+    serde_json::from_str(arguments).map_err(|error| {
+        let mut deserializer = serde_json::Deserializer::from_str(arguments);
+        match serde_path_to_error::deserialize::<_, F>(&mut deserializer) {
+            Err(located) if located.path().iter().len() > 0 => serde_json::Error::custom(located),
+            _ => error,
+        }
+    })
+}
 
 /// Returns the names of the fields of `F` whose type is a legal name or a list of legal names.
 pub(crate) fn legal_name_fields<F: DeserializeOwned>() -> Vec<&'static str> {

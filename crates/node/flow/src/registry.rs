@@ -12,7 +12,7 @@ use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
 use schemars::JsonSchema;
 
-use crate::arguments::{declared_schema, inferred_schema, legal_name_fields};
+use crate::arguments::{declared_schema, inferred_schema, legal_name_fields, parse};
 use crate::error::{FlowError, HostError};
 use crate::holding::Holding;
 use crate::recovered::{Consent, Recovered};
@@ -346,7 +346,7 @@ impl FlowRegistry {
 
     fn register<F: Flow>(&mut self, schema: fn() -> serde_json::Value) -> &mut Self {
         let factory: FlowFactory = |arguments| {
-            let flow: F = serde_json::from_str(arguments)?;
+            let flow: F = parse(arguments)?;
             Ok(Box::new(|ctx| {
                 Box::pin(async move {
                     let output = flow.call(ctx).await?;

@@ -985,6 +985,10 @@ fn invalid_arguments_are_explained() {
         rejection.unwrap_err().to_string(),
         "invalid arguments for flow bench.Script: missing field `ops`"
     );
+    let rejection =
+        Harness::new().machine.check_start(&user("ops"), "bench.Script", r#"{"ops":1}"#);
+    let rejection = rejection.unwrap_err().to_string();
+    assert!(rejection.contains("bench.Script: ops: invalid type"), "{rejection}");
 }
 
 #[test]
