@@ -82,8 +82,10 @@ pub enum NotaryError {
         /// The notary that received the request.
         asked: Party,
     },
-    /// The notary is overloaded. The requester should retry after a delay.
-    #[error("the notary is overloaded; retry in {retry_after_millis} ms")]
+    /// The notary is overloaded, or its cluster has not decided the request. The requester should retry after a delay.
+    #[error(
+        "the notary is overloaded or cannot reach a decision; retry in {retry_after_millis} ms"
+    )]
     Overloaded {
         /// The suggested delay before a retry, in milliseconds.
         retry_after_millis: u64,
