@@ -36,7 +36,8 @@ pub async fn check(registry: &Registry, request: &KeySuccessionRequest) -> Resul
 pub async fn import(registry: &Registry, signed: &KeySuccessions) -> Result<usize, Error> {
     let mut change = registry.repair().await?;
     let known = change.before.key_successions()?;
-    let (known, all) = (known.as_slice(), signed.as_slice());
+    let known = known.as_slice();
+    let all = signed.as_slice();
     if known.len() > all.len() || known.iter().zip(all).any(|(old, new)| old.hash() != new.hash()) {
         return Err(Error::Conflict(
             "the file lacks a published key succession; the root's directory needs the latest \

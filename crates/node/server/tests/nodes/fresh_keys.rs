@@ -178,7 +178,8 @@ async fn fresh_key_is_spendable_after_a_restore_to_before_its_creation(
     a.stop().await;
     let backup = back_up(&world, "PartyA");
     let a = world.start("PartyA").await;
-    let (client, other) = (a.client().await, b.client().await);
+    let client = a.client().await;
+    let other = b.client().await;
     create(&client, "ann").await;
     run_ok(&client, "quorate.ShareAccount", json!({ "name": "ann", "with": name("PartyB") })).await;
     issue(&other, "100.00").await;
