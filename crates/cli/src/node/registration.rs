@@ -106,6 +106,13 @@ pub(super) async fn run(
     let options = configuration.key_options();
     let mut registration =
         Registration::open(&options, mode, roots, notary_key.transpose()?, crate::now())?;
+    if let Some(file) = registration.resumed_replacement() {
+        show!(
+            "WARNING: continuing with the node CA key in {}. Unless you have started this \
+             replacement after the thief lost its access, delete that file and run the command again.",
+            file.display()
+        );
+    }
     if let Some(key) = registration.generated_notary_key()
         && let Some(record) = NewKeyRecord::of(&configuration, key)
     {

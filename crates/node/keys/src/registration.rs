@@ -119,6 +119,7 @@ pub struct Registration<'a> {
     pending: KeyStore,
     requests: Vec<Request>,
     generated_notary_key: Option<PublicKey>,
+    is_resumed: bool,
     _lock: File,
 }
 
@@ -149,6 +150,7 @@ impl<'a> Registration<'a> {
             pending: read(mode.pending_store())?,
             requests: Vec::new(),
             generated_notary_key: None,
+            is_resumed: options.directory.join(mode.pending_store()).exists(),
             dir,
             _lock: lock,
         };
@@ -160,10 +162,9 @@ impl<'a> Registration<'a> {
             let identity = this.installed_identity(KeyPurpose::LegalIdentity)?;
             identity.ok_or(RegistrationError::NoIdentity)?;
         }
-        let is_new = !this.path(mode.pending_store()).exists();
         this.plan(KeyPurpose::NodeCa, Some(options.legal_name), None, now)?;
         this.plan(KeyPurpose::NotaryService, options.notary_service, notary_key, now)?;
-        if is_new {
+        if !this.is_resumed {
             // The request IDs of an abandoned registration must not be resumed.
             this.remove(&[NODE_REQUEST_FILE, NOTARY_REQUEST_FILE])?;
             if mode.replaces_keys() {
@@ -173,9 +174,6 @@ impl<'a> Registration<'a> {
             if mode == Mode::ReplaceIdentity {
                 let purpose = KeyPurpose::LegalIdentity;
                 this.check_key_is_new(purpose, NODE_KEY_STORE, "identityKeyAlias")?;
-                let private_key = this.key(purpose, None)?.pair().map(KeyPair::to_pkcs8);
-                let entry = Entry { certificates: Vec::new(), private_key };
-                this.pending.insert_entry(purpose.alias(), entry);
             }
         }
         if this.is_needed() {
@@ -308,8 +306,9 @@ impl<'a> Registration<'a> {
             return Ok((self.key(purpose, None)?, Vec::new()));
         };
         let mut replaced = load_replaced(self.dir.options.directory, self.dir.passwords.0)?;
-        let key = self.key(purpose, self.pending.entry(purpose.alias()).or(Some(installed)))?;
-        // An interrupted run may have installed the new key already.
+        // A thief may have written any file here, so a replacement never reuses a stored key, not
+        // even that of an interrupted run. An HSM returns the same key again.
+        let key = self.key(purpose, (self.mode != Mode::ReplaceIdentity).then_some(installed))?;
         if key.public() != path_of(installed)?.public_key() {
             replaced.push(self.outgoing_identity()?);
         }
@@ -320,6 +319,13 @@ impl<'a> Registration<'a> {
     #[must_use]
     pub fn generated_notary_key(&self) -> Option<&PublicKey> {
         self.generated_notary_key.as_ref()
+    }
+
+    /// Returns the pending key store if this replacement of keys continues with those in it. A thief with
+    /// access to that file knows the new node CA key.
+    #[must_use]
+    pub fn resumed_replacement(&self) -> Option<PathBuf> {
+        (self.is_resumed && self.mode.replaces_keys()).then(|| self.path(self.mode.pending_store()))
     }
 
     /// Returns `false` if the node already has every certificate that the mode asks for.

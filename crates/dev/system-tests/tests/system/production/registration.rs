@@ -265,7 +265,10 @@ async fn replace_identity(uses_hsm: bool) -> Result<()> {
     assert_ne!(new.legal_identity().key().public(), new.owning_key());
     let sealed = old_secret.seal(b"deposit");
     let opens = Vec::from_iter(new.earlier_secrets().iter().map(|it| it.open(&sealed).is_some()));
-    assert_eq!((opens, new_secret.open(&sealed)), (vec![true], None));
+    // The run that crashed after writing the key stores has left an identity, which a thief could
+    // also have planted. It is replaced too.
+    let expected = if uses_hsm { vec![true] } else { vec![true, false] };
+    assert_eq!((opens, new_secret.open(&sealed)), (expected, None));
     assert!(member.store("key-succession.request").exists());
     Ok(())
 }
