@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use prometheus::IntGauge;
 use quorate_flow::{AttachmentHandle, ContentId, Deposit, PIECE_BYTES, pieces};
-use quorate_identity::{DepositKey, SecureHash, X500Name};
+use quorate_identity::{DepositKey, PublicKey, SecureHash, X500Name};
 use quorate_ledger::AttachmentId;
 use quorate_ledger::limits::MAX_READABLE_ATTACHMENT_BYTES;
 use quorate_node_network::deposit_queries::{MAX_PARCELS, StoreParcels};
@@ -102,8 +102,8 @@ pub(crate) enum Cause<'a> {
 #[derive(Clone)]
 pub struct DepositContext {
     pub key: DepositKey,
-    /// The number of identity keys that the node has replaced, each with an earlier `key`.
-    pub replaced_keys: usize,
+    /// The node's current signing key. Each has another deposit `key`.
+    pub signing_key: PublicKey,
     pub store: Store,
     pub writer: Writer,
     pub peers: PeerClient,

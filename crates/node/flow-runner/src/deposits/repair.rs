@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use prometheus::IntGauge;
 use quorate_flow::{AttachmentHandle, Deposit, PIECE_BYTES, pieces};
-use quorate_identity::X500Name;
+use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
 use quorate_node_network::deposit_queries::{MAX_PARCELS, Receipt, StoreParcels};
 use quorate_node_network::map::NetworkSnapshot;
@@ -61,13 +61,13 @@ struct Confirmed {
     /// The workers of all notaries. One that leaves takes its copies along.
     workers: BTreeSet<X500Name>,
     /// The parcels under a replaced key prove nothing, so they count as lost.
-    replaced_keys: usize,
+    signing_key: PublicKey,
 }
 
 impl Confirmed {
     fn is_intact_in(&self, later: &Self) -> bool {
         self.database == later.database
-            && self.replaced_keys == later.replaced_keys
+            && self.signing_key == later.signing_key
             && self.end <= later.end
             && self.workers.is_subset(&later.workers)
     }
@@ -277,7 +277,7 @@ async fn repair_lost(
         database: receipt.database,
         end: receipt.end,
         workers: workers.clone(),
-        replaced_keys: context.replaced_keys,
+        signing_key: context.signing_key.clone(),
     };
     let mut unit = UnitOfWork::setting(name.clone(), serde_json::to_string(&current).ok());
     let unfinished = parse::<Cursor>(store.setting(&cursor_setting(worker)).await?.as_deref());
@@ -285,7 +285,7 @@ async fn repair_lost(
         (Some(last), None) if last == current => return Ok(()),
         (Some(last), None) if last.is_intact_in(&current) => {}
         (last, unfinished) => {
-            if last.as_ref().is_some_and(|it| it.replaced_keys != current.replaced_keys) {
+            if last.as_ref().is_some_and(|it| it.signing_key != current.signing_key) {
                 // The mark must be deposited again too.
                 unit.settings.push((mark_setting(worker), None));
             }

@@ -322,7 +322,7 @@ impl<'a> Startup<'a> {
         let prepared = self.prepared;
         prepared.configuration.notary.is_none().then(|| DepositContext {
             key: prepared.deposit_key.clone(),
-            replaced_keys: prepared.keys.replaced().len(),
+            signing_key: prepared.keys.legal_identity().key().public().clone(),
             checked: Arc::clone(&self.checked_workers),
             failures: prepared.deposit_failures.clone(),
             store: prepared.store.clone(),
