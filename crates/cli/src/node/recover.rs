@@ -163,6 +163,13 @@ fn print_deposits(deposits: &DepositReport, dry_run: bool) {
     if !deposits.failures.is_empty() {
         show!("  Clients must not repeat requests until these are read, or they may run twice.");
     }
+    if deposits.undecryptable > 0 {
+        show!(
+            "  NOT DECRYPTED: no key in the key store opens {} parcel(s). A thief has made them, or \
+             this node under a key that is lost.",
+            deposits.undecryptable
+        );
+    }
     if let Some(time) = deposits.expired_before {
         show!("  EXPIRED: the database is older than the oldest deposit, which is from {time}.");
     }
@@ -250,6 +257,12 @@ fn print_states(report: &RecoveryReport, dry_run: bool) {
         );
         print_totals(&notaries.lost);
         print_examples(&notaries.spent_elsewhere, ToString::to_string);
+    }
+    if !report.lost_with_key.is_empty() {
+        show!(
+            "{tense}LOST: the key store lacks the secret of the fresh keys that own these states:"
+        );
+        print_totals(&report.lost_with_key);
     }
     let forgeries = &notaries.forgeries;
     if forgeries.forged > 0 {

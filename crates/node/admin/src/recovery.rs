@@ -12,6 +12,7 @@ mod consent;
 mod deposits;
 mod held;
 mod ledger;
+mod lost_keys;
 mod member;
 mod notaries;
 mod recorder;
@@ -102,6 +103,8 @@ pub struct RecoveryReport {
     pub held: BTreeMap<TxId, String>,
     /// What was signed in the node's name, and the database lacked.
     pub signed: SignedReport,
+    /// The states of fresh keys whose secret the key store lacks. They are marked as consumed.
+    pub lost_with_key: StateTotals,
     /// What came from the node's deposits.
     pub deposits: DepositReport,
     /// What the notaries reported.
@@ -135,6 +138,9 @@ impl RecoveryReport {
         if self.notaries.spent_elsewhere.count > 0 {
             problems.push(format!("lost transactions have spent {}", self.notaries.lost));
         }
+        if !self.lost_with_key.is_empty() {
+            problems.push(format!("the key store lacks the keys of {}", self.lost_with_key));
+        }
         if let Some(first) = self.held.values().next() {
             problems.push(format!("{} transaction(s) are held, such as {first}", self.held.len()));
         }
@@ -165,6 +171,11 @@ impl RecoveryReport {
             problems.push(format!(
                 "the deposits with {worker} were not read, so a restored node refuses new client ids"
             ));
+        }
+        if self.deposits.undecryptable > 0 {
+            problems.push(
+                "some deposits are encrypted under a key that the key store lacks".to_owned(),
+            );
         }
         if let Some(time) = self.deposits.expired_before {
             problems.push(format!("the deposits before {time} have expired"));
@@ -203,6 +214,9 @@ pub struct DepositReport {
     pub unrecovered: Examples<(TxId, String)>,
     /// The workers whose deposits were not all read, each with the reason.
     pub failures: Vec<(X500Name, String)>,
+    /// The number of parcels from before a key succession that no stored key opens, on workers that have
+    /// none under the current key. A thief has made them, or the node under a key that is lost.
+    pub undecryptable: u64,
     /// Set if deposits have expired that may be newer than the database.
     pub expired_before: Option<Timestamp>,
     /// The workers that were restored, replaced or removed after the node's last repair.
@@ -475,5 +489,7 @@ async fn fetch(
         signed: ledger.take_signed(),
         unasked,
         notaries: notaries::compare(ledger, findings, on_progress).await?,
+        // This comes last, so that the comparison does not report the same states.
+        lost_with_key: Box::pin(lost_keys::remove_states(ledger, on_progress)).await?,
     })
 }

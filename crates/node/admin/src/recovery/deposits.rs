@@ -147,6 +147,7 @@ impl<'a> DepositRecovery<'a> {
         let mut failure = None;
         let mut first_parcel = None;
         let mut has_current_parcel = false;
+        let mut undecryptable = 0;
         let mut from = 0;
         loop {
             let page = match node.peers().ask(worker, ListParcels { from }, QUERY_TIMEOUT).await {
@@ -173,8 +174,12 @@ impl<'a> DepositRecovery<'a> {
                         failure = Some(format!(
                             "a parcel of {stored_at} is damaged, or was encrypted with another key store"
                         ));
+                    } else if let Some(parcel) =
+                        self.replaced_keys.iter().find_map(|key| parcel::open(key, &sealed))
+                    {
+                        self.read_replaced(parcel).await?;
                     } else {
-                        self.read_replaced(&sealed).await?;
+                        undecryptable += 1;
                     }
                     continue;
                 };
@@ -188,6 +193,10 @@ impl<'a> DepositRecovery<'a> {
                 }
             }
             self.keep_missing(SealedUnder::Current, items).await?;
+        }
+        // Under the current key, the node deposits everything again.
+        if !has_current_parcel {
+            self.report.undecryptable += undecryptable;
         }
         // This comes last, so that it also shows a restore during the reading.
         let receipt = match node.peers().ask(worker, StoreParcels::default(), QUERY_TIMEOUT).await {
@@ -205,11 +214,10 @@ impl<'a> DepositRecovery<'a> {
 
     /// Reads a parcel from before a key succession. Malformed content is skipped, because a thief could
     /// otherwise block every recovery.
-    async fn read_replaced(&mut self, sealed: &[u8]) -> Result<(), RecoveryError> {
-        let opened = self.replaced_keys.iter().find_map(|key| parcel::open(key, sealed));
+    async fn read_replaced(&mut self, parcel: Parcel) -> Result<(), RecoveryError> {
         let spool = self.spool(SealedUnder::Replaced);
         let mut items = Vec::new();
-        for piece in opened.map(|it| it.pieces).unwrap_or_default() {
+        for piece in parcel.pieces {
             match spool.assemble(piece) {
                 Ok(item) => items.extend(item),
                 Err(error) if error.raw_os_error().is_none() => {}

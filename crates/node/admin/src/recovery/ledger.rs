@@ -117,7 +117,7 @@ impl<'a> Ledger<'a> {
         let mut signed = self.signed.lock().unwrap_or_else(PoisonError::into_inner);
         signed.transactions.add(wire.id());
         if wire.inputs().is_empty() {
-            wire.outputs().iter().for_each(|state| signed.issued.add_issued(self.node, state));
+            wire.outputs().iter().for_each(|state| signed.issued.add_unmarked(self.node, state));
         }
     }
 

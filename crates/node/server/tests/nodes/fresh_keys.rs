@@ -26,7 +26,7 @@ pub(crate) async fn pay_with(client: &Client, amount: &str, recipient: &str, opt
     run_ok(client, "cash.Payment", arguments).await;
 }
 
-async fn wait_for_pence(client: &Client, expected: i64) {
+pub(crate) async fn wait_for_pence(client: &Client, expected: i64) {
     until("the node has the cash", async || balance(client).await == expected).await;
 }
 

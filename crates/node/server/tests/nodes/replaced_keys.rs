@@ -20,19 +20,21 @@ use quorate_runtime::Clock;
 use quorate_storage::Frontier;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use serde_json::json;
 
 use crate::accounts::{create, issue_to, wait_for_pounds};
 use crate::deposits::parcels;
-use crate::ledger_recovery::{back_up, delete_database, edit_notary, recover};
+use crate::fresh_keys::{pay_with, wait_for_pence};
+use crate::ledger_recovery::{back_up, delete_database, edit_database, edit_notary, recover};
 use crate::map_service::keys_in;
 use crate::world::*;
 
 const QUOTA: u64 = 1 << 20;
 
-/// Gives PartyA a new identity key, and both nodes its key succession. They must be stopped.
-fn replace_identity(world: &TestNetwork) {
+/// Replaces PartyA's `old` identity key, and gives both nodes the key successions, which follow the
+/// `known` ones. The nodes must be stopped.
+fn replace_identity(world: &TestNetwork, old: &NodeKeys, known: &KeySuccessions) -> KeySuccessions {
     let directory = world.directory("PartyA");
-    let old = keys_in(&directory);
     let path = old.legal_identity().path().clone();
     let secret = old.legal_identity().key().pair().unwrap().clone();
     let ca = CertificateAuthority::development();
@@ -42,13 +44,20 @@ fn replace_identity(world: &TestNetwork) {
     let certificates = directory.join("certificates");
     new.save(&certificates, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD)
         .unwrap();
-    let content = KeySuccessions::default().next(succession::request(&new).unwrap());
+    let content = known.next(succession::request(&new).unwrap());
     let signed = SignedKeySuccession::sign(content, ca.root_identity()).unwrap();
-    let all = KeySuccessions::from_stored(vec![signed]).unwrap();
+    let all = KeySuccessions::from_stored([known.as_slice(), &[signed]].concat()).unwrap();
     for node in ["PartyA", "Notary"] {
         std::fs::write(world.directory(node).join("key-successions"), all.encode()).unwrap();
     }
     load_configuration(&directory).local_node_info(&new).announce(&directory, now).unwrap();
+    all
+}
+
+fn distribute_node_info(world: &TestNetwork) {
+    let file = node_info_file(&name("PartyA"));
+    let distributed = world.directory("Notary").join(ADDITIONAL_NODE_INFOS_DIRECTORY).join(&file);
+    std::fs::copy(world.directory("PartyA").join(&file), distributed).unwrap();
 }
 
 /// Appends a parcel of PartyA that takes `bytes` of its quota.
@@ -132,18 +141,17 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     plant(&world, b"not a parcel", QUOTA).await;
 
     let with_old_key = back_up(&world, "PartyA");
-    replace_identity(&world);
+    replace_identity(&world, &keys_in(&directory), &KeySuccessions::default());
     let notary = world.start("Notary").await;
     let known = async || notary.client().await.network_map_snapshot().await.unwrap().len();
     assert_eq!(known().await, 1, "the node info under the old key is ignored");
-    let file = node_info_file(&name("PartyA"));
-    let distributed = world.directory("Notary").join(ADDITIONAL_NODE_INFOS_DIRECTORY).join(&file);
-    std::fs::copy(directory.join(&file), distributed).unwrap();
+    distribute_node_info(&world);
     until("the notary has the new node info", async || known().await == 2).await;
 
     delete_database(&world, "PartyA");
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.deposits.failures.is_empty(), "{report:?}");
+    assert_eq!(report.deposits.undecryptable, 1, "{report:?}");
     assert_eq!(report.held.len(), 2, "{report:?}");
     for id in [forged.id(), issuance.id()] {
         assert_contains(&report.held[&id], "a thief may have made it");
@@ -170,4 +178,45 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     let error = world.try_start("PartyA").await.err().unwrap();
     assert_contains(&error, "has replaced this instance's identity key");
     notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_loses_its_new_key_store_loses_only_its_new_fresh_keys() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let directory = world.directory("PartyA");
+    let to_fresh_key = json!({ "toFreshKey": true });
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "100").await;
+    pay_with(&a.client().await, "20", "PartyA", to_fresh_key.clone()).await;
+    stop_all([a, notary]).await;
+    let first = keys_in(&directory);
+
+    let known = replace_identity(&world, &first, &KeySuccessions::default());
+    distribute_node_info(&world);
+    let notary = world.start("Notary").await;
+    assert!(recover(&world, "PartyA", RecoveryOptions::default()).await.is_complete());
+    let a = world.start("PartyA").await;
+    pay_with(&a.client().await, "30", "PartyA", to_fresh_key).await;
+    let issued = issue(&a.client().await, "7").await;
+    let is_deposited = async || {
+        let keys = keys_in(&directory);
+        let key = DepositKey::from_key_pair(keys.legal_identity().key().pair().unwrap());
+        deposited(&world, &key).await.iter().any(|it| it.id() == issued)
+    };
+    until("the issuance is deposited", is_deposited).await;
+    stop_all([a, notary]).await;
+
+    // Every recovery makes the node deposit its latest transactions again, whatever its key is.
+    let an_hour_ago = "UPDATE transactions SET recorded_at = recorded_at - 3600000000";
+    edit_database(&world, "PartyA", an_hour_ago).await;
+    replace_identity(&world, &first, &known);
+    distribute_node_info(&world);
+    let notary = world.start("Notary").await;
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_contains(&report.lost_with_key, "1 state(s) of type cash.Cash.State: 30.00 GBP");
+    let a = world.start("PartyA").await;
+    pay_with(&a.client().await, "20", "PartyA", json!({ "fromFreshKeys": true })).await;
+    wait_for_pence(&a.client().await, 7_700).await;
+    until("the issuance is deposited again", is_deposited).await;
+    stop_all([a, notary]).await;
 }
