@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_identity::X500Name;
+use quorate_ledger::{NotarisationRequest, StateRef};
 use quorate_node::NodeError;
 use quorate_node::restore::{
     check_marks, finish, finish_with, former_members, is_reset, reset_once, unasked_members,
@@ -28,7 +29,9 @@ use quorate_node_network::notary_evidence;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
 pub use quorate_notary::cluster::{IndexError, SpentReader, find_spent_state};
 use quorate_storage::lease::{self, Candidate, Policy};
-use quorate_storage::{CommitError, NotaryRepair, Operation, Relevance, Store, UnitOfWork, Writer};
+use quorate_storage::{
+    CommitError, NotaryRepair, Operation, Relevance, SignedSpends, Store, UnitOfWork, Writer,
+};
 
 use self::collect::{Collector, MAX_CONCURRENT_MEMBERS};
 pub use self::migrate::{MigrationError, migrate};
@@ -313,6 +316,7 @@ pub async fn resume(
                 {
                     release_overridden(&writer).await?;
                 }
+                restore_cut_offs(node, &writer).await?;
                 let mut end = forget_progress(spent.store).await?;
                 // Whichever commit lifts the quarantine of the spent states must come last.
                 if is_own {
@@ -331,6 +335,25 @@ pub async fn resume(
         .await
     })
     .await
+}
+
+/// Spends the marker of every known key succession. The worker that serves first may know fewer.
+async fn restore_cut_offs(node: &OfflineNode, writer: &Writer) -> Result<()> {
+    let known = node.prepared.network.borrow().key_successions().count();
+    if known == 0 {
+        return Ok(());
+    }
+    let spend = |count| {
+        (NotarisationRequest::for_cut_off(count).tx(), vec![StateRef::cut_off_marker(count)])
+    };
+    let repair = NotaryRepair::Import(SignedSpends {
+        member: node.prepared.configuration.my_legal_name.clone(),
+        is_proof: false,
+        spends: (0..known).map(spend).collect(),
+        cancelled: Vec::new(),
+    });
+    writer.commit(UnitOfWork::of(Operation::RepairNotary(repair))).await?;
+    Ok(())
 }
 
 /// Returns whether the database is a copy that was made during an earlier recovery. The members

@@ -11,8 +11,8 @@ use quorate_ledger::network::SignedKeySuccession;
 use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 
-use crate::map::{MapHandle, NetworkSnapshot};
-use crate::peer_queries::{PeerClient, PeerQuery, QueryRouter};
+use crate::map::{AddKeySuccessionsError, MapHandle, NetworkSnapshot};
+use crate::peer_queries::{PeerClient, PeerQuery, QueryError, QueryRouter};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,6 +33,17 @@ pub fn serve(router: &mut QueryRouter, network: watch::Receiver<Arc<NetworkSnaps
     });
 }
 
+/// The reason why a peer's key successions were not adopted.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// The peer has not returned them.
+    #[error("cannot ask for its key successions")]
+    Query(#[from] QueryError),
+    /// They are invalid, or cannot be stored.
+    #[error("cannot adopt its key successions")]
+    Adopt(#[from] AddKeySuccessionsError),
+}
+
 /// Adds a peer's key successions to the network map. Cheap to clone.
 #[derive(Clone)]
 pub struct KeySuccessionFetcher {
@@ -45,16 +56,21 @@ pub struct KeySuccessionFetcher {
 }
 
 impl KeySuccessionFetcher {
-    /// Adopts those that `peer` knows and this node lacks. A failure is only logged, because the next poll
-    /// of the network map service brings them too. Cancellation-safe.
+    /// Like [`Self::try_fetch`], but only logs a failure, because the next poll of the network map
+    /// service brings them too.
     pub async fn fetch(&self, peer: &X500Name) {
-        let known = self.network.borrow().key_successions().count();
-        let error = match self.peers.ask(peer, KeySuccessionsAfter(known), QUERY_TIMEOUT).await {
-            Ok(later) => self.map.add_key_successions(later).await.err().map(|it| error_chain(&it)),
-            Err(error) => Some(error_chain(&error)),
-        };
-        if let Some(error) = error {
-            tracing::warn!(%peer, error, "cannot fetch key successions");
+        if let Err(error) = self.try_fetch(peer).await {
+            tracing::warn!(%peer, error = error_chain(&error), "cannot fetch key successions");
         }
+    }
+
+    /// Adopts those that `peer` knows and this node lacks. Cancellation-safe.
+    ///
+    /// # Errors
+    /// Fails if the peer does not respond, or if its key successions are invalid or cannot be stored.
+    pub async fn try_fetch(&self, peer: &X500Name) -> Result<(), FetchError> {
+        let known = self.network.borrow().key_successions().count();
+        let later = self.peers.ask(peer, KeySuccessionsAfter(known), QUERY_TIMEOUT).await?;
+        Ok(self.map.add_key_successions(later).await?)
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks which key successions the notary has enforced (decision 0069).
 //!
 //! Nothing here is durable. After each start, the service spends every marker again, which changes
-//! nothing unless a recovery has lost one.
+//! nothing unless a rollback has lost one.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};

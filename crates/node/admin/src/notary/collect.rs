@@ -129,6 +129,9 @@ impl<'a> Collector<'a> {
                 }
                 Err(error) => member.failure = Some(error_chain(&error)),
             }
+            if member.is_complete() && refusal.is_none() {
+                refusal = self.adopt_key_successions(&member.name).await;
+            }
             if member.is_complete() && refusal.is_some() {
                 member.next = Some(0);
                 member.failure = refusal.take();
@@ -156,6 +159,16 @@ impl<'a> Collector<'a> {
         }
         self.advance(share * (1.0 - done));
         Ok(member)
+    }
+
+    /// Returns the reason if that has failed. The notary may have lost its key successions together
+    /// with their cut-offs, and the network map service may be down.
+    async fn adopt_key_successions(&self, member: &X500Name) -> Option<String> {
+        if self.writer.is_none() || self.is_own(member) {
+            return None;
+        }
+        let fetched = self.node.key_succession_fetcher().try_fetch(member).await;
+        fetched.err().map(|error| error_chain(&error))
     }
 
     fn is_own(&self, member: &X500Name) -> bool {

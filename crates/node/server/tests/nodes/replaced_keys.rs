@@ -10,7 +10,8 @@ use quorate_identity::{
 use quorate_ledger::account::{Account, CREATE_ACCOUNT};
 use quorate_ledger::network::{KeySuccessions, SignedKeySuccession};
 use quorate_ledger::{
-    Command, SignedTransaction, Timestamp, TransactionBuilder, TransactionState, canonical,
+    Command, SignedTransaction, StateRef, Timestamp, TransactionBuilder, TransactionState,
+    canonical,
 };
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_flow_runner::deposits::parcel::{self, AttachmentPiece, Item, Piece};
@@ -27,6 +28,7 @@ use crate::deposits::parcels;
 use crate::fresh_keys::{pay_with, wait_for_pence};
 use crate::ledger_recovery::{back_up, delete_database, edit_database, edit_notary, recover};
 use crate::map_service::keys_in;
+use crate::notary_recovery;
 use crate::world::*;
 
 const QUOTA: u64 = 1 << 20;
@@ -219,4 +221,26 @@ async fn member_that_loses_its_new_key_store_loses_only_its_new_fresh_keys() {
     wait_for_pence(&a.client().await, 7_700).await;
     until("the issuance is deposited again", is_deposited).await;
     stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_notary_gets_the_cut_off_from_the_members() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let old = keys_in(&world.directory("PartyA"));
+    replace_identity(&world, &old, &KeySuccessions::default());
+    // Only PartyB knows the key succession, and no network map service runs.
+    let [from, to] = ["Notary", "PartyB"].map(|it| world.directory(it).join("key-successions"));
+    std::fs::rename(from, to).unwrap();
+    let b = world.start("PartyB").await;
+
+    notary_recovery::recover(&world, "Notary", false).await;
+    notary_recovery::resume_without_some_members(&world).await;
+    let store = connect_store(&world.directory("Notary")).await;
+    assert!(store.spent_state(&StateRef::cut_off_marker(0)).await.unwrap().is_some());
+    store.close().await;
+
+    let notary = world.start("Notary").await;
+    issue(&b.client().await, "10").await;
+    pay(&b.client().await, "10", "PartyB").await.unwrap();
+    stop_all([b, notary]).await;
 }

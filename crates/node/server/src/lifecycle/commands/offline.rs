@@ -16,6 +16,7 @@ use quorate_messaging::{
 };
 use quorate_node_flow_runner::node_info_exchange::StoredNodeInfos;
 use quorate_node_flow_runner::notary_availability;
+use quorate_node_network::key_succession_query::{self, KeySuccessionFetcher};
 use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use quorate_node_network::witness;
 use quorate_runtime::Tasks;
@@ -58,6 +59,7 @@ impl OfflineNode {
         prepared.applications = Arc::new(applications);
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
+        key_succession_query::serve(&mut router, prepared.network.clone());
         notary_availability::serve(&mut router, || false);
         let server = QueryServer::new(prepared.network.clone(), router);
         let handle = bind(&prepared)?.with_queries(server.clone()).start(&messaging);
@@ -70,6 +72,15 @@ impl OfflineNode {
     /// bridge to connect.
     pub fn peers(&self) -> &PeerClient {
         &self.peers
+    }
+
+    /// Returns the client that adds other members' key successions to the node's.
+    pub fn key_succession_fetcher(&self) -> KeySuccessionFetcher {
+        KeySuccessionFetcher {
+            peers: self.peers.clone(),
+            map: self.prepared.map_handle.clone(),
+            network: self.prepared.network.clone(),
+        }
     }
 
     /// Serves the queries of `router`, so that nodes that recover together can help each other.
