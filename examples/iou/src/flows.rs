@@ -86,7 +86,7 @@ impl Flow for Transfer {
         let (input, mut iou) = ctx.linear_state::<Iou>(self.id).await?;
         iou.lender = ctx.party(&self.lender).await?;
         let builder = replace(&ctx, &input, &iou, TRANSFER);
-        publish(&ctx, builder, &iou).await
+        publish::<Self>(&ctx, builder, iou).await
     }
 }
 
@@ -114,7 +114,7 @@ impl Flow for Settle {
             0 => consume(&ctx, &input, SETTLE),
             _ => replace(&ctx, &input, &iou, SETTLE),
         };
-        publish(&ctx, builder, &iou).await
+        publish::<Self>(&ctx, builder, iou).await
     }
 }
 
@@ -136,7 +136,7 @@ impl Flow for MarkOverdue {
             iou.overdue = true;
             let window = TimeWindow::from_time(iou.due);
             let builder = replace(&ctx, &input, &iou, MARK_OVERDUE).time_window(window);
-            publish(&ctx, builder, &iou).await?;
+            publish::<Self>(&ctx, builder, iou).await?;
         }
         Ok(())
     }
@@ -160,11 +160,7 @@ impl<F: Flow> Responder for RecordUpdate<F> {
 async fn check_outputs(ctx: &Context, tx: &SignedTransaction) -> Result<(), FlowError> {
     for output in tx.wire().outputs() {
         let iou: Iou = output.read().map_err(failed)?;
-        for party in [iou.borrower, iou.lender] {
-            if ctx.party(&party.name).await? != party {
-                return Err(failed(format!("the IOU has a false key for {party}")));
-            }
-        }
+        ctx.check_parties(&[iou.borrower, iou.lender]).await?;
     }
     ctx.check_linear_ids::<Iou>(tx).await
 }
@@ -193,17 +189,19 @@ fn replace(ctx: &Context, input: &StateAndRef, iou: &Iou, command: &str) -> Tran
     consume(ctx, input, command).add_output(input.successor(iou))
 }
 
-/// Signs a transaction, has it notarised, and sends it to the other parties of `iou`.
-async fn publish(ctx: &Context, builder: TransactionBuilder, iou: &Iou) -> Result<TxId, FlowError> {
+/// Signs the transaction of the lender's flow `F`, and finalises it with the other parties of `iou`.
+async fn publish<F: Flow>(
+    ctx: &Context,
+    builder: TransactionBuilder,
+    iou: Iou,
+) -> Result<TxId, FlowError> {
     let signed = ctx.build_and_sign(builder).await?;
     let mut sessions = Vec::new();
     if iou.lender != ctx.me() {
         sessions.push(ctx.session(&iou.lender.name).await?);
     }
     // The borrower does not sign, and must not be able to block an update by staying offline.
-    if iou.borrower != ctx.me() && iou.borrower != iou.lender {
-        sessions.push(ctx.session(&iou.borrower.name).await?.informed());
-    }
+    let sessions = ctx.inform(&[iou.borrower], F::NAME, sessions).await?;
     Ok(finalise(ctx, &signed, &sessions).await?.id())
 }
 

@@ -4,6 +4,7 @@
 mod accounts;
 pub(crate) mod http;
 mod linear;
+mod parties;
 mod states;
 
 use std::time::Duration;

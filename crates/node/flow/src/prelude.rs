@@ -31,9 +31,9 @@ pub use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, Schem
 pub use quorate_ledger::vault::{Cmp, Criteria};
 pub use quorate_ledger::{
     Account, AccountName, Command, Contract, ContractState, ContractViolation, Creator,
-    LedgerTransaction, LinearPointer, LinearState, SchedulableState, SignedTransaction,
-    StateAndRef, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState, TxId,
-    UniqueId, contract_of,
+    LedgerTransaction, LinearChange, LinearPointer, LinearState, SchedulableState,
+    SignedTransaction, StateAndRef, StateRef, TimeWindow, Timestamp, TransactionBuilder,
+    TransactionState, TxId, UniqueId, contract_of,
 };
 
 pub use crate::standard::{

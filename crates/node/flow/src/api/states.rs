@@ -114,18 +114,22 @@ impl Context {
     /// Soft-locks one unconsumed vault state until the flow finishes, and decodes it.
     ///
     /// # Errors
-    /// Fails if the state is consumed, locked by another flow, not in the vault, or not of type `S`.
+    /// Fails if the state is not of type `S`. If it is consumed, locked by another flow or not in the
+    /// vault yet, the error is retryable and has the code `quorate.StateUnavailable`.
     pub async fn lock_state_of<S: ContractState>(
         &self,
         state: StateRef,
     ) -> Result<(StateAndRef, S), FlowError> {
         let target = crate::LockTarget::References(vec![state]);
         let found = match self.lock_states(Criteria::unconsumed(), target, 1).await {
-            Err(FlowError::Insufficient { .. }) => None,
+            // The check of a package's grants fails first if the state is unknown.
+            Err(FlowError::Insufficient { .. } | FlowError::Unknown { .. }) => None,
             locked => locked?.pop(),
         };
         let found = found.ok_or_else(|| {
             FlowError::failed(format!("state {state} is consumed, in use or not in the vault"))
+                .with_code("quorate.StateUnavailable")
+                .retryable()
         })?;
         let value = found.read()?;
         Ok((found, value))
