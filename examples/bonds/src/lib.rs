@@ -3,7 +3,9 @@ use std::{sync::Arc, time::Duration};
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_cash::{Currency, Money};
 use quorate_flow::prelude::*;
-use quorate_tokens::{Amount, FungibleKind, Names, Payment, Symbol, fungible, names};
+use quorate_tokens::{
+    AcceptedStates, Amount, FungibleKind, Names, Payment, Symbol, fungible, names,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,14 +70,13 @@ impl Flow for Sell {
 impl Responder for Sell {
     const INITIATED_BY: &str = Self::NAME;
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let check = async |tx: SignedTransaction| check_issuers(&ctx, &tx).await;
+        let check = async |tx: SignedTransaction| accepted().check(&ctx, tx.wire()).await;
         receive_finality_if(&ctx, &session, StatesToRecord::AllVisible, check).await.map(drop)
     }
 }
 
-async fn check_issuers(ctx: &Context, tx: &SignedTransaction) -> Result<(), FlowError> {
-    fungible::check_issuers::<Bond>(ctx, tx.wire()).await?;
-    fungible::check_issuers::<Money>(ctx, tx.wire()).await.map(drop)
+fn accepted() -> AcceptedStates {
+    AcceptedStates::new().fungible::<Bond>().fungible::<Money>().state::<Offer>()
 }
 
 #[derive(Serialize, Deserialize)]
@@ -116,7 +117,7 @@ impl Responder for Buy {
         let check = async |tx: ResolvedTransaction| {
             tx.require_input(state.reference)?;
             sent.check(&tx, &[])?;
-            check_issuers(&ctx, &tx).await
+            accepted().check(&ctx, tx.wire()).await
         };
         let id = sign_transaction_as(&ctx, &session, vec![offer.seller], check).await?.id();
         receive_finality(&ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await.map(drop)

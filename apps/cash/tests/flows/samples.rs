@@ -10,8 +10,8 @@ use quorate_flow::prelude::*;
 use quorate_flow::standard::ChangeNotary;
 use quorate_testkit::assert_contains;
 use quorate_tokens::{
-    EvolvableKind, FungibleKind, Names, NonFungible, NonFungibleKind, Payment, Symbol, evolvable,
-    fungible, names, non_fungible,
+    AcceptedStates, EvolvableKind, FungibleKind, Names, NonFungible, NonFungibleKind, Payment,
+    Symbol, evolvable, fungible, names, non_fungible,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,7 @@ impl Flow for Claim {
         let session = ctx.session(&shares.issuer.name).await?;
         send_states(&ctx, &session, &[self.shares]).await?;
         let check = async |tx: SignedTransaction| {
-            fungible::check_issuers::<Money>(&ctx, tx.wire()).await.map(drop)
+            AcceptedStates::new().fungible::<Money>().check(&ctx, tx.wire()).await
         };
         receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await.map(drop)
     }
@@ -406,7 +406,21 @@ impl App for Samples {
         non_fungible::register_flows::<Cargo>(registry);
         registry.flow::<Claim>().responder::<Claim>().flow::<Bill>().responder::<Bill>();
         registry.flow::<Accuse>().responder::<Accuse>().flow::<Confront>().responder::<Confront>();
-        registry.flow::<Collect>().responder::<Collect>();
+        registry.flow::<Collect>().responder::<Collect>().flow::<AcceptOnlyCash>();
+    }
+}
+
+/// Checks a stored transaction like a responder that expects only cash.
+#[derive(Serialize, Deserialize)]
+struct AcceptOnlyCash(TxId);
+
+impl Flow for AcceptOnlyCash {
+    const NAME: &str = "samples.AcceptOnlyCash";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let tx = ctx.transactions(vec![self.0]).await?.remove(0);
+        AcceptedStates::new().fungible::<Money>().check(&ctx, tx.wire()).await
     }
 }
 
@@ -453,6 +467,21 @@ fn dividend_follows_the_current_terms_and_the_current_holder() {
     }
     run(&mut net, "Company", "samples.Share.Redeem", json!({ "amount": 70, "unit": "ACME" }));
     assert_eq!(run(&mut net, "Company", "samples.Share.Balance", json!({})), json!([]));
+}
+
+#[test]
+fn kind_of_token_that_a_responder_does_not_list_is_refused() {
+    let mut net = network(&["Company", "Alice"]);
+    let shares = json!({ "amount": 10, "unit": "ACME" });
+    run(&mut net, "Company", "samples.Share.Issue", shares.clone());
+    let mut to_alice = shares;
+    to_alice["recipient"] = json!(party("Alice").name);
+    run(&mut net, "Company", "samples.Share.Move", to_alice);
+    let moved = net.node("Alice").unconsumed()[0].reference.tx;
+    let refusal = net.run("Alice", AcceptOnlyCash(moved)).unwrap_err();
+    assert_contains(&refusal, "accepts no state of type samples.Share.State");
+    // The company has kept nothing.
+    net.run("Company", AcceptOnlyCash(moved)).unwrap();
 }
 
 #[test]

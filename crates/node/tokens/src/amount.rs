@@ -142,7 +142,9 @@ impl<U: Unit> Serialize for Amount<U> {
 
 impl<'de, U: Unit> Deserialize<'de> for Amount<U> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = <String as Deserialize>::deserialize(deserializer)?;
+        let text = <String as Deserialize>::deserialize(deserializer).map_err(|error| {
+            serde::de::Error::custom(format!("an amount is a text such as \"300 GBP\": {error}"))
+        })?;
         text.parse().map_err(serde::de::Error::custom)
     }
 }

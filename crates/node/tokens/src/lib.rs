@@ -55,6 +55,7 @@
 
 #![warn(missing_docs)]
 
+mod accepted;
 mod amount;
 pub mod evolvable;
 mod fresh_key;
@@ -63,6 +64,7 @@ mod kind;
 pub mod non_fungible;
 mod unit;
 
+pub use accepted::AcceptedStates;
 pub use amount::{Amount, AmountError, Decimal};
 pub use evolvable::{EvolvableKind, TokenType};
 pub use fungible::{Fungible, FungibleKind, IssuanceReference, Payment, Token};
