@@ -51,6 +51,12 @@ impl From<ClientError> for CommandError {
             text.push_str(&format!(": {error}"));
             cause = error.source();
         }
+        if let ClientError::FlowFailed { failure: Some(failure), .. } = &error
+            && let Some(code) = &failure.code
+        {
+            let retryable = if failure.retryable { ", retryable" } else { "" };
+            text.push_str(&format!(" [code={code}{retryable}]"));
+        }
         match error {
             ClientError::Unreachable { .. } | ClientError::TimedOut { .. } => {
                 Self::Unreachable(text)
