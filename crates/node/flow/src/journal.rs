@@ -331,6 +331,12 @@ impl HostRequest {
                 | Self::Notarise { .. }
         )
     }
+
+    /// Returns whether the request transfers attachments, which can have hundreds of megabytes.
+    pub(crate) fn may_take_minutes(&self) -> bool {
+        let has_attachments = |it: &Deposit| !it.transaction.wire().attachments().is_empty();
+        matches!(self, Self::Deposit { deposits, .. } if deposits.iter().any(has_attachments))
+    }
 }
 
 /// The result of a flow operation. It is stored, so that a replay of the flow gets the same result.

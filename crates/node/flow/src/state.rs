@@ -447,6 +447,8 @@ impl FlowState {
             Some(WaitCondition::Host(request)) => Suspension::Host {
                 commit_first: self.output.is_needed_by(request)
                     || (request.has_side_effect() && needs_commit)
+                    // The client's call that has started the flow would otherwise time out.
+                    || (request.may_take_minutes() && !is_stored)
                     // The node's own recovery would trust a deposited signature.
                     || (matches!(**request, HostRequest::Deposit { .. })
                         && self.sessions.has_uncommitted_decision()),

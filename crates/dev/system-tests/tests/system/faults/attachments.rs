@@ -67,6 +67,8 @@ async fn largest_attachment_survives_a_crash_and_a_recovery_in_bounded_memory() 
     let invoice = json!({ "customer": customer.name, "items": {}, "attachment": id });
     let database = customer.directory.join("persistence.db");
     let sending = network.client("PartyA")?.start_flow("invoices.Send", invoice).await?;
+    let deposited = fs::metadata(network.node("Notary").directory.join("persistence.db"))?.len();
+    ensure!(deposited < 400 << 20, "the start has waited for a deposit of {deposited} bytes");
     let partly_received = async {
         while fs::metadata(&database)?.len() < 100 << 20 {
             sleep(Duration::from_millis(50)).await;
