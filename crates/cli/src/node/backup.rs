@@ -116,7 +116,10 @@ pub(super) async fn restore(
     let files = report.restored_files;
     show!("Restored {database} to its state at {time}, and copied back {files} file(s).");
     for file in &report.skipped_files {
-        show!("Not restored; copy it if it is needed: {}", file.display());
+        show!(
+            "Not restored; copy it if it is needed, unless it holds replaced keys: {}",
+            file.display()
+        );
     }
     if manifest.has_shared_database() && !arguments.shared_database {
         show!("The database that the notary's workers share was not restored.");

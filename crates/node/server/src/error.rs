@@ -40,7 +40,8 @@ pub enum NodeError {
     /// A CRL lists one of the node's certificates, or that of a CA above it.
     #[error(
         "this node's certificate is revoked, so peers refuse it; ask the network's operator \
-         whether it may register again with `quorate node initial-registration --replace-keys`"
+         whether it may register again with `quorate node initial-registration --replace-keys`, \
+         unless another instance has the new certificates already"
     )]
     CertificateRevoked,
     /// The database was recovered under a later identity key than this instance has.
@@ -49,6 +50,13 @@ pub enum NodeError {
          directory from the instance that ran `quorate node recover`, and never the other way"
     )]
     KeyReplaced,
+    /// No key succession that the instance knows has granted its new identity key.
+    #[error(
+        "no known key succession grants this instance's new identity key; wait until the network's \
+         operator has published it, or copy the certificates directory from the instance whose \
+         request was granted"
+    )]
+    KeyNotGranted,
     /// A CRL of the node's own CAs is missing or older than the configuration allows.
     #[error(
         "a CRL of the network is missing or has expired, so this node refuses its peers; restore \
@@ -397,7 +405,7 @@ impl NodeError {
                 FailureReason::transient("security-module")
             }
             Self::CertificateRevoked | Self::KeyReplaced => FailureReason::permanent("keys"),
-            Self::CrlUnavailable => FailureReason::transient("keys"),
+            Self::CrlUnavailable | Self::KeyNotGranted => FailureReason::transient("keys"),
             Self::CannotSign(_) => FailureReason::transient("security-module"),
             Self::Keys(_) | Self::CertificateExpired(_) => FailureReason::permanent("keys"),
             Self::MapService(MapServiceError::Http(
@@ -461,6 +469,7 @@ impl NodeError {
     pub(crate) fn can_clear(&self) -> bool {
         match self {
             Self::AddressUnconfirmed(_) | Self::AddressUnknown | Self::AlreadyServed(_) => true,
+            Self::KeyNotGranted => true,
             _ if self.is_quarantine() => true,
             Self::Mark(_) | Self::NotaryNotInitialised { .. } | Self::Broker(_) => true,
             Self::DatabaseTimeout(_) | Self::AsynchronousReplication { .. } => true,

@@ -244,3 +244,17 @@ async fn restored_notary_gets_the_cut_off_from_the_members() {
     pay(&b.client().await, "10", "PartyB").await.unwrap();
     stop_all([b, notary]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_with_a_superseded_request_does_not_quarantine_the_database() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let directory = world.directory("PartyA");
+    replace_identity(&world, &keys_in(&directory), &KeySuccessions::default());
+    std::fs::remove_file(directory.join("key-successions")).unwrap();
+
+    let waiting = notary_recovery::launch_unhealthy(&world, "PartyA", "no known key succession");
+    let waiting = waiting.await;
+    let store = connect_store(&directory).await;
+    assert_eq!(store.quarantine_status().await.unwrap(), None);
+    waiting.stop().await;
+}

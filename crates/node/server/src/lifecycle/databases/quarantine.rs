@@ -49,6 +49,8 @@ pub(crate) enum Database {
 enum KeyStatus {
     Recorded,
     Replaced,
+    /// No known key succession has granted it. The instance may have a request that was superseded.
+    NotGranted,
     New,
 }
 
@@ -110,6 +112,8 @@ impl PreparedNode {
         match self.key_status().await? {
             KeyStatus::Recorded => Ok(()),
             KeyStatus::Replaced => Err(NodeError::KeyReplaced),
+            // The flag would also stop the instances that have the granted key.
+            KeyStatus::NotGranted => Err(NodeError::KeyNotGranted),
             KeyStatus::New => {
                 if !self.configuration.read_only {
                     self.store.quarantine(NEW_KEY_REASON).await?;
@@ -132,7 +136,8 @@ impl PreparedNode {
         Ok(match self.key_number() {
             _ if recorded_key == *self.keys.legal_identity().key().public() => KeyStatus::Recorded,
             Some(number) if number < recorded_number => KeyStatus::Replaced,
-            _ => KeyStatus::New,
+            Some(_) => KeyStatus::New,
+            None => KeyStatus::NotGranted,
         })
     }
 

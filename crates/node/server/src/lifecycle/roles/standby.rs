@@ -417,6 +417,7 @@ fn log_failure(error: &NodeError, reason: &str) {
             return;
         }
         NodeError::Broker(_) => "broker",
+        NodeError::KeyNotGranted => "identity key",
         _ => "database",
     };
     tracing::warn!(reason, "the standby cannot use its {service} and keeps retrying");
