@@ -11,8 +11,8 @@ use quorate_identity::X500Name;
 use quorate_ledger::TxId;
 use quorate_node::NodeOptions;
 use quorate_node_admin::recovery::{
-    DepositReport, Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport,
-    SignedReport, StateTotals, UNDETECTABLE, recover_node,
+    DepositReport, Examples, MemberReport, NotaryReport, OwnSignatureReport, RecoveryOptions,
+    RecoveryReport, StateTotals, UNDETECTABLE, recover_node,
 };
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
@@ -227,18 +227,18 @@ fn print_totals(totals: &StateTotals) {
     }
 }
 
-fn print_signed(signed: &SignedReport) {
+fn print_signed(signed: &OwnSignatureReport) {
     if signed.transactions.count == 0 {
         return;
     }
     show!(
-        "The database lacked {} transaction(s) with this node's signature. If it has lost no commit, \
-         a thief or a copy of the node has made them:",
+        "The database lacked {} transaction(s) with this node's signature. Unless you have \
+         restored or emptied it, a thief or a copy of the node has made them:",
         signed.transactions.count
     );
     print_examples(&signed.transactions, ToString::to_string);
     if !signed.issued.is_empty() {
-        show!("They have issued:");
+        show!("The issuances among them have created:");
         print_totals(&signed.issued);
     }
 }

@@ -102,7 +102,7 @@ pub struct RecoveryReport {
     /// The valid transactions whose states lack consent, each with those states and the reason.
     pub held: BTreeMap<TxId, String>,
     /// What was signed in the node's name, and the database lacked.
-    pub signed: SignedReport,
+    pub signed: OwnSignatureReport,
     /// The states of fresh keys whose secret the key store lacks. They are marked as consumed.
     pub lost_with_key: StateTotals,
     /// What came from the node's deposits.
@@ -188,20 +188,25 @@ impl RecoveryReport {
 
     /// Returns the text that the node's health shows until the operator acknowledges it.
     fn warning(&self) -> String {
-        match self.is_complete() {
+        let mut warning = match self.is_complete() {
             true => format!("nothing is known to be missing, but {UNDETECTABLE}"),
             false => self.problems().join("; "),
+        };
+        let issued = &self.signed.issued;
+        if !issued.is_empty() {
+            warning += &format!("; issuances in this node's name were added: {issued}");
         }
+        warning
     }
 }
 
 /// The transactions that this run has added, and that have the signature of the node, an account or a
-/// fresh key. If the database has lost no commit, a copy of the node or a thief has made them.
+/// fresh key. Unless the database was restored, a copy of the node or a thief has made them.
 #[derive(Debug, Default)]
-pub struct SignedReport {
+pub struct OwnSignatureReport {
     /// Their IDs.
     pub transactions: Examples<TxId>,
-    /// The outputs of those that have no inputs.
+    /// All outputs of those that have no inputs, or a command whose name ends with `.Issue`.
     pub issued: StateTotals,
 }
 

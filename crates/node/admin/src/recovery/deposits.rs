@@ -510,7 +510,7 @@ impl<'a> DepositRecovery<'a> {
                 transaction,
                 states,
                 finality,
-                held.contains_key(&id),
+                held.get(&id),
             ));
             unit.deliveries.extend(deliveries);
             self.spool(SealedUnder::Current).remove(id);

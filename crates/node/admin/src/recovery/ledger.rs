@@ -19,7 +19,7 @@ use quorate_storage::{
     DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, Writer, migrate,
 };
 
-use super::{SignedReport, consent};
+use super::{OwnSignatureReport, consent};
 
 pub(super) struct Ledger<'a> {
     pub(super) node: &'a OfflineNode,
@@ -32,7 +32,7 @@ pub(super) struct Ledger<'a> {
     keeps_flows: bool,
     /// Set once a lost transaction has shown that the node uses fresh keys.
     hides_history: AtomicBool,
-    signed: Mutex<SignedReport>,
+    signed: Mutex<OwnSignatureReport>,
 }
 
 /// Creates a temporary directory for confidential transactions.
@@ -104,25 +104,30 @@ impl<'a> Ledger<'a> {
         transaction: SignedTransaction,
         states: StatesToRecord,
         finality: Finality,
-        is_stored: bool,
+        before: Option<&Holding>,
     ) -> Recording {
-        if !is_stored && consent::has_signed(self.node, &transaction) {
+        // A thief's transaction may be stored already, as the backchain of an accomplice's payment.
+        let is_new =
+            before.is_none_or(|it| it.states == StatesToRecord::None && states > it.states);
+        if is_new && consent::has_signed(self.node, &transaction) {
             self.note_signed(transaction.wire());
         }
-        let is_hidden = is_stored || self.hides_history.load(Ordering::Relaxed);
+        let is_hidden = before.is_some() || self.hides_history.load(Ordering::Relaxed);
         Recording { transaction, states, finality, is_hidden }
     }
 
     fn note_signed(&self, wire: &WireTransaction) {
         let mut signed = self.signed.lock().unwrap_or_else(PoisonError::into_inner);
         signed.transactions.add(wire.id());
-        if wire.inputs().is_empty() {
-            wire.outputs().iter().for_each(|state| signed.issued.add_unmarked(self.node, state));
+        // An issuance of tokens may also move other tokens.
+        let has_issue_command = wire.commands().iter().any(|it| it.kind.ends_with(".Issue"));
+        if wire.inputs().is_empty() || has_issue_command {
+            wire.outputs().iter().for_each(|state| signed.issued.add_as_own(self.node, state));
         }
     }
 
     /// Returns what the [recordings](Self::recording) so far have added in the node's name.
-    pub(super) fn take_signed(&self) -> SignedReport {
+    pub(super) fn take_signed(&self) -> OwnSignatureReport {
         std::mem::take(&mut self.signed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

@@ -39,7 +39,7 @@ pub(super) async fn remove_states(
         let mut lost = Vec::new();
         for found in page.states.into_iter().map(|it| it.state) {
             if !relevance.is_relevant(&found.state.participants) {
-                totals.add_unmarked(node, &found.state);
+                totals.add_as_own(node, &found.state);
                 lost.push((found.reference, TxId::new(SecureHash::ZERO)));
             }
         }

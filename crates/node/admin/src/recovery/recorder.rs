@@ -143,12 +143,7 @@ impl<'a> Recorder<'a> {
             self.batch.abandoned.push(transaction.id());
         }
         self.batch_bytes += transaction.encoded_len();
-        self.batch.recordings.push(self.ledger.recording(
-            transaction,
-            states,
-            finality,
-            before.is_some(),
-        ));
+        self.batch.recordings.push(self.ledger.recording(transaction, states, finality, before));
         Ok(Ok(added))
     }
 

@@ -54,7 +54,7 @@ impl StateTotals {
     }
 
     /// Like [`Self::add`], but does not mark other parties' states as observed.
-    pub(super) fn add_unmarked(&mut self, node: &OfflineNode, state: &TransactionState) {
+    pub(super) fn add_as_own(&mut self, node: &OfflineNode, state: &TransactionState) {
         self.add_as(node, state, false);
     }
 

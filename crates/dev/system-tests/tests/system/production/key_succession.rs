@@ -151,7 +151,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
         let recovered = command(node, &accept);
         assert_eq!(held(&recovered), [&forgery], "{}", recovered.text());
     } else {
-        recovered.assert_contains(&["lacked 2 transaction(s)", &theft, "They have issued:"]);
+        recovered.assert_contains(&["lacked 2 transaction(s)", &theft, "issuances among them"]);
     }
     node.run(&["acknowledge", "recovery"])?;
     node.start().await?;
