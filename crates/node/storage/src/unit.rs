@@ -20,6 +20,9 @@ use crate::backfill::BackfillPage;
 use crate::error::Error;
 use crate::spends::{NotaryResult, ReplicaCommit};
 
+/// Stands for the consumer of a state whose key is lost. No transaction has this ID.
+pub(crate) const LOST_KEY: TxId = TxId::new(SecureHash::ZERO);
+
 /// Identifies one incarnation of a sender's message stream. Sequence numbers are comparable only
 /// within one epoch.
 pub type Epoch = [u8; 16];
@@ -210,6 +213,11 @@ impl UnitOfWork {
     /// Creates a unit of work that marks vault states as consumed, each by the given transaction.
     pub fn consumed_elsewhere(states: Vec<(StateRef, TxId)>) -> Self {
         Self { consumed_elsewhere: states, ..Self::default() }
+    }
+
+    /// Creates a unit of work that marks vault states as consumed, because nobody can sign for them.
+    pub fn lost_with_key(states: Vec<StateRef>) -> Self {
+        Self::consumed_elsewhere(states.into_iter().map(|state| (state, LOST_KEY)).collect())
     }
 
     /// Creates a unit of work that runs `operation` in a database transaction of its own.

@@ -2,8 +2,6 @@
 //!
 //! That happens if a member loses its key store after a key succession, and starts again from an older one.
 
-use quorate_identity::SecureHash;
-use quorate_ledger::TxId;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_node::OfflineNode;
 use quorate_node::restore::{self, RecoveryError};
@@ -40,11 +38,11 @@ pub(super) async fn remove_states(
         for found in page.states.into_iter().map(|it| it.state) {
             if !relevance.is_relevant(&found.state.participants) {
                 totals.add_as_own(node, &found.state);
-                lost.push((found.reference, TxId::new(SecureHash::ZERO)));
+                lost.push(found.reference);
             }
         }
         if !lost.is_empty() {
-            ledger.writer.commit(UnitOfWork::consumed_elsewhere(lost)).await?;
+            ledger.writer.commit(UnitOfWork::lost_with_key(lost)).await?;
         }
         query.page.after = page.next;
         if query.page.after.is_none() {
