@@ -8,6 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use quorate_identity::X500Name;
 use quorate_ledger::{StateRef, TxId};
 use quorate_node::{OfflineNode, SpentStates};
+use quorate_node_network::key_succession_query::FetchError;
 use quorate_node_network::notary_evidence::{Cursor, EvidencePage, EvidenceQuery, read_page};
 use quorate_node_network::peer_queries::QueryError;
 use quorate_notary::cluster::SpentReader;
@@ -103,6 +104,7 @@ impl<'a> Collector<'a> {
             member.restart();
         }
         let mut refusal = None;
+        let mut is_first_page = true;
         while let Some(from) = member.next {
             let mut unit = UnitOfWork::new();
             let require_recorded = from == 0 && self.writer.is_some() && refusal.is_none();
@@ -121,6 +123,10 @@ impl<'a> Collector<'a> {
                         cancelled: page.cancelled,
                     });
                     unit.operation = Some(Operation::RepairNotary(repair));
+                    if std::mem::take(&mut is_first_page) {
+                        let adopted = self.adopt_key_successions(&member.name).await;
+                        refusal = refusal.or(adopted.err().map(|error| error_chain(&error)));
+                    }
                 }
                 // The refusal must not hide the recorded spends.
                 Err(error @ PageError::Query(QueryError::Refused(_))) if require_recorded => {
@@ -128,9 +134,6 @@ impl<'a> Collector<'a> {
                     continue;
                 }
                 Err(error) => member.failure = Some(error_chain(&error)),
-            }
-            if member.is_complete() && refusal.is_none() {
-                refusal = self.adopt_key_successions(&member.name).await;
             }
             if member.is_complete() && refusal.is_some() {
                 member.next = Some(0);
@@ -161,14 +164,23 @@ impl<'a> Collector<'a> {
         Ok(member)
     }
 
-    /// Returns the reason if that has failed. The notary may have lost its key successions together
-    /// with their cut-offs, and the network map service may be down.
-    async fn adopt_key_successions(&self, member: &X500Name) -> Option<String> {
+    /// Adds a member's key successions to the node's. The notary may have lost them together with their
+    /// cut-offs, and the network map service may be down.
+    async fn adopt_key_successions(
+        &self,
+        member: &X500Name,
+    ) -> std::result::Result<(), FetchError> {
         if self.writer.is_none() || self.is_own(member) {
-            return None;
+            return Ok(());
         }
-        let fetched = self.node.key_succession_fetcher().try_fetch(member).await;
-        fetched.err().map(|error| error_chain(&error))
+        let fetcher = self.node.key_succession_fetcher();
+        for _ in 1..MAX_ATTEMPTS {
+            match fetcher.try_fetch(member).await {
+                Err(FetchError::Query(_)) => tokio::time::sleep(RETRY_DELAY).await,
+                result => return result,
+            }
+        }
+        fetcher.try_fetch(member).await
     }
 
     fn is_own(&self, member: &X500Name) -> bool {

@@ -309,8 +309,10 @@ pub async fn unasked_members(
         unasked.push("any members whose certificates are revoked".to_owned());
     }
     if let Some(failure) = node.prepared.map_service.as_ref().and_then(|it| it.status().failure) {
-        unasked
-            .push(format!("any new members, because the network map cannot be updated: {failure}"));
+        unasked.push(format!(
+            "any new members, because the network map cannot be updated, so revocations and key \
+             successions may be missing too: {failure}"
+        ));
     }
     Ok(unasked)
 }
