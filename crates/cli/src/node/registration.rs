@@ -108,8 +108,9 @@ pub(super) async fn run(
         Registration::open(&options, mode, roots, notary_key.transpose()?, crate::now())?;
     if let Some(file) = registration.resumed_replacement() {
         show!(
-            "WARNING: continuing with the node CA key in {}. Unless you have started this \
-             replacement after the thief lost its access, delete that file and run the command again.",
+            "WARNING: continuing with the node CA key in {}. If you did not start this \
+             replacement yourself, or the thief could read that file, delete it and run the command \
+             again.",
             file.display()
         );
     }

@@ -171,10 +171,9 @@ impl<'a> Registration<'a> {
                 this.check_key_is_new(KeyPurpose::NodeCa, NODE_KEY_STORE, "clientCaKeyAlias")?;
                 this.check_key_is_new(KeyPurpose::Tls, SSL_KEY_STORE, "tlsKeyAlias")?;
             }
-            if mode == Mode::ReplaceIdentity {
-                let purpose = KeyPurpose::LegalIdentity;
-                this.check_key_is_new(purpose, NODE_KEY_STORE, "identityKeyAlias")?;
-            }
+        }
+        if mode == Mode::ReplaceIdentity && !this.has_installed_node_ca()? {
+            this.check_key_is_new(KeyPurpose::LegalIdentity, NODE_KEY_STORE, "identityKeyAlias")?;
         }
         if this.is_needed() {
             this.save_pending()?;
@@ -257,6 +256,14 @@ impl<'a> Registration<'a> {
             (None, true) => Ok(provider.find_key(purpose, path_of(entry)?.public_key())?),
             _ => Err(RegistrationError::KeyLocation(purpose.alias())),
         }
+    }
+
+    /// Returns whether an interrupted run has already written the key stores.
+    fn has_installed_node_ca(&self) -> Result<bool> {
+        let installed =
+            self.installed.entry(KeyPurpose::NodeCa.alias()).map(path_of).transpose()?;
+        let is_requested = |key| self.requests.iter().any(|it| it.public_key() == key);
+        Ok(installed.as_ref().is_some_and(|path| is_requested(path.public_key())))
     }
 
     /// An HSM returns its existing key for an alias, which would be the compromised one.
