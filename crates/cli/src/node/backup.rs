@@ -117,7 +117,7 @@ pub(super) async fn restore(
     show!("Restored {database} to its state at {time}, and copied back {files} file(s).");
     for file in &report.skipped_files {
         show!(
-            "Not restored; copy it if it is needed, unless it holds replaced keys: {}",
+            "Not restored; copy it if it is needed, but no key store from before a key succession: {}",
             file.display()
         );
     }

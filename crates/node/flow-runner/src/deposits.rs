@@ -102,7 +102,7 @@ pub(crate) enum Cause<'a> {
 #[derive(Clone)]
 pub struct DepositContext {
     pub key: DepositKey,
-    /// The node's current signing key. Each has another deposit `key`.
+    /// The node's current signing key. The deposit key changes with it.
     pub signing_key: PublicKey,
     pub store: Store,
     pub writer: Writer,

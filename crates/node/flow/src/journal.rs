@@ -333,7 +333,7 @@ impl HostRequest {
     }
 
     /// Returns whether the request transfers attachments, which can have hundreds of megabytes.
-    pub(crate) fn may_take_minutes(&self) -> bool {
+    pub(crate) fn transfers_attachments(&self) -> bool {
         let has_attachments = |it: &Deposit| !it.transaction.wire().attachments().is_empty();
         matches!(self, Self::Deposit { deposits, .. } if deposits.iter().any(has_attachments))
     }

@@ -448,7 +448,7 @@ impl FlowState {
                 commit_first: self.output.is_needed_by(request)
                     || (request.has_side_effect() && needs_commit)
                     // The client's call that has started the flow would otherwise time out.
-                    || (request.may_take_minutes() && !is_stored)
+                    || (request.transfers_attachments() && !is_stored)
                     // The node's own recovery would trust a deposited signature.
                     || (matches!(**request, HostRequest::Deposit { .. })
                         && self.sessions.has_uncommitted_decision()),
