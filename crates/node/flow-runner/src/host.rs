@@ -358,8 +358,8 @@ impl FlowHost {
                 }
                 Ok(Reply::Done)
             }
-            HostRequest::MissingTransactions { ids, peer } => {
-                Ok(Reply::TxIds(self.missing(ids, peer).await?))
+            HostRequest::MissingTransactions { ids, inquirer } => {
+                Ok(Reply::TxIds(self.missing(ids, inquirer).await?))
             }
             HostRequest::Unshown { peer, offered, ids } => {
                 Ok(Reply::TxIds(self.unshown(peer, offered, ids).await?))

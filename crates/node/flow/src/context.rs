@@ -24,8 +24,8 @@ use crate::commit::{Audience, Delivery, Direction, Distribution, Finality, State
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{
-    FailoverWait, HostRequest, LockQuery, LockTarget, Reply, Request, Selection, SelectionRequest,
-    SignaturePolicy,
+    FailoverWait, HostRequest, Inquirer, LockQuery, LockTarget, Reply, Request, Selection,
+    SelectionRequest, SignaturePolicy,
 };
 use crate::state::SharedState;
 use crate::values::LogLevel;
@@ -444,16 +444,16 @@ impl Context {
 
     /// Returns the IDs in `ids` for which the store has no final transaction.
     pub async fn missing_transactions(&self, ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
-        self.missing_for(None, ids).await
+        self.missing_for(Inquirer::Node, ids).await
     }
 
-    /// Like [`Self::missing_transactions`], and includes those that are hidden from `peer`.
+    /// Like [`Self::missing_transactions`], and includes those that are hidden from `inquirer`.
     pub(crate) async fn missing_for(
         &self,
-        peer: Option<&X500Name>,
+        inquirer: Inquirer,
         ids: Vec<TxId>,
     ) -> Result<Vec<TxId>, FlowError> {
-        let request = HostRequest::MissingTransactions { ids, peer: peer.cloned() };
+        let request = HostRequest::MissingTransactions { ids, inquirer };
         let reply = self.host_request(request).await?;
         expect_reply!(reply, Reply::TxIds, "transaction ids")
     }

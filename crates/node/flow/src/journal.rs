@@ -109,9 +109,8 @@ pub enum HostRequest {
     MissingTransactions {
         /// The IDs of the transactions to look for.
         ids: Vec<TxId>,
-        /// The peer that will learn the result. A [hidden](Recording::is_hidden) transaction counts as
-        /// missing unless it was exchanged with that peer.
-        peer: Option<X500Name>,
+        /// Who will learn the result.
+        inquirer: Inquirer,
     },
     /// Finds the final transactions that a peer may lack: those that were not exchanged with it, and
     /// to which it is not [entitled](crate::standard::is_entitled). A host may return more, which
@@ -337,6 +336,17 @@ impl HostRequest {
         let has_attachments = |it: &Deposit| !it.transaction.wire().attachments().is_empty();
         matches!(self, Self::Deposit { deposits, .. } if deposits.iter().any(has_attachments))
     }
+}
+
+/// Who learns which transactions the node has. That decides on the [hidden](Recording::is_hidden) ones.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Inquirer {
+    /// The node's own code, from which nothing is hidden.
+    Node,
+    /// A hidden transaction counts as missing, unless it was exchanged with this peer.
+    Peer(X500Name),
+    /// A package, for which every hidden transaction counts as missing.
+    Package,
 }
 
 /// The result of a flow operation. It is stored, so that a replay of the flow gets the same result.

@@ -118,7 +118,7 @@ pub use {
     context::{Offer, supervisor::Supervisor},
     header::{API_VERSION, pinned_package},
     in_doubt::{Commitments, UnknownOutcome},
-    journal::{ENTRY_VERSION, HostRequest, LockQuery, Reply, describe_entry},
+    journal::{ENTRY_VERSION, HostRequest, Inquirer, LockQuery, Reply, describe_entry},
     machine::{
         Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,
         StoredHeader, TransientFailure,

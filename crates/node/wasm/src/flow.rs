@@ -306,12 +306,18 @@ impl GuestFlow<'_> {
             Call::Sign(tx, by) => reply(ctx.sign(&tx, by).await),
             Call::SignTearOff(tear_off, by) => reply(ctx.sign_tear_off(&tear_off, by).await),
             Call::Verify(tx, parents, policy) => reply(ctx.verify_with(&tx, parents, policy).await),
-            Call::MissingTransactions(ids) => reply(ctx.missing_transactions(ids).await),
+            Call::MissingTransactions(ids) => reply(Supervisor(ctx).missing_or_hidden(ids).await),
             Call::Transactions(ids) => {
                 // A truncated list exceeds the flow's limit, so the guest never sees one.
                 let max_bytes = MAX_EXCHANGED_BYTES + MAX_TRANSACTION_BYTES;
-                let found = Supervisor(ctx).transactions_within(ids, max_bytes).await?;
-                let checked = self.guard.check_transactions(&found).await;
+                let mut found = Supervisor(ctx).transactions_within(ids, max_bytes).await?;
+                // The journal also has those that the guard removes.
+                let size = |all: &[SignedTransaction]| {
+                    all.iter().map(|it| it.encoded_len()).sum::<usize>()
+                };
+                let loaded_bytes = size(&found);
+                let checked = self.guard.filter_transactions(&mut found).await;
+                self.usage.bytes += loaded_bytes - size(&found);
                 self.reply_if(checked, found)
             }
             // Repeating one large state would multiply the size of the response.
@@ -319,9 +325,15 @@ impl GuestFlow<'_> {
                 Err(self.forbid("request a state twice in one call"))
             }
             Call::States(refs) => {
-                let found = ctx.states(refs).await?;
-                let checked = self.guard.check_states(&found).await;
-                self.reply_if(checked, found)
+                let loading = async {
+                    let found = ctx.states(refs.clone()).await?;
+                    let checked = self.guard.check_states(&found).await;
+                    self.reply_if(checked, found)
+                };
+                match loading.await {
+                    Ok(bytes) => Ok(bytes),
+                    Err(error) => Err(self.guard.conceal(&refs, error).await),
+                }
             }
             Call::Query(Json(query)) => {
                 let page = ctx.query(query).await?;

@@ -105,7 +105,7 @@ impl<'a> Guard<'a> {
             Call::CheckIssuer(app, _) => {
                 Err(forbid(self.app, format!("name the application '{app}'")))
             }
-            // An ID cannot be guessed, and the result has no content.
+            // The result has no content, and omits the history of fresh keys.
             Call::MissingTransactions(_) => Ok(()),
             // The `check_` methods decide on the data that these bring.
             Call::Transactions(_) | Call::States(_) => Ok(()),
@@ -199,8 +199,37 @@ impl<'a> Guard<'a> {
         Ok(())
     }
 
-    /// Checks loaded transactions before the guest sees them.
-    pub(crate) async fn check_transactions(
+    /// Returns the error for an operation on `states` that has failed with `error`. A hidden state must
+    /// give the same error as an unknown one, or a package could test whether a backchain ends here.
+    pub(crate) async fn conceal(&mut self, states: &[StateRef], error: FlowError) -> FlowError {
+        if states.is_empty() {
+            return error;
+        }
+        let ids = Vec::from_iter(BTreeSet::from_iter(states.iter().map(|it| it.tx)));
+        let missing = match Supervisor(self.ctx).missing_or_hidden(ids).await {
+            Ok(missing) => BTreeSet::from_iter(missing),
+            Err(error) => return error,
+        };
+        let first = states.iter().find(|it| missing.contains(&it.tx));
+        first.map_or(error, |state| FlowError::unknown(format_args!("state {state}")))
+    }
+
+    /// Checks loaded transactions before the guest sees them. Removes the hidden ones if it may not read
+    /// them all, as if the node lacked those.
+    pub(crate) async fn filter_transactions(
+        &mut self,
+        transactions: &mut Vec<SignedTransaction>,
+    ) -> Result<(), FlowError> {
+        if self.check_transactions(transactions).await.is_ok() {
+            return Ok(());
+        }
+        let ids = Vec::from_iter(transactions.iter().map(SignedTransaction::id));
+        let hidden = BTreeSet::from_iter(Supervisor(self.ctx).missing_or_hidden(ids).await?);
+        transactions.retain(|it| !hidden.contains(&it.id()));
+        self.check_transactions(transactions).await
+    }
+
+    async fn check_transactions(
         &mut self,
         transactions: &[SignedTransaction],
     ) -> Result<(), FlowError> {
@@ -208,9 +237,10 @@ impl<'a> Guard<'a> {
         for wire in transactions.iter().map(SignedTransaction::wire) {
             apps.extend(output_apps(wire));
             apps.extend(command_apps(wire.commands().iter().map(|it| it.kind.as_str())));
-            self.remember_outputs(wire);
         }
-        self.require(Access::Read, apps).await
+        self.require(Access::Read, apps).await?;
+        transactions.iter().for_each(|it| self.remember_outputs(it.wire()));
+        Ok(())
     }
 
     /// Returns a copy of `session` in which a peer's transaction needs `access`. Its outputs would
@@ -341,8 +371,15 @@ impl Guard<'_> {
                 None => unknown.push(*state),
             }
         }
-        apps.extend(Supervisor(self.ctx).apps_of(&unknown).await?);
-        self.require(access, apps).await
+        self.require(access, apps).await?;
+        let checked = match Supervisor(self.ctx).apps_of(&unknown).await {
+            Ok(apps) => self.require(access, apps).await,
+            Err(error) => Err(error),
+        };
+        match checked {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.conceal(&unknown, error).await),
+        }
     }
 
     /// Checks everything that the guest's own `transactions` contain or name.

@@ -427,7 +427,12 @@ async fn uncached_parents_take_one_query() {
     let ask = |request| node.host.handle_request(flow, FlowCategory::Responder, 0, request);
     let ids = Vec::from_iter(stored.iter().map(SignedTransaction::id));
     let named = [&ids[..], &[missing.id()]].concat();
-    let reply = ask(HostRequest::MissingTransactions { ids: named, peer: None }).await.unwrap();
+    let reply = ask(HostRequest::MissingTransactions {
+        ids: named,
+        inquirer: quorate_flow::Inquirer::Node,
+    })
+    .await
+    .unwrap();
     assert_eq!(reply, Reply::TxIds(vec![missing.id()]));
 
     node.store.close().await;

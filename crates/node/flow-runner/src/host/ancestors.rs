@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::standard::{AncestorWalk, MAX_DEPENDENCY_BYTES, is_entitled};
-use quorate_flow::{AncestorQuery, Audience, HostError};
+use quorate_flow::{AncestorQuery, Audience, HostError, Inquirer};
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{SignedTransaction, TxId};
 
@@ -76,12 +76,17 @@ impl FlowHost {
     pub(super) async fn missing(
         &self,
         mut ids: Vec<TxId>,
-        peer: Option<X500Name>,
+        inquirer: Inquirer,
     ) -> Result<Vec<TxId>, HostError> {
         let mut known = self.transactions.summaries(&ids).await.map_err(store_error)?;
         let hidden = Vec::from_iter(known.iter().filter(|(_, it)| it.is_hidden).map(|(id, _)| *id));
         let is_other = |peer: &X500Name| self.key_of(peer).as_ref() != Some(&self.identity);
-        if let Some(peer) = peer.filter(|peer| !hidden.is_empty() && is_other(peer)) {
+        if inquirer == Inquirer::Package {
+            known.retain(|_, it| !it.is_hidden);
+        } else if let Inquirer::Peer(peer) = inquirer
+            && !hidden.is_empty()
+            && is_other(&peer)
+        {
             let holdings = self.store.holdings(&Audience::Node(peer), &hidden).await;
             for (id, holding) in holdings.map_err(store_error)? {
                 if holding.is_hidden && holding.exchanged.is_none() {

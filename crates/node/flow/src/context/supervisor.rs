@@ -9,7 +9,7 @@ use quorate_ledger::{SignedTransaction, StateRef, TxId};
 
 use super::{Context, Offer, Screen, Session, unexpected_reply};
 use crate::error::FlowError;
-use crate::journal::{Reply, Request};
+use crate::journal::{Inquirer, Reply, Request};
 use crate::network::Grants;
 
 /// Lets a [`FlowPackage`](crate::FlowPackage) report and limit the resources of one flow.
@@ -57,6 +57,11 @@ impl Supervisor<'_> {
     /// Returns the applications of stored states. Fails if a state is unknown.
     pub async fn apps_of(&self, states: &[StateRef]) -> Result<BTreeSet<String>, FlowError> {
         self.0.apps_of(states, future::ready(Ok(Vec::new()))).await
+    }
+
+    /// Returns those of `ids` that the node lacks, or has only as the history of its fresh keys.
+    pub async fn missing_or_hidden(&self, ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
+        self.0.missing_for(Inquirer::Package, ids).await
     }
 
     /// Returns a copy of `session` in which the standard flows reject any transaction that `screen`

@@ -5,10 +5,10 @@
 mod scripted;
 
 use quorate_flow::abi::{Call, Json, Step};
-use quorate_identity::KeyPair;
+use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::canonical::encode;
 use quorate_ledger::vault::{Criteria, VaultQuery};
-use quorate_ledger::{Command, StateRef, TransactionBuilder};
+use quorate_ledger::{Command, StateRef, TransactionBuilder, TxId};
 use quorate_node::cordapps::required_schemas;
 use quorate_node_config::Mode;
 use quorate_test_apps::key;
@@ -18,6 +18,7 @@ use rstest::rstest;
 use serde_json::json;
 
 use self::scripted::{FLOW, RETURN_RESPONSE, Script};
+use crate::fresh_keys::{pay_with, wait_for_pence};
 use crate::instances::stop_instances;
 use crate::map_service::wait_for_warning;
 use crate::world::*;
@@ -72,6 +73,31 @@ async fn hostile_package_cannot_read_or_spend_cash(#[case] spec: NodeSpec) {
     let error = run_err(&a.client().await, FLOW, json!({})).await;
     assert_contains(&error, "add cash to cordapps.grants.evil.sign in node.conf");
     stop_all([a, notary]).await;
+}
+
+/// An accomplice could give the package the references in a backchain, and try them on every member.
+#[tokio::test(flavor = "multi_thread")]
+async fn package_cannot_find_out_that_the_node_has_the_history_of_a_fresh_key() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [mut a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let hidden = StateRef::new(issue(&b.client().await, "5").await, 0);
+    pay_with(&b.client().await, "5", "PartyA", json!({ "toFreshKey": true })).await;
+    wait_for_pence(&a.client().await, 500).await;
+
+    let unknown = StateRef::new(TxId::new(SecureHash::sha256(b"unknown")), 0);
+    let probes = [
+        Call::States(vec![hidden]),
+        Call::AvoidStates(vec![hidden]),
+        Call::States(vec![hidden, unknown]),
+    ];
+    for (version, call) in (1..).zip(probes) {
+        a.stop().await;
+        world.copy_package(&package(version, call), &["PartyA"]);
+        a = world.start("PartyA").await;
+        let error = run_err(&a.client().await, FLOW, json!({})).await;
+        assert_contains(&error, &format!("state {hidden} is not known to this node"));
+    }
+    stop_all([a, b, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,6 +25,7 @@ use crate::commit::{Deposit, StatesToRecord};
 use crate::context::deposits::DepositBackoff;
 use crate::context::{Context, Session};
 use crate::error::FlowError;
+use crate::journal::Inquirer;
 use crate::journal::SignaturePolicy;
 use crate::transfer::{TransferStatus, UnrecordedParents};
 
@@ -318,7 +319,10 @@ impl Download {
         let staged = self.summaries(ids.clone()).await?;
         ids.retain(|id| !staged.contains_key(id));
         if !ids.is_empty() {
-            ids = self.ctx.missing_for(Some(self.session.counterparty()), ids).await?;
+            ids = self
+                .ctx
+                .missing_for(Inquirer::Peer(self.session.counterparty().clone()), ids)
+                .await?;
         }
         Ok(ids.into_iter().collect())
     }

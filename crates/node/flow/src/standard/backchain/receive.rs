@@ -13,6 +13,7 @@ use super::{
 use crate::commit::{Deposit, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Offer, Session};
 use crate::error::FlowError;
+use crate::journal::Inquirer;
 use crate::journal::SignaturePolicy;
 use crate::standard::ReceivedTransaction;
 use crate::transfer::UnrecordedParents;
@@ -96,7 +97,7 @@ pub(in crate::standard) async fn resolve_backchain(
     let is_member = matches!(sender, Sender::Member(_));
     let skips_lookup = is_member && page.is_single_foreign_issuance(&transaction, &ctx.me());
     if !missing.is_empty() && !skips_lookup {
-        missing = ctx.missing_for(Some(session.counterparty()), missing).await?;
+        missing = ctx.missing_for(Inquirer::Peer(session.counterparty().clone()), missing).await?;
     }
     let boundary = page.keep_needed(&missing.into_iter().collect());
     let mut possession = Possession::new(ctx, session, sender, &transaction);
