@@ -117,7 +117,7 @@ impl Responder for Buy {
         let check = async |tx: ResolvedTransaction| {
             tx.require_input(state.reference)?;
             sent.check(&tx, &[])?;
-            accepted().check(&ctx, tx.wire()).await
+            accepted().check_to_sign(&ctx, &tx).await
         };
         let id = sign_transaction_as(&ctx, &session, vec![offer.seller], check).await?.id();
         receive_finality(&ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await.map(drop)

@@ -406,21 +406,42 @@ impl App for Samples {
         non_fungible::register_flows::<Cargo>(registry);
         registry.flow::<Claim>().responder::<Claim>().flow::<Bill>().responder::<Bill>();
         registry.flow::<Accuse>().responder::<Accuse>().flow::<Confront>().responder::<Confront>();
-        registry.flow::<Collect>().responder::<Collect>().flow::<AcceptOnlyCash>();
+        registry.flow::<Collect>().responder::<Collect>();
+        registry.flow::<SlipInShare>().responder::<SlipInShare>();
     }
 }
 
-/// Checks a stored transaction like a responder that expects only cash.
+/// Offers a peer the move of a share between it and this node, although its responder expects only cash.
 #[derive(Serialize, Deserialize)]
-struct AcceptOnlyCash(TxId);
+struct SlipInShare {
+    share: StateRef,
+    peer: Party,
+}
 
-impl Flow for AcceptOnlyCash {
-    const NAME: &str = "samples.AcceptOnlyCash";
+impl Flow for SlipInShare {
+    const NAME: &str = "samples.SlipInShare";
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let tx = ctx.transactions(vec![self.0]).await?.remove(0);
-        AcceptedStates::new().fungible::<Money>().check(&ctx, tx.wire()).await
+        let (input, held) = ctx.state_of::<quorate_tokens::Fungible<Share>>(self.share).await?;
+        let signers = [ctx.me().owning_key, self.peer.owning_key];
+        let to = signers.iter().find(|key| **key != held.owner).unwrap();
+        let builder = TransactionBuilder::new(input.state.notary.clone())
+            .add_input(&input)
+            .add_output(input.successor(&held.token().held_by(to, held.amount.quantity)))
+            .add_command(Command::new("samples.Share.Move", signers));
+        let signed = ctx.build_and_sign(builder).await?;
+        collect_signatures(&ctx, &signed, &[ctx.session(&self.peer.name).await?]).await.map(drop)
+    }
+}
+
+impl Responder for SlipInShare {
+    const INITIATED_BY: &str = Self::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let accepted = AcceptedStates::new().fungible::<Money>();
+        let check = async |tx| accepted.check_to_sign(&ctx, &tx).await;
+        sign_transaction_if(&ctx, &session, check).await.map(drop)
     }
 }
 
@@ -474,14 +495,16 @@ fn kind_of_token_that_a_responder_does_not_list_is_refused() {
     let mut net = network(&["Company", "Alice"]);
     let shares = json!({ "amount": 10, "unit": "ACME" });
     run(&mut net, "Company", "samples.Share.Issue", shares.clone());
-    let mut to_alice = shares;
+    let mut to_alice = shares.clone();
     to_alice["recipient"] = json!(party("Alice").name);
     run(&mut net, "Company", "samples.Share.Move", to_alice);
-    let moved = net.node("Alice").unconsumed()[0].reference.tx;
-    let refusal = net.run("Alice", AcceptOnlyCash(moved)).unwrap_err();
-    assert_contains(&refusal, "accepts no state of type samples.Share.State");
-    // The company has kept nothing.
-    net.run("Company", AcceptOnlyCash(moved)).unwrap();
+    run(&mut net, "Company", "samples.Share.Issue", shares);
+    // Alice would receive the company's share, and lose her own.
+    for owner in ["Company", "Alice"] {
+        let share = net.node(owner).unconsumed()[0].reference;
+        let refusal = net.run("Company", SlipInShare { share, peer: party("Alice") }).unwrap_err();
+        assert_contains(&refusal, "accepts no state of type samples.Share.State");
+    }
 }
 
 #[test]

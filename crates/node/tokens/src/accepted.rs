@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_flow::standard::ResolvedTransaction;
 use quorate_flow::{Context, FlowError};
 use quorate_identity::Party;
 use quorate_ledger::{ContractState, StateError, TransactionState, WireTransaction};
@@ -78,21 +79,35 @@ impl AcceptedStates {
         transaction: &WireTransaction,
     ) -> Result<(), FlowError> {
         let mut issuers = BTreeSet::new();
-        for output in transaction.outputs() {
-            if !output.participants.iter().any(|key| ctx.is_host_of(key)) {
-                continue;
-            }
-            let Some(accepted) = self.0.iter().find(|it| (it.matches)(output)) else {
-                let found = &output.state_type;
-                return Err(FlowError::failed(format!(
-                    "this flow accepts no state of type {found}"
-                )));
-            };
-            issuers.extend((accepted.issuer)(output)?);
+        for output in transaction.outputs().iter().filter(|it| is_hosted(ctx, it)) {
+            issuers.extend((self.find(output)?.issuer)(output)?);
         }
         for (app, issuer) in issuers {
             ctx.check_issuer(app, &issuer).await?;
         }
         Ok(())
     }
+
+    /// Like [`Self::check`], and also refuses a transaction that consumes a hosted state of another type.
+    /// Use it before signing. The contract of that state could count a payment to this node a second time.
+    pub async fn check_to_sign(
+        &self,
+        ctx: &Context,
+        transaction: &ResolvedTransaction,
+    ) -> Result<(), FlowError> {
+        for input in transaction.inputs().iter().filter(|it| is_hosted(ctx, &it.state)) {
+            self.find(&input.state)?;
+        }
+        self.check(ctx, transaction.wire()).await
+    }
+
+    fn find(&self, state: &TransactionState) -> Result<&AcceptedType, FlowError> {
+        self.0.iter().find(|it| (it.matches)(state)).ok_or_else(|| {
+            FlowError::failed(format!("this flow accepts no state of type {}", state.state_type))
+        })
+    }
+}
+
+fn is_hosted(ctx: &Context, state: &TransactionState) -> bool {
+    state.participants.iter().any(|key| ctx.is_host_of(key))
 }
