@@ -102,7 +102,10 @@ async fn only_old_unneeded_history_is_planned(#[values(Sqlite, Postgres)] engine
     node.record(&unsigned).await;
 
     let lost = output(&receive(&node, &[]).await, 0);
-    let unit = UnitOfWork::consumed_elsewhere(vec![(lost, TxId::new(SecureHash::ZERO))]);
+    let unit = UnitOfWork::consumed_elsewhere(vec![(
+        lost,
+        TxId::new(SecureHash::sha256(b"a lost transaction")),
+    )]);
     node.commit(unit).await;
 
     let resent = spend(&node, &receive(&node, &[]).await).await;
