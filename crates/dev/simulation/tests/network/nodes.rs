@@ -305,7 +305,12 @@ impl Node {
             max_blocking_millis: self.max_blocking_millis,
             flow_limits: self.flow_limits.clone(),
         });
-        let main = async { Box::pin(main(os.clone(), self.options(instance))).await };
+        let main = async {
+            let options = self.options(instance);
+            // The program owns these too. Without an owner, a command's network map would stop.
+            let _tasks = options.tasks.clone();
+            Box::pin(main(os.clone(), options)).await
+        };
         let result = os.run(main).await;
         os.process.kill();
         result

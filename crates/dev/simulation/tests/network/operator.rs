@@ -100,6 +100,9 @@ async fn recover_notary(node: &Node) {
         }
         match result {
             Some(Ok(_)) => return,
+            Some(Err(notary::NotaryCommandError::NotAccepted(report, _))) => {
+                tracing::warn!("the notary cannot resume: {report}");
+            }
             Some(Err(error)) => tracing::warn!("the recovery failed: {}", error_chain(&error)),
             None => {}
         }
