@@ -310,6 +310,12 @@ pub enum NodeError {
         /// The base directory in which another node process is already running.
         base_directory: PathBuf,
     },
+    /// A command in this base directory listens on the P2P port. The instance waits.
+    #[error(
+        "a command in this base directory, such as a recovery, is using the P2P port; the instance \
+         can become active when that command has ended"
+    )]
+    PortUsedByCommand,
     /// The control socket for local operator commands cannot be opened.
     #[error("cannot open the control socket for local operator commands in the base directory")]
     ControlSocket(#[source] std::io::Error),
@@ -453,7 +459,9 @@ impl NodeError {
             Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
             Self::Link(_) | Self::BrokerTls(_) => FailureReason::permanent("firewall-keys"),
             Self::Broker(_) => FailureReason::transient("broker"),
-            Self::AlreadyRunning { .. } => FailureReason::transient("already-running"),
+            Self::AlreadyRunning { .. } | Self::PortUsedByCommand => {
+                FailureReason::transient("already-running")
+            }
             Self::ControlSocket(_) | Self::Panicked(_) | Self::ServiceStopped(_) => {
                 FailureReason::transient("other")
             }
@@ -469,7 +477,7 @@ impl NodeError {
     pub(crate) fn can_clear(&self) -> bool {
         match self {
             Self::AddressUnconfirmed(_) | Self::AddressUnknown | Self::AlreadyServed(_) => true,
-            Self::KeyNotGranted => true,
+            Self::KeyNotGranted | Self::PortUsedByCommand => true,
             _ if self.is_quarantine() => true,
             Self::Mark(_) | Self::NotaryNotInitialised { .. } | Self::Broker(_) => true,
             Self::DatabaseTimeout(_) | Self::AsynchronousReplication { .. } => true,

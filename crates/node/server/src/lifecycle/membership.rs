@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::compatibility::{Compatibility, hash_grants};
-use self::copies::Standing;
+use self::copies::{PortClaim, Standing};
 use super::forwarding::Endpoint;
 use super::placement::reach::ReachMonitor;
 use super::placement::round_trip::{RoundTrips, quantise};
@@ -400,8 +400,12 @@ impl Membership {
 
     /// Checks that no process outside this node's instances serves the node's addresses.
     pub(crate) async fn check_genuine(&mut self, prepared: &PreparedNode) -> Result<(), NodeError> {
+        PortClaim::check_absent(prepared)?;
         if self.standing == Standing::Unchecked {
-            self.standing = copies::probe(prepared).await;
+            let standing = copies::probe(prepared).await;
+            // A command may have started during the probe.
+            PortClaim::check_absent(prepared)?;
+            self.standing = standing;
             if self.standing != Standing::Genuine {
                 // The process may be an instance that has become active during the probe.
                 self.observe().await?;

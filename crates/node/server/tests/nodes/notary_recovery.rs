@@ -295,6 +295,18 @@ async fn notary_signs_only_after_one_initialisation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn instance_waits_for_a_command_that_has_its_port() {
+    let world = TestNetwork::new(vec![node_spec("Notary").notary()]).await;
+    command(&world, "Notary", async |options| {
+        let command = OfflineNode::open(options).await.unwrap();
+        let notary = launch_unhealthy(&world, "Notary", "is using the P2P port").await;
+        command.close().await;
+        notary.wait_until_active().await.unwrap().stop().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn notary_refuses_a_database_that_is_bound_to_another_key() {
     let production = "devMode = false, keyStorePassword = first-secret, \
         trustStorePassword = second-secret";

@@ -5,7 +5,7 @@
 //! and ignores the quarantine. Recovery commands use it to query other members.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -20,11 +20,12 @@ use quorate_node_network::key_succession_query::{self, KeySuccessionFetcher};
 use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use quorate_node_network::witness;
 use quorate_runtime::Tasks;
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::Holder;
 
 use crate::error::NodeError;
 use crate::lifecycle::instance::{Node, NodeOptions};
+use crate::lifecycle::membership::copies::PortClaim;
 use crate::lifecycle::prepared::PreparedNode;
 
 /// How long the peer connections of an offline node may take to close.
@@ -39,11 +40,13 @@ pub struct OfflineNode {
     peers: PeerClient,
     server: Arc<QueryServer>,
     messaging: Tasks,
+    port_claim: Mutex<Option<PortClaim>>,
 }
 
 impl OfflineNode {
     /// Reads the keys and the network map, opens the database as [`Node::prepare`] does, and binds
     /// the P2P port. If an instance of the node has the port, this process can only send queries.
+    /// Otherwise, no instance in this base directory becomes active before [`Self::close`].
     ///
     /// # Errors
     /// Returns the errors of [`Node::prepare`]. Behind a firewall, also returns an error if the
@@ -62,10 +65,11 @@ impl OfflineNode {
         key_succession_query::serve(&mut router, prepared.network.clone());
         notary_availability::serve(&mut router, || false);
         let server = QueryServer::new(prepared.network.clone(), router);
-        let handle = bind(&prepared)?.with_queries(server.clone()).start(&messaging);
+        let (bound, port_claim) = bind(&prepared)?;
+        let handle = bound.with_queries(server.clone()).start(&messaging);
         let peers = PeerClient::new(prepared.network.clone());
         peers.connect(handle.queries(), &server);
-        Ok(Self { prepared, holder, peers, server, messaging })
+        Ok(Self { prepared, holder, peers, server, messaging, port_claim: Mutex::new(port_claim) })
     }
 
     /// Returns the client for querying other members. Behind a firewall, a query waits for a
@@ -92,6 +96,7 @@ impl OfflineNode {
     /// because the instance that takes over needs the port. The stores stay open.
     pub async fn close(&self) {
         self.messaging.stop(CLOSE_TIMEOUT).await;
+        lock(&self.port_claim).take();
     }
 }
 
@@ -104,7 +109,7 @@ pub(crate) async fn open_for_command(options: NodeOptions) -> Result<Node, NodeE
     Ok(node)
 }
 
-fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {
+fn bind(prepared: &PreparedNode) -> Result<(Messaging, Option<PortClaim>), NodeError> {
     let mut options = prepared.messaging_options()?;
     let bind = |options| {
         let security = prepared.messaging_security();
@@ -112,6 +117,7 @@ fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {
         let queues = Arc::new(NoQueues);
         Messaging::bind(options, security, queues.clone(), queues, entropy)
     };
+    let claim = PortClaim::take(prepared);
     match bind(options.clone()) {
         Err(error @ BindError::Listen { .. })
             if prepared.configuration.external_bridge.is_none() =>
@@ -119,9 +125,9 @@ fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {
             let reason = error_chain(&error);
             tracing::info!(reason, "this process does not respond to queries");
             options.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-            Ok(bind(options)?)
+            Ok((bind(options)?, None))
         }
-        bound => Ok(bound?),
+        bound => Ok((bound?, claim)),
     }
 }
 

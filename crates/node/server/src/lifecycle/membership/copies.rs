@@ -3,6 +3,7 @@
 //! The checks precede the lease. A copy that fails them neither contacts peers nor fences the node
 //! whose database it shares.
 
+use std::fs::{File, TryLockError};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,30 @@ pub(crate) enum Standing {
     /// Another process responded at this address. The probe is not repeated, because a copy would
     /// then start during the node's next restart.
     Duplicate(HostAndPort),
+}
+
+/// Shows that a command may listen on the P2P port, until it is dropped. An instance would mistake
+/// that command for a copy, or fail to bind the port. It is a shared lock on the base directory.
+pub(crate) struct PortClaim {
+    _lock: File,
+}
+
+impl PortClaim {
+    /// Returns `None` if the file system has no locks. The command works without the claim.
+    pub(crate) fn take(prepared: &PreparedNode) -> Option<Self> {
+        let directory = File::open(&prepared.configuration.base_directory).ok()?;
+        // Only `check_absent` takes the exclusive lock, and releases it at once.
+        directory.lock_shared().ok()?;
+        Some(Self { _lock: directory })
+    }
+
+    /// Fails while a command has a claim.
+    pub(crate) fn check_absent(prepared: &PreparedNode) -> Result<(), NodeError> {
+        match File::open(&prepared.configuration.base_directory).map(|it| it.try_lock()) {
+            Ok(Err(TryLockError::WouldBlock)) => Err(NodeError::PortUsedByCommand),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Fails if the network knows this node at other addresses.

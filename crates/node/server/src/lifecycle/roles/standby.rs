@@ -418,6 +418,7 @@ fn log_failure(error: &NodeError, reason: &str) {
         }
         NodeError::Broker(_) => "broker",
         NodeError::KeyNotGranted => "identity key",
+        NodeError::PortUsedByCommand => "P2P port",
         _ => "database",
     };
     tracing::warn!(reason, "the standby cannot use its {service} and keeps retrying");
