@@ -38,12 +38,15 @@ pub(super) struct Arguments {
     #[arg(long, group = "mode")]
     renew: bool,
     /// Replace the node CA and TLS keys after their revocation. The legal identity key is kept
-    #[arg(long, group = "mode")]
+    #[arg(long, groups = ["mode", "replacement"])]
     replace_keys: bool,
     /// Like --replace-keys, and also replace a stolen legal identity key. The network's root must then
     /// sign a key succession
-    #[arg(long, group = "mode")]
+    #[arg(long, groups = ["mode", "replacement"])]
     replace_identity: bool,
+    /// Continue a replacement with the key whose fingerprint its first run printed
+    #[arg(long, value_name = "KEY", requires = "replacement")]
+    resume: Option<String>,
     /// The notary's key and certificates, exported from another worker as PKCS#12 or PEM
     #[arg(long, value_name = "FILE", group = "mode")]
     notary_key: Option<PathBuf>,
@@ -104,15 +107,12 @@ pub(super) async fn run(
     let password = password_file::read_or_empty(arguments.notary_key_password_file.as_deref())?;
     let notary_key = arguments.notary_key.map(|file| key_file::read(&[file], &password, None));
     let options = configuration.key_options();
+    let notary_key = notary_key.transpose()?;
+    let resumed = arguments.resume.as_deref();
     let mut registration =
-        Registration::open(&options, mode, roots, notary_key.transpose()?, crate::now())?;
-    if let Some(file) = registration.resumed_replacement() {
-        show!(
-            "WARNING: continuing with the node CA key in {}. If you did not start this \
-             replacement yourself, or the thief could read that file, delete it and run the command \
-             again.",
-            file.display()
-        );
+        Registration::open(&options, mode, roots, notary_key, resumed, crate::now())?;
+    if let Some(code) = registration.resume_code() {
+        show!("To continue this replacement in another run, add: --resume {code}");
     }
     if let Some(key) = registration.generated_notary_key()
         && let Some(record) = NewKeyRecord::of(&configuration, key)

@@ -119,7 +119,6 @@ pub struct Registration<'a> {
     pending: KeyStore,
     requests: Vec<Request>,
     generated_notary_key: Option<PublicKey>,
-    is_resumed: bool,
     _lock: File,
 }
 
@@ -128,6 +127,7 @@ impl<'a> Registration<'a> {
     ///
     /// A new node will trust `roots`. For an existing node, they only restrict which of its roots
     /// may issue the reply. `notary_key` is the service identity of another worker of this notary.
+    /// A replacement of keys resumes only if `resumed` is its [`Self::resume_code`].
     ///
     /// # Errors
     /// Returns an error if `mode` does not suit the directory's contents, or a key is unavailable.
@@ -136,6 +136,7 @@ impl<'a> Registration<'a> {
         mode: Mode,
         roots: Option<TrustStore>,
         notary_key: Option<Entry>,
+        resumed: Option<&str>,
         now: UnixTime,
     ) -> Result<Self> {
         let dir = CertificatesDirectory::new(options)?;
@@ -143,6 +144,8 @@ impl<'a> Registration<'a> {
         let lock = lock(&dir)?;
         check_mode(&dir, mode)?;
         let read = |file| KeyStore::read_or_new(&options.directory.join(file), dir.passwords.0);
+        let pending_store = options.directory.join(mode.pending_store());
+        let is_resumed = pending_store.exists();
         let mut this = Self {
             mode,
             roots: select_roots(&dir, roots)?,
@@ -150,7 +153,6 @@ impl<'a> Registration<'a> {
             pending: read(mode.pending_store())?,
             requests: Vec::new(),
             generated_notary_key: None,
-            is_resumed: options.directory.join(mode.pending_store()).exists(),
             dir,
             _lock: lock,
         };
@@ -164,7 +166,13 @@ impl<'a> Registration<'a> {
         }
         this.plan(KeyPurpose::NodeCa, Some(options.legal_name), None, now)?;
         this.plan(KeyPurpose::NotaryService, options.notary_service, notary_key, now)?;
-        if !this.is_resumed {
+        if is_resumed && this.resume_code().as_deref() != resumed {
+            return Err(RegistrationError::UnconfirmedKey(pending_store));
+        }
+        if !is_resumed {
+            if resumed.is_some() {
+                return Err(RegistrationError::NothingToResume);
+            }
             // The request IDs of an abandoned registration must not be resumed.
             this.remove(&[NODE_REQUEST_FILE, NOTARY_REQUEST_FILE])?;
             if mode.replaces_keys() {
@@ -328,11 +336,12 @@ impl<'a> Registration<'a> {
         self.generated_notary_key.as_ref()
     }
 
-    /// Returns the pending key store if this replacement of keys continues with those in it. A thief with
-    /// access to that file knows the new node CA key.
+    /// Returns the fingerprint of the new node CA key, if this is a replacement of keys. The thief of the
+    /// old keys may have planted a pending key store, so the operator must confirm it with this code.
     #[must_use]
-    pub fn resumed_replacement(&self) -> Option<PathBuf> {
-        (self.is_resumed && self.mode.replaces_keys()).then(|| self.path(self.mode.pending_store()))
+    pub fn resume_code(&self) -> Option<String> {
+        let node_ca = self.requests.iter().find(|it| it.purpose == KeyPurpose::NodeCa)?;
+        self.mode.replaces_keys().then(|| node_ca.public_key().to_string_short())
     }
 
     /// Returns `false` if the node already has every certificate that the mode asks for.

@@ -42,6 +42,15 @@ pub enum RegistrationError {
          options, or delete {} to abandon it and its new keys", .0.display()
     )]
     Unfinished(PathBuf),
+    /// The operator has not confirmed the key in this pending key store of a replacement.
+    #[error(
+        "{} has a new node CA key, which a thief may have planted; pass the --resume option that \
+         your own first run printed, or delete the file to start again", .0.display()
+    )]
+    UnconfirmedKey(PathBuf),
+    /// There is no pending key store.
+    #[error("no replacement of keys is unfinished; to start one, leave out --resume")]
+    NothingToResume,
     /// A new node has no root with which to validate the reply.
     #[error("a new node needs the network's root certificate; pass it with -t FILE")]
     NoRoot,

@@ -126,12 +126,21 @@ impl Member {
 
     /// Registers with a `kill -9` at every failpoint, and with one approval of each request.
     fn join_with_crashes(&self, operator: &Operator, options: &str) -> Result<()> {
+        let mut options = options.to_owned();
         for (index, failpoint) in FAILPOINTS.into_iter().enumerate() {
+            if !options.contains("--resume") {
+                self.remove_unconfirmed_key(&options)?;
+            }
             let mut command = self.command(&format!("{REGISTER} --no-wait {options}"));
             let output = command.env("TEST_FAILPOINT", failpoint).output()?;
             assert_eq!(output.status.signal(), Some(9), "{failpoint}: {output:?}");
+            let printed = String::from_utf8(output.stdout)?;
+            let resume = printed.lines().find_map(|line| line.split_once("add:"));
+            if let Some((_, resume)) = resume.filter(|_| !options.contains("--resume")) {
+                options += resume;
+            }
             if index == 3 {
-                for id in self.submit(options) {
+                for id in self.submit(&options) {
                     operator.run(&["requests", "approve", &id]).assert_success(&[]);
                 }
             }
@@ -142,6 +151,19 @@ impl Member {
         }
         self.register(&format!("--no-wait {options}")).assert_success(&["Registered"]);
         assert_eq!(operator.run(&["requests", "list", "--json"]).out.trim(), "[]");
+        Ok(())
+    }
+
+    /// Checks that a replacement refuses a pending key store as if a thief had planted it, and deletes it.
+    fn remove_unconfirmed_key(&self, options: &str) -> Result<()> {
+        let stores = ["pending-key-replacement.json", "pending-identity-replacement.json"];
+        for store in stores.map(|it| self.store(it)).into_iter().filter(|it| it.exists()) {
+            for resume in ["", "--resume other"] {
+                let refused = self.register(&format!("--no-wait {options} {resume}"));
+                refused.assert_failure(&["a thief may have planted"]);
+            }
+            fs::remove_file(store)?;
+        }
         Ok(())
     }
 }
