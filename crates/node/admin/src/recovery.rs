@@ -35,6 +35,7 @@ use quorate_node_flow_runner::deposits::repair;
 use quorate_node_flow_runner::forgeries::TRIGGER_SETTING;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
+use serde::{Deserialize, Serialize};
 
 use self::deposits::DepositRecovery;
 use self::ledger::Ledger;
@@ -200,9 +201,10 @@ impl RecoveryReport {
     }
 }
 
-/// The transactions that this run has added, and that have the signature of the node, an account or a
-/// fresh key. Unless the database was restored, a copy of the node or a thief has made them.
-#[derive(Debug, Default)]
+/// The transactions with the signature of the node, an account or a fresh key that recoveries have added
+/// since the last acknowledgement. Unless the database was restored, a copy of the node or a thief has
+/// made them.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct OwnSignatureReport {
     /// Their IDs.
     pub transactions: Examples<TxId>,
@@ -318,7 +320,7 @@ impl ForgeryReport {
 }
 
 /// The number of items of some kind, and the first [`MAX_EXAMPLES`] of them.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Examples<T> {
     /// The number of all items.
     pub count: u64,
@@ -412,7 +414,7 @@ async fn recover(
         // What only members return has no deposit yet.
         let workers = Vec::from_iter(repair::all_workers(&node.prepared.network.borrow()));
         repair::note_missed::<RecoveryError>(store, &writer, &workers).await?;
-        let ledger = Ledger::new(node, &writer, options.fetch_only);
+        let ledger = Ledger::open(node, &writer, options.fetch_only).await?;
         let mut report = Box::pin(fetch(&ledger, &findings, options, on_progress)).await?;
         report.ended_flows = ended_flows;
         // Reading the deposits may have added to them.

@@ -515,8 +515,7 @@ impl<'a> DepositRecovery<'a> {
             unit.deliveries.extend(deliveries);
             self.spool(SealedUnder::Current).remove(id);
         }
-        self.ledger.writer.commit(unit).await?;
-        Ok(())
+        self.ledger.commit_recordings(unit).await
     }
 
     /// Derives the distribution records of a final transaction, so that a peer which has lost its own

@@ -4,19 +4,20 @@
 //! temporary SQLite database, and reads that together with the node's.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use quorate_flow::{AttachmentHandle, Audience, Finality, Recording, StatesToRecord};
 use quorate_identity::X500Name;
 use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId, WireTransaction};
 use quorate_node::restore::{self, RecoveryError};
-use quorate_node::{LEASE_RESOURCE, OfflineNode};
+use quorate_node::{Findings, LEASE_RESOURCE, OfflineNode};
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_flow_runner::forgeries::Forgeries;
+use quorate_runtime::tasks::lock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
-    DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, Writer, migrate,
+    DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, UnitOfWork, Writer, migrate,
 };
 
 use super::{OwnSignatureReport, consent};
@@ -32,6 +33,8 @@ pub(super) struct Ledger<'a> {
     keeps_flows: bool,
     /// Set once a lost transaction has shown that the node uses fresh keys.
     hides_history: AtomicBool,
+    /// The recordings that `signed` must count when they are committed.
+    uncounted: Mutex<BTreeSet<TxId>>,
     signed: Mutex<OwnSignatureReport>,
 }
 
@@ -62,7 +65,7 @@ pub(super) async fn dry_run<T>(
     // The writer service exits when the writer is dropped.
     let working = async move {
         let writer = writer;
-        work(&Ledger { temporary, ..Ledger::new(node, &writer, keeps_flows) }).await
+        work(&Ledger { temporary, ..Ledger::open(node, &writer, keeps_flows).await? }).await
     };
     let result = tokio::join!(Box::pin(working), Box::pin(service.run())).0;
     store.close().await;
@@ -70,14 +73,20 @@ pub(super) async fn dry_run<T>(
 }
 
 impl<'a> Ledger<'a> {
-    pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer, keeps_flows: bool) -> Self {
+    pub(super) async fn open(
+        node: &'a OfflineNode,
+        writer: &'a Writer,
+        keeps_flows: bool,
+    ) -> Result<Self, Error> {
+        let signed = node.prepared.store.setting(Findings::SIGNED_SETTING).await?;
+        let signed = signed.and_then(|text| serde_json::from_str(&text).ok());
         let contracts = node.prepared.contracts(writer, node.peers());
         let forgeries = Box::new(Forgeries::new(
             node.prepared.store.clone(),
             node.prepared.network.clone(),
             None,
         ));
-        Self {
+        Ok(Self {
             node,
             writer,
             contracts,
@@ -85,8 +94,9 @@ impl<'a> Ledger<'a> {
             temporary: None,
             keeps_flows,
             hides_history: AtomicBool::new(false),
-            signed: Mutex::default(),
-        }
+            uncounted: Mutex::default(),
+            signed: Mutex::new(signed.unwrap_or_default()),
+        })
     }
 
     /// Notes a transaction that may be lost. Call it before recording its backchain.
@@ -110,14 +120,34 @@ impl<'a> Ledger<'a> {
         let is_new =
             before.is_none_or(|it| it.states == StatesToRecord::None && states > it.states);
         if is_new && consent::has_signed(self.node, &transaction) {
-            self.note_signed(transaction.wire());
+            lock(&self.uncounted).insert(transaction.id());
         }
         let is_hidden = before.is_some() || self.hides_history.load(Ordering::Relaxed);
         Recording { transaction, states, finality, is_hidden }
     }
 
+    /// Commits [recordings](Self::recording) together with the report on the node's signatures, so that
+    /// an interruption loses no part of that report.
+    pub(super) async fn commit_recordings(
+        &self,
+        mut unit: UnitOfWork,
+    ) -> Result<(), RecoveryError> {
+        let wires = unit.recordings.iter().map(|it| it.transaction.wire());
+        let own = Vec::from_iter(wires.filter(|wire| lock(&self.uncounted).remove(&wire.id())));
+        if !own.is_empty() {
+            for wire in own {
+                self.note_signed(wire);
+            }
+            let text =
+                serde_json::to_string(&*lock(&self.signed)).expect("a report serialises to JSON");
+            unit.settings.push((Findings::SIGNED_SETTING.to_owned(), Some(text)));
+        }
+        self.writer.commit(unit).await?;
+        Ok(())
+    }
+
     fn note_signed(&self, wire: &WireTransaction) {
-        let mut signed = self.signed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut signed = lock(&self.signed);
         signed.transactions.add(wire.id());
         // An issuance of tokens may also move other tokens.
         let has_issue_command = wire.commands().iter().any(|it| it.kind.ends_with(".Issue"));
@@ -126,9 +156,9 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// Returns what the [recordings](Self::recording) so far have added in the node's name.
+    /// Returns what this and the unacknowledged recoveries have added in the node's name.
     pub(super) fn take_signed(&self) -> OwnSignatureReport {
-        std::mem::take(&mut self.signed.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut lock(&self.signed))
     }
 
     /// Returns the temporary database, if this is a dry run.

@@ -174,7 +174,7 @@ impl<'a> Recorder<'a> {
         if !self.batch.recordings.is_empty() {
             self.batch_bytes = 0;
             fail::fail_point!("recovery::before_recording");
-            self.ledger.writer.commit(std::mem::take(&mut self.batch)).await?;
+            self.ledger.commit_recordings(std::mem::take(&mut self.batch)).await?;
             fail::fail_point!("recovery::after_recording");
         }
         Ok(())

@@ -1,11 +1,11 @@
 //! Describes states for the operator, by type and amount.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use quorate_flow::Holding;
 use quorate_ledger::{TransactionState, WireTransaction};
 use quorate_node::{OfflineNode, restore};
+use serde::{Deserialize, Serialize};
 
 /// The maximum number of kinds that are summed. States of further kinds are only counted.
 const MAX_KINDS: usize = 1_000;
@@ -14,13 +14,14 @@ const MAX_KINDS: usize = 1_000;
 const MAX_TEXT_CHARS: usize = 1_000;
 
 /// The number and the amount of states, for each type, unit and issuer.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StateTotals {
-    kinds: BTreeMap<Kind, (u64, i128)>,
+    /// Sorted by kind.
+    kinds: Vec<(Kind, (u64, i128))>,
     others: u64,
 }
 
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Kind {
     is_observed: bool,
     state_type: String,
@@ -36,7 +37,7 @@ impl StateTotals {
 
     /// Describes each kind, such as `2 state(s) of type cash.Cash.State: 10.00 GBP issued by …`.
     pub fn lines(&self) -> Vec<String> {
-        let describe = |(kind, (count, quantity)): (&Kind, &(u64, i128))| {
+        let describe = |(kind, (count, quantity)): &(Kind, (u64, i128))| {
             let observed = if kind.is_observed { " observed" } else { "" };
             let mut line = format!("{count}{observed} state(s) of type {}", kind.state_type);
             if let Some((unit, decimals)) = &kind.asset {
@@ -65,11 +66,18 @@ impl StateTotals {
             state_type: state.state_type.clone(),
             asset: holding.as_ref().map(|it| (describe_unit(node, it), it.decimals)),
         };
-        if self.kinds.len() == MAX_KINDS && !self.kinds.contains_key(&kind) {
-            self.others += 1;
-            return;
-        }
-        let (count, quantity) = self.kinds.entry(kind).or_default();
+        let index = match self.kinds.binary_search_by(|(other, _)| other.cmp(&kind)) {
+            Ok(index) => index,
+            Err(_) if self.kinds.len() >= MAX_KINDS => {
+                self.others += 1;
+                return;
+            }
+            Err(index) => {
+                self.kinds.insert(index, (kind, (0, 0)));
+                index
+            }
+        };
+        let (count, quantity) = &mut self.kinds[index].1;
         *count += 1;
         *quantity += holding.map_or(0, |it| i128::from(it.quantity));
     }

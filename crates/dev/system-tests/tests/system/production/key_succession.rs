@@ -1,6 +1,7 @@
 //! The procedure of `docs/how-to/replace-an-identity-key.md`, against a thief who runs a copy of the node.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
 
 use anyhow::{Context as _, Result, ensure};
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec};
@@ -143,6 +144,10 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
         expected.extend([own_issuance.as_str(), bens_issuance.as_str()]);
         expected.sort_unstable();
     }
+    // The report must also cover what an interrupted run has recorded.
+    let output =
+        node.command(&["recover"]).env("TEST_FAILPOINT", "recovery::after_recording").output()?;
+    assert_eq!(output.status.signal(), Some(9), "{output:?}");
     let recovered = command(node, &["recover"]);
     assert_eq!(held(&recovered), expected, "{}", recovered.text());
     if loses_database {

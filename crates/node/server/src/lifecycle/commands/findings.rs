@@ -69,6 +69,10 @@ pub struct ForgeryExtent {
 }
 
 impl Findings {
+    /// The setting with what recoveries have added in the node's name. A recovery writes it with each
+    /// batch, and the acknowledgement deletes it.
+    pub const SIGNED_SETTING: &str = "recoverySigned";
+
     /// Reads the findings. Unreadable lists count as empty, so that everything is reported again.
     pub async fn load(store: &Store) -> Result<Self, Error> {
         let stored = store.setting(FINDINGS_SETTING).await?;
@@ -96,7 +100,9 @@ impl Findings {
         findings.acknowledged_forgeries = findings.reported_forgeries;
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
-        store.acknowledge(&findings.into_settings()).await?;
+        let mut settings = Vec::from(findings.into_settings());
+        settings.push((Self::SIGNED_SETTING, None));
+        store.acknowledge(&settings).await?;
         Ok(warning)
     }
 
