@@ -4,7 +4,7 @@ use quorate_app_test::{MockNetwork, key, party};
 use quorate_cash::{CashApp, IssuanceReference, Payment, Token, cash};
 use quorate_flow::prelude::*;
 use quorate_flow::standard::{ChangeNotary, CheckNotary, ShareKey, send_transaction};
-use quorate_ledger::SignedTransaction;
+use quorate_ledger::{ComponentGroup, FilteredTransaction, SignedTransaction, WireTransaction};
 use quorate_testkit::assert_contains;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -138,6 +138,20 @@ fn backdated_issuance_cannot_be_spent_or_confirmed() {
     assert_eq!(net.spent().len(), 0);
 }
 
+#[test]
+fn flow_that_verifies_nothing_confirms_no_backdated_issuance() {
+    let mut net = net();
+    net.replace_key("Alice");
+    let forged = forged_cash("Mallory");
+    for node in ["Alice", "Mallory"] {
+        net.import(node, forged.clone(), StatesToRecord::None);
+    }
+    let input = forged.wire().output(0).unwrap();
+    let (whole, tear_off) = net.run("Mallory", AskForSignatures { input }).unwrap();
+    assert_contains(&whole, "is not in its vault");
+    assert_contains(&tear_off, "would confirm a state");
+}
+
 struct Thief;
 
 impl App for Thief {
@@ -155,6 +169,7 @@ impl App for Thief {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<Give>().flow::<Launder>().responder::<Accept>().responder::<Sign>();
+        registry.flow::<AskForSignatures>().responder::<SignBlindly>();
     }
 }
 
@@ -217,5 +232,45 @@ impl Flow for Launder {
             signed = collect_signatures(&ctx, &signed, &[session]).await?;
         }
         finalise(&ctx, &signed, &[]).await.map(drop)
+    }
+}
+
+/// Asks Alice to sign a transaction and its tear-off. Returns her two results as text.
+#[derive(Serialize, Deserialize)]
+struct AskForSignatures {
+    input: StateAndRef,
+}
+
+impl Flow for AskForSignatures {
+    const NAME: &'static str = "thief.AskForSignatures";
+    type Output = (String, String);
+
+    async fn call(self, ctx: Context) -> Result<Self::Output, FlowError> {
+        let builder = TransactionBuilder::new(party("Notary"))
+            .add_input(&self.input)
+            .add_output(self.input.state.clone())
+            .add_command(cash::move_command([party("Alice").owning_key, ctx.me().owning_key]));
+        let session = ctx.session(&party("Alice").name).await?;
+        session.send(&ctx.build(builder).await?).await?;
+        session.receive().await
+    }
+}
+
+struct SignBlindly;
+
+impl Responder for SignBlindly {
+    const INITIATED_BY: &'static str = AskForSignatures::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let wire: WireTransaction = session.receive().await?;
+        let tear_off =
+            FilteredTransaction::build(&wire, |it| it.group() == ComponentGroup::Commands);
+        let by = || vec![ctx.me().owning_key];
+        let whole = ctx.sign(&wire, by()).await;
+        let partial = ctx.sign_tear_off(&tear_off.unwrap(), by()).await;
+        let describe = |result: Result<_, FlowError>| {
+            result.map_or_else(|it| it.to_string(), |_| "signed".to_owned())
+        };
+        session.send(&(describe(whole), describe(partial))).await
     }
 }

@@ -93,6 +93,11 @@ impl Host<'_> {
             HostRequest::Transactions { ids, max_bytes } => {
                 Reply::Transactions(self.transactions(&ids, max_bytes))
             }
+            HostRequest::StaleSigners(ids) => {
+                let parents = ids.iter().filter_map(|id| store.transactions.get(id));
+                let parents = parents.map(|parent| parent.wire().as_ref());
+                Reply::Parties(self.key_successions.all_stale_signers(parents))
+            }
             HostRequest::Ancestors(query) => {
                 ancestors(&query, |id| store.transactions.get(id).cloned())
             }

@@ -368,6 +368,14 @@ impl FlowHost {
                 let found = self.transactions_within(ids, max_bytes).await?;
                 Ok(Reply::Transactions(found))
             }
+            HostRequest::StaleSigners(ids) => {
+                let network = Arc::clone(&self.network.borrow());
+                let find = |found: &BTreeMap<TxId, SignedTransaction>| {
+                    let parents = found.values().map(|parent| parent.wire().as_ref());
+                    Ok(Reply::Parties(network.key_successions().all_stale_signers(parents)))
+                };
+                self.read_producers(&ids, find).await
+            }
             HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
             HostRequest::Deposit {
                 notary,
@@ -707,8 +715,27 @@ impl FlowHost {
 
     async fn states(&self, refs: &[StateRef]) -> Result<Reply, HostError> {
         let ids: BTreeSet<TxId> = refs.iter().map(|reference| reference.tx).collect();
-        let ids = Vec::from_iter(ids);
-        let bytes = self.transactions.sizes(&ids).await.map_err(store_error)?.values().sum();
+        let read = |found: &BTreeMap<TxId, SignedTransaction>| {
+            let mut states = Vec::with_capacity(refs.len());
+            for reference in refs {
+                let state = found
+                    .get(&reference.tx)
+                    .and_then(|transaction| transaction.wire().output(reference.index))
+                    .ok_or_else(|| FlowError::unknown(format_args!("state {reference}")))?;
+                states.push(state);
+            }
+            Ok(Reply::States(states))
+        };
+        self.read_producers(&Vec::from_iter(ids), read).await
+    }
+
+    /// Loads the transactions that have produced some states, within the memory budget.
+    async fn read_producers(
+        &self,
+        ids: &[TxId],
+        read: impl FnOnce(&BTreeMap<TxId, SignedTransaction>) -> Result<Reply, HostError>,
+    ) -> Result<Reply, HostError> {
+        let bytes = self.transactions.sizes(ids).await.map_err(store_error)?.values().sum();
         if bytes > MAX_LOAD_BYTES {
             return Err(FlowError::internal(format!(
                 "cannot load states from transactions of {bytes} bytes at once: the limit is \
@@ -717,16 +744,7 @@ impl FlowHost {
             .into());
         }
         let _reserved = self.load_budget.reserve(bytes).await;
-        let found = self.transactions.load(&ids).await.map_err(store_error)?;
-        let mut states = Vec::with_capacity(refs.len());
-        for reference in refs {
-            let state = found
-                .get(&reference.tx)
-                .and_then(|transaction| transaction.wire().output(reference.index))
-                .ok_or_else(|| FlowError::unknown(format_args!("state {reference}")))?;
-            states.push(state);
-        }
-        Ok(Reply::States(states))
+        read(&self.transactions.load(ids).await.map_err(store_error)?)
     }
 
     async fn digest(&self, content: ContentId, size: u64) -> Result<AttachmentHandle, HostError> {

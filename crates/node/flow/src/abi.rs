@@ -221,8 +221,8 @@ pub enum Call {
     FreshKey(PublicKey),
     /// `Context::owner_of`.
     OwnerOf(PublicKey),
-    /// Returns the `NetworkBasis` of a transaction with these signers.
-    Basis(Vec<PublicKey>),
+    /// Returns the `NetworkBasis` of a transaction with these signers and parents.
+    Basis(Vec<PublicKey>, Vec<TxId>),
 }
 
 /// Refers to one of the flow's own sessions. A module never sees a session ID.

@@ -265,9 +265,20 @@ impl Context {
     }
 
     #[doc(hidden)]
-    pub async fn basis(&self, signers: BTreeSet<PublicKey>) -> Result<NetworkBasis, FlowError> {
+    pub async fn basis(
+        &self,
+        signers: BTreeSet<PublicKey>,
+        parents: BTreeSet<TxId>,
+    ) -> Result<NetworkBasis, FlowError> {
         let reply = self.operation(Request::Basis(signers)).await?;
-        expect_reply!(reply, Reply::Basis, "the basis of a transaction")
+        let mut basis = expect_reply!(reply, Reply::Basis, "the basis of a transaction")?;
+        if !basis.signing_keys.is_empty() && !parents.is_empty() {
+            let request = HostRequest::StaleSigners(parents.into_iter().collect());
+            let reply = self.host_request(request).await?;
+            let parties = expect_reply!(reply, Reply::Parties, "parties")?;
+            basis.stale_signers = parties.into_iter().map(|party| party.owning_key).collect();
+        }
+        Ok(basis)
     }
 
     /// Returns whether a transaction needs no notary, and has a signer that was replaced after it was
@@ -278,7 +289,7 @@ impl Context {
         if wire.needs_notary() {
             return Ok(false);
         }
-        let now = self.basis(wire.party_signers().cloned().collect()).await?;
+        let now = self.basis(wire.party_signers().cloned().collect(), BTreeSet::new()).await?;
         Ok(now.key_successions > wire.key_successions() && now.signing_keys != *wire.signing_keys())
     }
 
@@ -338,12 +349,22 @@ impl Context {
 
     /// Signs a transaction with each key in `by`. Each must be the identity key of this node, the
     /// key of one of its accounts, or one of its [fresh keys](Self::fresh_key).
+    ///
+    /// # Errors
+    /// If a key is [confirming](WireTransaction::confirming_keys), fails unless the transaction is valid
+    /// and the vault has the node's stale issuances among its inputs and reference states.
     pub async fn sign(
         &self,
         transaction: &WireTransaction,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
         self.check_fresh_signers(transaction, &by).await?;
+        // A peer may have supplied a thief's issuance, and can use the signature without this node.
+        if by.iter().any(|key| transaction.confirming_keys().contains(key)) {
+            let unsigned = SignedTransaction::unsigned(transaction.clone());
+            let policy = SignaturePolicy::AllBut(unsigned.missing_signers().into_iter().collect());
+            self.verify_with(&unsigned, Vec::new(), policy).await?;
+        }
         self.sign_id(transaction.id(), by).await
     }
 
@@ -351,7 +372,8 @@ impl Context {
     /// cover the hidden parts too. A package needs the operator's grant `signTearOffs`.
     ///
     /// # Errors
-    /// Refuses a fresh key, whose signature would also accept any hidden output for that key.
+    /// Refuses a fresh key, whose signature would also accept any hidden output for that key. After a
+    /// key succession, also refuses a [confirming key](WireTransaction::confirming_keys).
     pub async fn sign_tear_off(
         &self,
         tear_off: &FilteredTransaction,
@@ -360,6 +382,8 @@ impl Context {
         if by.iter().any(PublicKey::is_fresh) {
             return Err(FlowError::internal("a fresh key cannot sign a tear-off"));
         }
+        let checked = by.iter().try_for_each(|key| tear_off.check_not_confirming(key));
+        checked.map_err(|error| FlowError::failed(format!("cannot sign the tear-off: {error}")))?;
         self.sign_id(tear_off.id(), by).await
     }
 

@@ -257,6 +257,9 @@ pub enum HostRequest {
         /// The arguments of the application's external action (side effect), as JSON.
         arguments: String,
     },
+    /// Finds the parties whose replaced keys have signed stale issuances among these transactions.
+    /// Unknown IDs are skipped. The reply is [`Reply::Parties`].
+    StaleSigners(Vec<TxId>),
 }
 
 impl HostRequest {
@@ -294,6 +297,7 @@ impl HostRequest {
             Self::DigestDraft { .. } => "digest-draft",
             Self::StoreAttachment { .. } => "store-attachment",
             Self::SideEffect { .. } => "side-effect",
+            Self::StaleSigners(_) => "stale-signers",
         }
     }
 
@@ -400,7 +404,7 @@ pub enum Reply {
     Selection(Selection),
     /// The result of an aggregate vault query.
     Groups(Vec<Group>),
-    /// The members of the network.
+    /// Members of the network.
     Parties(Vec<Party>),
     /// The request cannot be served at present, for this reason. The flow may repeat it.
     Unavailable(String),
@@ -628,6 +632,7 @@ impl HostRequest {
             }
             Self::MissingTransactions { ids, .. }
             | Self::Unshown { ids, .. }
+            | Self::StaleSigners(ids)
             | Self::Transactions { ids, .. } => fingerprint.texts(ids),
             Self::Ancestors(query) => fingerprint.texts(&query.ids),
             Self::Deposit { deposits, .. } => {

@@ -103,6 +103,7 @@ impl NetworkView {
             parameters: self.parameters,
             key_successions: count,
             signing_keys: self.key_successions.signing_keys(signers, count),
+            stale_signers: BTreeSet::new(),
         }
     }
 

@@ -7,7 +7,7 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    reference::{AttachmentId, StateRef},
+    reference::{AttachmentId, StateRef, TxId},
     state::{StateAndRef, TransactionState},
     time::{TimeWindow, Timestamp},
     transaction::{BuildError, Command, TransactionParts, WireTransaction},
@@ -24,6 +24,8 @@ pub struct NetworkBasis {
     pub key_successions: u32,
     /// Each of the transaction's signers that they have replaced, with the key that signs for it.
     pub signing_keys: BTreeMap<PublicKey, PublicKey>,
+    /// The owning keys of the parties that have a stale issuance among the inputs and reference states.
+    pub stale_signers: BTreeSet<PublicKey>,
 }
 
 /// Assembles a transaction. Inputs, outputs and commands keep the order in which they are added.
@@ -163,12 +165,20 @@ impl TransactionBuilder {
         self.parts.party_signers().cloned().collect()
     }
 
+    /// Returns the transactions that have produced the inputs and reference states so far.
+    pub fn parents(&self) -> BTreeSet<TxId> {
+        self.parts.inputs.iter().chain(&self.parts.references).map(|state| state.tx).collect()
+    }
+
     /// Sets what the transaction states about the network, once all its signers are known. In a flow,
     /// `Context::build` does this.
     #[must_use]
     pub fn basis(mut self, basis: NetworkBasis) -> Self {
         self.parts.parameters = basis.parameters;
         self.parts.key_successions = basis.key_successions;
+        let confirming =
+            basis.signing_keys.keys().filter(|it| basis.stale_signers.contains(it.host()));
+        self.parts.confirming_keys = confirming.cloned().collect();
         self.parts.signing_keys = basis.signing_keys;
         self
     }

@@ -151,7 +151,18 @@ pub enum Component {
     /// The number of key successions that apply.
     KeySuccessions(NonZeroU32),
     /// A replaced key that must sign, and the key that signs for it.
-    SigningKey((PublicKey, PublicKey)),
+    SigningKey(SigningKeyEntry),
+}
+
+/// A replaced key that must sign a transaction.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct SigningKeyEntry {
+    /// The key that a key succession has replaced.
+    pub replaced: PublicKey,
+    /// The key that signs for it.
+    pub signing_key: PublicKey,
+    /// Whether it is one of the [confirming keys](crate::WireTransaction::confirming_keys).
+    pub is_confirming: bool,
 }
 
 impl Component {

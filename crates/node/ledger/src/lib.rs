@@ -62,7 +62,7 @@ pub mod view;
 pub use account::{Account, AccountName};
 pub use builder::{NetworkBasis, TransactionBuilder};
 pub use canonical::DecodeError;
-pub use component::{CommandData, Component, ComponentGroup};
+pub use component::{CommandData, Component, ComponentGroup, SigningKeyEntry};
 pub use contract_upgrade::UpgradedState;
 pub use ledger_transaction::{
     Attachment, AttachmentTooLargeError, Contract, ContractRegistry, ContractViolation,

@@ -86,13 +86,20 @@ pub enum TearOffError {
     /// The tear-off hides a command that a signer must see before signing. Holds the signer's key.
     #[error("not all commands that {} must sign are visible in the tear-off", .0.to_string_short())]
     HiddenCommand(PublicKey),
+    /// The signature of this key would confirm a stale issuance, which a thief may have made.
+    #[error(
+        "the signature of {} would confirm a state that was issued under its party's replaced key; \
+         that party must see the whole transaction, or first move the state to itself",
+        .0.to_string_short()
+    )]
+    Confirming(PublicKey),
 }
 
 impl FilteredTransaction {
     /// Builds a tear-off that reveals the components of `wire` for which `keep` returns true.
     ///
-    /// If any command is revealed, the signers of all commands are revealed too, so that a signer
-    /// can determine which commands require its signature.
+    /// If any command is revealed, the signers of all commands and their signing keys are revealed too,
+    /// so that a signer can determine what its signature is for.
     ///
     /// # Errors
     /// Returns an error if `keep` selects no component.
@@ -106,9 +113,10 @@ impl FilteredTransaction {
             let group = component.group();
             let position = positions[group.number()];
             positions[group.number()] += 1;
-            // The commands group is visited before the signers group.
+            // The commands group is visited before these groups.
             let signers_of_command =
-                group == ComponentGroup::Signers && visible.contains_key(&ComponentGroup::Commands);
+                matches!(group, ComponentGroup::Signers | ComponentGroup::SigningKeys)
+                    && visible.contains_key(&ComponentGroup::Commands);
             if signers_of_command || keep(&component) {
                 let components = visible.entry(group).or_default();
                 components.push((position, component));
@@ -221,6 +229,18 @@ impl FilteredTransaction {
             if must_sign && !visible.contains(&position) {
                 return Err(TearOffError::HiddenCommand(key.clone()));
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that `key` is not one of the [confirming keys](WireTransaction::confirming_keys).
+    pub fn check_not_confirming(&self, key: &PublicKey) -> Result<(), TearOffError> {
+        self.check_all_visible(ComponentGroup::SigningKeys)?;
+        let is_confirming = self.visible_in(ComponentGroup::SigningKeys).any(|(_, component)| {
+            matches!(component, Component::SigningKey(it) if it.is_confirming && it.replaced == *key)
+        });
+        if is_confirming {
+            return Err(TearOffError::Confirming(key.clone()));
         }
         Ok(())
     }

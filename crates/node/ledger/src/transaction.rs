@@ -19,7 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
-    component::{self, CommandData, Component, ComponentGroup, EncodedGroups, RawTransaction},
+    component::{
+        self, CommandData, Component, ComponentGroup, EncodedGroups, RawTransaction,
+        SigningKeyEntry,
+    },
     limits::{MAX_SIGNATURES, MAX_SIGNERS_PER_COMMAND, MAX_WIRE_BYTES},
     reference::{AttachmentId, StateRef, TxId},
     signature::{TransactionSignature, TransactionSignatureError},
@@ -99,6 +102,8 @@ pub(crate) struct TransactionParts {
     pub(crate) submitter: Option<PublicKey>,
     pub(crate) key_successions: u32,
     pub(crate) signing_keys: BTreeMap<PublicKey, PublicKey>,
+    /// A subset of the replaced keys in `signing_keys`.
+    pub(crate) confirming_keys: BTreeSet<PublicKey>,
 }
 
 /// The error returned when a transaction violates a structural rule, which is a rule that can be
@@ -360,6 +365,12 @@ impl WireTransaction {
         &self.parts.signing_keys
     }
 
+    /// Returns the replaced keys whose signatures also confirm their party's stale issuances among the
+    /// inputs and reference states. Such a key does not sign a tear-off.
+    pub fn confirming_keys(&self) -> &BTreeSet<PublicKey> {
+        &self.parts.confirming_keys
+    }
+
     /// Verifies a signature of this transaction. For a replaced key, only its
     /// [signing key](Self::signing_keys) can have made it.
     pub fn verify_signature(
@@ -437,7 +448,7 @@ impl WireTransaction {
             .chain(parts.parameters.map(Component::Parameters))
             .chain(parts.submitter.clone().map(Component::Submitter))
             .chain(NonZeroU32::new(parts.key_successions).map(Component::KeySuccessions))
-            .chain(parts.signing_keys.clone().into_iter().map(Component::SigningKey))
+            .chain(parts.signing_key_entries().map(Component::SigningKey))
     }
 
     pub(crate) fn encode_groups(&self) -> EncodedGroups {
@@ -503,6 +514,14 @@ impl TransactionParts {
         // Any holder of a backchain could otherwise try a fresh key on every member.
         let participants = self.outputs.iter().flat_map(|output| &output.participants);
         signers.chain(participants.filter(|key| key.is_fresh()))
+    }
+
+    fn signing_key_entries(&self) -> impl Iterator<Item = SigningKeyEntry> {
+        self.signing_keys.iter().map(|(replaced, signing_key)| SigningKeyEntry {
+            replaced: replaced.clone(),
+            signing_key: signing_key.clone(),
+            is_confirming: self.confirming_keys.contains(replaced),
+        })
     }
 
     /// Checks the structural rules, which require no data other than the transaction.
@@ -658,7 +677,7 @@ impl TransactionParts {
             encoded(self.parameters),
             encoded(&self.submitter),
             encoded(NonZeroU32::new(self.key_successions)),
-            encoded(&self.signing_keys),
+            encoded(self.signing_key_entries()),
         ]
     }
 
@@ -681,15 +700,18 @@ impl TransactionParts {
                     Component::Parameters(hash) => parts.parameters = Some(hash),
                     Component::Submitter(key) => parts.submitter = Some(key),
                     Component::KeySuccessions(count) => parts.key_successions = count.get(),
-                    Component::SigningKey(pair) => signing_keys.push(pair),
+                    Component::SigningKey(entry) => signing_keys.push(entry),
                 }
             }
         }
-        if !signing_keys.is_sorted_by(|one, other| one.0 < other.0) {
+        if !signing_keys.is_sorted_by(|one, other| one.replaced < other.replaced) {
             let reason = "the replaced keys are not in ascending order or contain duplicates";
             return Err(DecodeError::invalid("transaction", reason));
         }
-        parts.signing_keys = signing_keys.into_iter().collect();
+        for SigningKeyEntry { replaced, signing_key, is_confirming } in signing_keys {
+            parts.confirming_keys.extend(is_confirming.then(|| replaced.clone()));
+            parts.signing_keys.insert(replaced, signing_key);
+        }
         if signers.len() != commands.len() {
             let signers = signers.len();
             let commands = commands.len();

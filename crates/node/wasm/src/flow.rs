@@ -23,7 +23,7 @@ use quorate_flow::{
 };
 use quorate_identity::X500Name;
 use quorate_ledger::canonical::encode;
-use quorate_ledger::limits::{MAX_SIGNATURES, MAX_TRANSACTION_BYTES};
+use quorate_ledger::limits::{MAX_INPUTS, MAX_REFERENCES, MAX_SIGNATURES, MAX_TRANSACTION_BYTES};
 use quorate_ledger::{ContractRef, SignedTransaction};
 use serde_json::Value;
 
@@ -58,6 +58,8 @@ const MAX_SESSIONS: usize = 1_000;
 const MAX_NESTED_CHECKS: usize = 4;
 /// Maximum number of keys in one signing request. Each input of a payment can have a fresh key.
 const MAX_SIGNING_KEYS: usize = 256;
+/// The most transactions whose outputs one transaction can use.
+const MAX_PARENTS: usize = MAX_INPUTS + MAX_REFERENCES;
 
 /// The reason why the node ends a flow without returning to its code.
 #[derive(Debug, thiserror::Error)]
@@ -281,10 +283,15 @@ impl GuestFlow<'_> {
             Call::Notaries => reply(ctx.notaries().await),
             Call::NodesOf(party) => reply(ctx.nodes_of(&party).await),
             Call::NetworkParameters => reply(ctx.network_parameters().await),
-            Call::Basis(signers) if signers.len() > MAX_SIGNATURES => {
+            Call::Basis(signers, _) if signers.len() > MAX_SIGNATURES => {
                 Err(self.forbid(format!("name more than {MAX_SIGNATURES} signers")))
             }
-            Call::Basis(signers) => reply(ctx.basis(signers.into_iter().collect()).await),
+            Call::Basis(_, parents) if parents.len() > MAX_PARENTS => {
+                Err(self.forbid(format!("name more than {MAX_PARENTS} parent transactions")))
+            }
+            Call::Basis(signers, parents) => {
+                reply(self.guard.basis(signers.into_iter().collect(), parents).await)
+            }
             Call::Contract(name) => reply(self.contract(name).await),
             Call::Settings(name) => reply(ctx.settings::<Value>(&name).await.map(Json)),
             Call::SideEffect(_, arguments) if arguments.len() > MAX_EFFECT_BYTES => {

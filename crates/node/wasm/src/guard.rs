@@ -14,8 +14,8 @@ use quorate_identity::PublicKey;
 use quorate_ledger::contract_policy::{PLATFORM_APP, app_of, is_valid_app_name};
 use quorate_ledger::vault::{Criteria, Field, SortKey};
 use quorate_ledger::{
-    AttachmentId, ComponentGroup, FilteredTransaction, SignedTransaction, StateAndRef, StateRef,
-    WireTransaction,
+    AttachmentId, ComponentGroup, FilteredTransaction, NetworkBasis, SignedTransaction,
+    StateAndRef, StateRef, TxId, WireTransaction,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -91,7 +91,7 @@ impl<'a> Guard<'a> {
             | Call::Notaries
             | Call::NodesOf(_)
             | Call::NetworkParameters
-            | Call::Basis(_)
+            | Call::Basis(..)
             | Call::Contract(_)
             | Call::SendIdentities(..)
             | Call::ReceiveIdentities(_) => Ok(()),
@@ -212,6 +212,31 @@ impl<'a> Guard<'a> {
         };
         let first = states.iter().find(|it| missing.contains(&it.tx));
         first.map_or(error, |state| FlowError::unknown(format_args!("state {state}")))
+    }
+
+    /// Returns the basis of a new transaction, as if the node lacked the hidden `parents` that the
+    /// package may not read.
+    pub(crate) async fn basis(
+        &mut self,
+        signers: BTreeSet<PublicKey>,
+        parents: Vec<TxId>,
+    ) -> Result<NetworkBasis, FlowError> {
+        let mut visible = BTreeSet::from_iter(parents.iter().copied());
+        let basis = self.ctx.basis(signers.clone(), visible.clone()).await?;
+        if basis.stale_signers.is_empty() {
+            return Ok(basis);
+        }
+        let hidden = Supervisor(self.ctx).missing_or_hidden(parents).await?;
+        if hidden.is_empty() {
+            return Ok(basis);
+        }
+        for id in &hidden {
+            visible.remove(id);
+        }
+        let mut readable = self.ctx.transactions(hidden).await?;
+        self.filter_transactions(&mut readable).await?;
+        visible.extend(readable.iter().map(SignedTransaction::id));
+        self.ctx.basis(signers, visible).await
     }
 
     /// Checks loaded transactions before the guest sees them. Removes the hidden ones if it may not read

@@ -57,7 +57,7 @@ impl Context {
     /// # Errors
     /// Fails if the transaction breaks a structural rule.
     pub async fn build(&self, builder: TransactionBuilder) -> Result<WireTransaction, FlowError> {
-        let basis = self.basis(builder.party_signers()).await?;
+        let basis = self.basis(builder.party_signers(), builder.parents()).await?;
         Ok(builder.basis(basis).build(self.entropy().await?)?)
     }
 

@@ -207,8 +207,12 @@ impl Context {
     }
 
     #[doc(hidden)]
-    pub async fn basis(&self, signers: BTreeSet<PublicKey>) -> Result<NetworkBasis, FlowError> {
-        call(Call::Basis(signers.into_iter().collect())).await
+    pub async fn basis(
+        &self,
+        signers: BTreeSet<PublicKey>,
+        parents: BTreeSet<TxId>,
+    ) -> Result<NetworkBasis, FlowError> {
+        call(Call::Basis(signers.into_iter().collect(), parents.into_iter().collect())).await
     }
 
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {

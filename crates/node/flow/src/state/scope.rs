@@ -31,6 +31,7 @@ pub(super) fn confine(request: &mut HostRequest, scope: &AccountScope) -> Result
         HostRequest::Verify { .. }
         | HostRequest::MissingTransactions { .. }
         | HostRequest::Unshown { .. }
+        | HostRequest::StaleSigners(_)
         | HostRequest::Transactions { .. }
         | HostRequest::Ancestors(_)
         | HostRequest::States { .. }

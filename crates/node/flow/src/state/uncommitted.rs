@@ -82,6 +82,7 @@ impl StepOutput {
             HostRequest::Verify { transaction, .. } => is_recorded(transaction.id()),
             HostRequest::MissingTransactions { ids, .. }
             | HostRequest::Unshown { ids, .. }
+            | HostRequest::StaleSigners(ids)
             | HostRequest::Transactions { ids, .. } => ids.iter().copied().any(is_recorded),
             HostRequest::Account(_) => {
                 let mut outputs = self.finals().flat_map(|it| it.transaction.wire().outputs());

@@ -281,6 +281,15 @@ impl KeySuccessions {
         replacements.filter(|it| it.number > stated).map(|it| &it.party).collect()
     }
 
+    /// Returns the parties that by now are [stale signers](Self::stale_signers) of any of `parents`.
+    pub fn all_stale_signers<'t>(
+        &self,
+        parents: impl IntoIterator<Item = &'t WireTransaction>,
+    ) -> Vec<Party> {
+        let parties = parents.into_iter().flat_map(|it| self.stale_signers(it, self.count()));
+        std::collections::BTreeSet::from_iter(parties).into_iter().cloned().collect()
+    }
+
     /// Returns whether a transaction has [stale signers](Self::stale_signers) by now.
     pub fn is_stale(&self, issuance: &WireTransaction) -> bool {
         !self.stale_signers(issuance, self.count()).is_empty()

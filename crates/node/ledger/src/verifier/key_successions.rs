@@ -81,10 +81,11 @@ pub(super) async fn check_stale_issuances<H: Host>(
 }
 
 /// Returns whether `party` or one of its accounts signs a command of the state's application, a notary change
-/// or an upgrade. Another application's command does not count, because an oracle does not see the inputs.
+/// or an upgrade, with a confirming key. Other keys may have signed a tear-off, which hides the inputs.
 fn is_confirmed_by(wire: &WireTransaction, state: &TransactionState, party: &Party) -> bool {
     let is_replacement = wire.is_notary_change() || wire.is_contract_upgrade();
     let app = app_of(&state.contract.name);
     let commands = wire.commands().iter().filter(|it| is_replacement || app_of(&it.kind) == app);
-    commands.flat_map(|command| &command.signers).any(|key| *key.host() == party.owning_key)
+    let mut signers = commands.flat_map(|command| &command.signers);
+    signers.any(|key| *key.host() == party.owning_key && wire.confirming_keys().contains(key))
 }

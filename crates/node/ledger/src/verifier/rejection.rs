@@ -120,7 +120,8 @@ pub enum InvalidTransaction {
     /// The transaction uses a stale issuance without the signature of the party that seems to have made it.
     #[error(
         "state {0} was issued without a notary under a key that {1} has since replaced, so a thief may \
-         have forged it; that party must sign in a command of the state's application"
+         have forged it; that party must sign in a command of the state's application, and the builder \
+         must have had the issuance"
     )]
     StaleIssuance(StateRef, Box<Party>),
     /// This node's signature would confirm a stale issuance that is not in its vault.

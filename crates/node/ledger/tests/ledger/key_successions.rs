@@ -8,8 +8,8 @@ use quorate_ledger::network::{KeySuccession, KeySuccessions, SignedKeySuccession
 use quorate_ledger::verifier::{InvalidTransaction, Request};
 use quorate_ledger::{
     BuildError, Command, ComponentGroup, FilteredTransaction, NetworkBasis, NotarisationMessage,
-    NotarisationPayload, NotaryError, SignedTransaction, StateRef, TransactionBuilder,
-    TransactionSignature, WireTransaction, notary_change, try_sign_transaction,
+    NotarisationPayload, NotaryError, SignedTransaction, StateRef, TearOffError,
+    TransactionBuilder, TransactionSignature, WireTransaction, notary_change, try_sign_transaction,
 };
 
 use crate::host::{Node, proposal};
@@ -48,11 +48,17 @@ fn node(all: &[(&str, &str, &str)]) -> Node {
 fn basis(node: &Node, builder: &TransactionBuilder) -> NetworkBasis {
     let count = node.key_successions.count();
     let signing_keys = node.key_successions.signing_keys(&builder.party_signers(), count);
-    NetworkBasis { parameters: None, key_successions: count, signing_keys }
+    NetworkBasis { key_successions: count, signing_keys, ..NetworkBasis::default() }
 }
 
 fn build(node: &Node, builder: TransactionBuilder) -> WireTransaction {
     let basis = basis(node, &builder);
+    builder.basis(basis).build([7; 32]).unwrap()
+}
+
+/// Builds a transaction that names Bank as a stale signer.
+fn build_confirming(node: &Node, builder: TransactionBuilder) -> WireTransaction {
+    let basis = NetworkBasis { stale_signers: [public("Bank")].into(), ..basis(node, &builder) };
     builder.basis(basis).build([7; 32]).unwrap()
 }
 
@@ -162,7 +168,7 @@ fn stale_issuance_needs_its_signer_in_a_command_of_its_application() {
     let mut node = node(&[BANK]);
     let state = issue(100).output(0).unwrap();
     let verdict = |node: &Node, builder| {
-        let tx = SignedTransaction::unsigned(build(node, builder));
+        let tx = SignedTransaction::unsigned(build_confirming(node, builder));
         let policy = AllBut(tx.missing_signers().into_iter().collect());
         node.verify(Request { signatures: &policy, ..proposal(&tx) }).map_err(|it| *it.reason)
     };
@@ -183,7 +189,7 @@ fn stale_issuance_needs_its_signer_in_a_command_of_its_application() {
     let reason = verdict(&node, confirmed.clone()).unwrap_err();
     assert!(matches!(reason, InvalidTransaction::ForgedIssuance(_)), "{reason}");
     // A non-validating notary signs whatever signatures are missing.
-    let notarised = signed(build(&node, confirmed.clone()), &["Alice", "Notary"]);
+    let notarised = signed(build_confirming(&node, confirmed.clone()), &["Alice", "Notary"]);
     let policy = AllBut(vec![public("Bank")]);
     let reason = refusal(&node, Request { signatures: &policy, ..proposal(&notarised) });
     assert!(matches!(reason, InvalidTransaction::ForgedIssuance(_)), "{reason}");
@@ -193,6 +199,29 @@ fn stale_issuance_needs_its_signer_in_a_command_of_its_application() {
     // It was spent before the key succession.
     let history = signed(payment(), &["Alice", "Notary"]);
     node.verify(Request { signatures: &All, ..proposal(&history) }).unwrap();
+}
+
+#[test]
+fn key_that_may_sign_a_tear_off_confirms_no_stale_issuance() {
+    let node = node(&[BANK]);
+    let bank = public("Bank");
+    let attested = || paying().add_command(command("coin.Attest", "Bank"));
+    let tear_off = |wire: &WireTransaction, group| {
+        FilteredTransaction::build(wire, |component| component.group() == group).unwrap()
+    };
+
+    let unmarked = build(&node, attested());
+    tear_off(&unmarked, ComponentGroup::Commands).check_not_confirming(&bank).unwrap();
+    let tx = SignedTransaction::unsigned(unmarked);
+    let policy = AllBut(tx.missing_signers().into_iter().collect());
+    let reason = refusal(&node, Request { signatures: &policy, ..proposal(&tx) });
+    assert!(matches!(reason, InvalidTransaction::StaleIssuance(..)), "{reason}");
+
+    let marked = WireTransaction::decode(build_confirming(&node, attested()).as_bytes()).unwrap();
+    let check = |group| tear_off(&marked, group).check_not_confirming(&bank);
+    assert_eq!(check(ComponentGroup::Commands), Err(TearOffError::Confirming(bank.clone())));
+    let hidden = TearOffError::Hidden(ComponentGroup::SigningKeys);
+    assert_eq!(check(ComponentGroup::Outputs), Err(hidden));
 }
 
 #[test]

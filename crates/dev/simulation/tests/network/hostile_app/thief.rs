@@ -121,7 +121,7 @@ impl Theft {
         let Some(mut key) = key else { return Ok(()) };
         let payee = ctx.party(&self.bystander).await?.owning_key;
         let builder = draft(ctx, coins, payee, vec![stolen.clone()]).await?;
-        let mut basis = ctx.basis(builder.party_signers()).await?;
+        let mut basis = ctx.basis(builder.party_signers(), builder.parents()).await?;
         let reason = match self.kind {
             Kind::Backdate => {
                 basis = NetworkBasis::default();

@@ -90,7 +90,7 @@ pub(super) fn calls() -> Vec<Call> {
             party("Bob").owning_key.for_account(AccountId([7; 16])),
         )),
         Call::CheckIssuer("cash".into(), party("Bob")),
-        Call::Basis(keys()),
+        Call::Basis(keys(), vec![id]),
     ]
 }
 
