@@ -4,6 +4,7 @@
 //! whose database it shares.
 
 use std::fs::{File, TryLockError};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use crate::lifecycle::prepared::PreparedNode;
 /// Limits the delay of a start if an advertised address drops packets.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The file of the [`PortClaim`], in the base directory.
+const PORT_LOCK_FILE: &str = ".p2p-port.lock";
+
 /// Whether this process duplicates one that serves the node's addresses.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Standing {
@@ -32,23 +36,27 @@ pub(crate) enum Standing {
 }
 
 /// Shows that a command may listen on the P2P port, until it is dropped. An instance would mistake
-/// that command for a copy, or fail to bind the port. It is a shared lock on the base directory.
+/// that command for a copy, or fail to bind the port. It is a shared lock on a file that no
+/// other user can open.
 pub(crate) struct PortClaim {
     _lock: File,
 }
 
 impl PortClaim {
-    /// Returns `None` if the file system has no locks. The command works without the claim.
+    /// Returns `None` if the file cannot be locked. The command works without the claim.
     pub(crate) fn take(prepared: &PreparedNode) -> Option<Self> {
-        let directory = File::open(&prepared.configuration.base_directory).ok()?;
+        let path = prepared.configuration.base_directory.join(PORT_LOCK_FILE);
+        let file =
+            File::options().read(true).append(true).create(true).mode(0o600).open(path).ok()?;
         // Only `check_absent` takes the exclusive lock, and releases it at once.
-        directory.lock_shared().ok()?;
-        Some(Self { _lock: directory })
+        file.lock_shared().ok()?;
+        Some(Self { _lock: file })
     }
 
     /// Fails while a command has a claim.
     pub(crate) fn check_absent(prepared: &PreparedNode) -> Result<(), NodeError> {
-        match File::open(&prepared.configuration.base_directory).map(|it| it.try_lock()) {
+        let path = prepared.configuration.base_directory.join(PORT_LOCK_FILE);
+        match File::options().append(true).open(path).map(|it| it.try_lock()) {
             Ok(Err(TryLockError::WouldBlock)) => Err(NodeError::PortUsedByCommand),
             _ => Ok(()),
         }
