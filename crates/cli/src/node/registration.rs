@@ -148,7 +148,7 @@ pub(super) async fn run(
         };
         exchange.run(&mut registration).await?;
         if !registration.outstanding().is_empty() {
-            show!("Run this command again after the approval.");
+            show!("Run this command again after the approval{}.", resume_hint(&registration));
             return Ok(ExitCode::from(PENDING_EXIT_CODE));
         }
     }
@@ -178,8 +178,15 @@ fn write_csrs(
             .with_context(|| format!("cannot write {}", file.display()))?;
         show!("Wrote {}. Send it to the network's operator.", file.display());
     }
-    show!("Then repeat this command with --certificates FILE for each reply, without --csr-out.");
+    let resume = resume_hint(registration);
+    show!(
+        "Then repeat this command with --certificates FILE for each reply, without --csr-out{resume}."
+    );
     Ok(())
+}
+
+fn resume_hint(registration: &Registration<'_>) -> String {
+    registration.resume_code().map(|code| format!(", and with --resume {code}")).unwrap_or_default()
 }
 
 fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Result<()> {
