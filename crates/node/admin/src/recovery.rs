@@ -104,7 +104,8 @@ pub struct RecoveryReport {
     pub held: BTreeMap<TxId, String>,
     /// What was signed in the node's name, and the database lacked.
     pub signed: OwnSignatureReport,
-    /// The states of fresh keys whose secret the key store lacks. They are marked as consumed.
+    /// The states of fresh keys whose secret the key store lacks. They are marked as consumed, and
+    /// reported until the operator acknowledges that.
     pub lost_with_key: StateTotals,
     /// What came from the node's deposits.
     pub deposits: DepositReport,
@@ -488,15 +489,18 @@ async fn fetch(
     deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
     deposits.report.unrepaired.extend(findings.unrepaired.iter().cloned());
     held.retain(|id, _| !deposited.contains(id));
+    let notaries = notaries::compare(ledger, findings, on_progress).await?;
+    // This comes last, so that the comparison does not report the same states.
+    Box::pin(lost_keys::remove_states(ledger, on_progress)).await?;
+    let (signed, lost_with_key) = ledger.take_report();
     Ok(RecoveryReport {
         ended_flows: 0,
         deposits: deposits.report,
         members,
         held,
-        signed: ledger.take_signed(),
+        signed,
         unasked,
-        notaries: notaries::compare(ledger, findings, on_progress).await?,
-        // This comes last, so that the comparison does not report the same states.
-        lost_with_key: Box::pin(lost_keys::remove_states(ledger, on_progress)).await?,
+        notaries,
+        lost_with_key,
     })
 }

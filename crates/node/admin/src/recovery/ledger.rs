@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_flow::{AttachmentHandle, Audience, Finality, Recording, StatesToRecord};
 use quorate_identity::X500Name;
-use quorate_ledger::{AttachmentId, SignedTransaction, StateRef, TxId, WireTransaction};
+use quorate_ledger::{
+    AttachmentId, SignedTransaction, StateAndRef, StateRef, Timestamp, TxId, WireTransaction,
+};
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, LEASE_RESOURCE, OfflineNode};
 use quorate_node_flow_runner::contracts::Contracts;
@@ -19,8 +21,9 @@ use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
     DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, UnitOfWork, Writer, migrate,
 };
+use serde::{Deserialize, Serialize};
 
-use super::{OwnSignatureReport, consent};
+use super::{OwnSignatureReport, StateTotals, consent};
 
 pub(super) struct Ledger<'a> {
     pub(super) node: &'a OfflineNode,
@@ -33,9 +36,35 @@ pub(super) struct Ledger<'a> {
     keeps_flows: bool,
     /// Set once a lost transaction has shown that the node uses fresh keys.
     hides_history: AtomicBool,
-    /// The recordings that `signed` must count when they are committed.
+    /// The recordings with the node's signature that are not committed yet.
     uncounted: Mutex<BTreeSet<TxId>>,
-    signed: Mutex<OwnSignatureReport>,
+    unacknowledged: Mutex<Unacknowledged>,
+}
+
+/// The parts of the report that a later run cannot find again.
+#[derive(Serialize, Deserialize)]
+struct Unacknowledged {
+    /// The start of the first recovery that has added to them, by the database's clock.
+    since: Timestamp,
+    signed: OwnSignatureReport,
+    lost_with_key: StateTotals,
+}
+
+impl Unacknowledged {
+    async fn load(store: &Store) -> Result<Self, Error> {
+        let stored = store.setting(Findings::TOTALS_SETTING).await?;
+        let since = store.recording_time().await?;
+        Ok(stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_else(|| Self {
+            since,
+            signed: OwnSignatureReport::default(),
+            lost_with_key: StateTotals::default(),
+        }))
+    }
+
+    fn add_to(&self, unit: &mut UnitOfWork) {
+        let text = serde_json::to_string(self).expect("a report serialises to JSON");
+        unit.settings.push((Findings::TOTALS_SETTING.to_owned(), Some(text)));
+    }
 }
 
 /// Creates a temporary directory for confidential transactions.
@@ -78,8 +107,7 @@ impl<'a> Ledger<'a> {
         writer: &'a Writer,
         keeps_flows: bool,
     ) -> Result<Self, Error> {
-        let signed = node.prepared.store.setting(Findings::SIGNED_SETTING).await?;
-        let signed = signed.and_then(|text| serde_json::from_str(&text).ok());
+        let unacknowledged = Mutex::new(Unacknowledged::load(&node.prepared.store).await?);
         let contracts = node.prepared.contracts(writer, node.peers());
         let forgeries = Box::new(Forgeries::new(
             node.prepared.store.clone(),
@@ -95,7 +123,7 @@ impl<'a> Ledger<'a> {
             keeps_flows,
             hides_history: AtomicBool::new(false),
             uncounted: Mutex::default(),
-            signed: Mutex::new(signed.unwrap_or_default()),
+            unacknowledged,
         })
     }
 
@@ -135,19 +163,21 @@ impl<'a> Ledger<'a> {
         let wires = unit.recordings.iter().map(|it| it.transaction.wire());
         let own = Vec::from_iter(wires.filter(|wire| lock(&self.uncounted).remove(&wire.id())));
         if !own.is_empty() {
+            let stored = self.transactions(&Vec::from_iter(own.iter().map(|it| it.id()))).await?;
+            let mut report = lock(&self.unacknowledged);
             for wire in own {
-                self.note_signed(wire);
+                // A recovery has counted what it has stored as a backchain, or has held.
+                if stored.get(&wire.id()).is_none_or(|it| it.recorded_at < report.since) {
+                    self.note_signed(&mut report.signed, wire);
+                }
             }
-            let text =
-                serde_json::to_string(&*lock(&self.signed)).expect("a report serialises to JSON");
-            unit.settings.push((Findings::SIGNED_SETTING.to_owned(), Some(text)));
+            report.add_to(&mut unit);
         }
         self.writer.commit(unit).await?;
         Ok(())
     }
 
-    fn note_signed(&self, wire: &WireTransaction) {
-        let mut signed = lock(&self.signed);
+    fn note_signed(&self, signed: &mut OwnSignatureReport, wire: &WireTransaction) {
         signed.transactions.add(wire.id());
         // An issuance of tokens may also move other tokens.
         let has_issue_command = wire.commands().iter().any(|it| it.kind.ends_with(".Issue"));
@@ -156,9 +186,23 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// Returns what this and the unacknowledged recoveries have added in the node's name.
-    pub(super) fn take_signed(&self) -> OwnSignatureReport {
-        std::mem::take(&mut lock(&self.signed))
+    /// Marks states whose keys are lost as consumed, and adds them to the report in the same commit.
+    pub(super) async fn commit_lost(&self, states: Vec<StateAndRef>) -> Result<(), RecoveryError> {
+        let mut unit = UnitOfWork::lost_with_key(states.iter().map(|it| it.reference).collect());
+        {
+            let mut report = lock(&self.unacknowledged);
+            states.iter().for_each(|it| report.lost_with_key.add_as_own(self.node, &it.state));
+            report.add_to(&mut unit);
+        }
+        self.writer.commit(unit).await?;
+        Ok(())
+    }
+
+    /// Returns what this and the unacknowledged recoveries have added in the node's name, and the
+    /// states whose keys they have found to be lost.
+    pub(super) fn take_report(&self) -> (OwnSignatureReport, StateTotals) {
+        let mut report = lock(&self.unacknowledged);
+        (std::mem::take(&mut report.signed), std::mem::take(&mut report.lost_with_key))
     }
 
     /// Returns the temporary database, if this is a dry run.

@@ -5,24 +5,20 @@
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_node::OfflineNode;
 use quorate_node::restore::{self, RecoveryError};
-use quorate_storage::UnitOfWork;
 
 use super::OnProgress;
 use super::ledger::Ledger;
-use super::totals::StateTotals;
 
 const STATES_PER_PAGE: u32 = 500;
 
-/// Marks these states as consumed, because every payment that selected one would fail. Returns their
-/// totals.
+/// Marks these states as consumed, because every payment that selected one would fail.
 pub(super) async fn remove_states(
     ledger: &Ledger<'_>,
     on_progress: OnProgress<'_>,
-) -> Result<StateTotals, RecoveryError> {
+) -> Result<(), RecoveryError> {
     let node = ledger.node;
-    let mut totals = StateTotals::default();
     if !has_lost_key(node) {
-        return Ok(totals);
+        return Ok(());
     }
     let relevance = restore::relevance(node);
     // The vault has filed the states under their owner, while the node still recognised their keys.
@@ -34,19 +30,15 @@ pub(super) async fn remove_states(
         on_progress("Checking the vault for lost keys", done, 0);
         let page = node.prepared.store.vault_query(&query).await?;
         done += page.states.len() as u64;
-        let mut lost = Vec::new();
-        for found in page.states.into_iter().map(|it| it.state) {
-            if !relevance.is_relevant(&found.state.participants) {
-                totals.add_as_own(node, &found.state);
-                lost.push(found.reference);
-            }
-        }
+        let states = page.states.into_iter().map(|it| it.state);
+        let lost =
+            Vec::from_iter(states.filter(|it| !relevance.is_relevant(&it.state.participants)));
         if !lost.is_empty() {
-            ledger.writer.commit(UnitOfWork::lost_with_key(lost)).await?;
+            ledger.commit_lost(lost).await?;
         }
         query.page.after = page.next;
         if query.page.after.is_none() {
-            return Ok(totals);
+            return Ok(());
         }
     }
 }

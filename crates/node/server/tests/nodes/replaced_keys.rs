@@ -219,6 +219,7 @@ async fn member_that_loses_its_new_key_store_loses_only_its_new_fresh_keys() {
     let again = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", again).await;
     assert_eq!(report.notaries.spent_elsewhere.count, 0, "no transaction has spent the state");
+    assert_contains(&report.lost_with_key, "1 state(s) of type cash.Cash.State: 30.00 GBP");
     let a = world.start("PartyA").await;
     pay_with(&a.client().await, "20", "PartyA", json!({ "fromFreshKeys": true })).await;
     wait_for_pence(&a.client().await, 7_700).await;

@@ -155,6 +155,8 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
             ["recover", "--fetch-only", "--accept", &own_issuance, "--accept", &bens_issuance];
         let recovered = command(node, &accept);
         assert_eq!(held(&recovered), [&forgery], "{}", recovered.text());
+        // The accepted issuances were counted when they were held.
+        recovered.assert_contains(&["1150.00 GBP issued by O=PartyB"]);
     } else {
         recovered.assert_contains(&["lacked 2 transaction(s)", &theft, "issuances among them"]);
     }

@@ -69,9 +69,9 @@ pub struct ForgeryExtent {
 }
 
 impl Findings {
-    /// The setting with what recoveries have added in the node's name. A recovery writes it with each
-    /// batch, and the acknowledgement deletes it.
-    pub const SIGNED_SETTING: &str = "recoverySigned";
+    /// The setting with the totals of states that recoveries have reported. A recovery writes it with
+    /// each batch, and the acknowledgement deletes it.
+    pub const TOTALS_SETTING: &str = "recoveryTotals";
 
     /// Reads the findings. Unreadable lists count as empty, so that everything is reported again.
     pub async fn load(store: &Store) -> Result<Self, Error> {
@@ -101,7 +101,7 @@ impl Findings {
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         let mut settings = Vec::from(findings.into_settings());
-        settings.push((Self::SIGNED_SETTING, None));
+        settings.push((Self::TOTALS_SETTING, None));
         store.acknowledge(&settings).await?;
         Ok(warning)
     }
