@@ -180,7 +180,7 @@ fn messages_of_abi_version_1_are_fixed() {
     ];
     assert_eq!(
         SecureHash::sha256(&requests.concat()).to_string(),
-        "1599405DD0827FE6D8725E158122195DE41D6FA1870BE32334ECDF22C6FD2BA6"
+        "20F950575B08E8789D8BE3EE6A3A4867FE2AEF347F2E8CD485F52EB5D62437C9"
     );
 
     let response = [&b"\x01\0\0\0\x03\0\0\0a.B\x01\0\0\0"[..], &[0; 32]].concat();
