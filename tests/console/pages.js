@@ -27,6 +27,7 @@ async function visitNodePages({ payment, hospitalised, invoice }, visit) {
     await tab.logIn("failover");
     const pages = {
       "overview": ["./"],
+      "overview-day": ["./?range=24h"],
       "failover": ["failover"],
       "drain": [await tab.link(/^Drain/).getAttribute("href")],
       "flows": ["flows"],
@@ -46,6 +47,9 @@ async function visitNodePages({ payment, hospitalised, invoice }, visit) {
       "search": ["search?q=order-17"],
       "network": ["network"],
       "notary": ["notary"],
+      "apps": ["apps"],
+      "configuration": ["configuration"],
+      "audit": ["audit"],
       "not-found": ["missing", 404],
     };
     await visitEach(tab, "node", pages, visit);

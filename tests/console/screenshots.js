@@ -43,7 +43,7 @@ async function payContinuously(party, recipient) {
   }
 }
 
-// PartyB-1 serves the pages and keeps running, so that its charts cover the whole time.
+// PartyB-1 serves the pages and keeps running.
 async function injectFaults() {
   const rounds = [
     ["kill PartyB-2"],

@@ -192,6 +192,7 @@ step("a standby serves its operations port, and the page reconnects", async () =
     tab.expectNetworkError("failover", /ERR_CONNECTION_REFUSED/);
     await control(`kill ${standby}`);
     await tab.waitForText("Reconnecting", "#connection");
+    await tab.waitForText("Try another instance", "#connection");
     await control(`start ${standby}`);
     await tab.page.locator("#connection:empty").waitFor({ state: "attached" });
     await tab.waitForText(`${standby} Serves this page`, "#instances");

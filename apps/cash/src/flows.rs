@@ -64,9 +64,11 @@ impl Flow for Issue {
     }
 }
 
-/// Pays a node or an account with the cash of this node or of one of its accounts, and keeps the change. If the backchain of some of that
-/// cash is too large to send, it pays with other cash. If the recipient rejects the payment, it
-/// pays with the cash of other issuers.
+/// Pays a node or an account with the cash of this node or of one of its accounts, and keeps the
+/// change.
+///
+/// If the backchain of some of that cash is too large to send, it pays with other cash. If the
+/// recipient rejects the payment, it pays with the cash of other issuers.
 ///
 /// The name of the flow is `cash.Payment`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -10,19 +10,24 @@ Time: TypeAlias = str
 """A point in time, in microseconds since 1970-01-01T00:00:00Z, ignoring leap seconds."""
 
 class ActivitySample(TypedDict):
-    """The work of one instance in one sampling interval."""
+    """The work of all instances in one step. The lengths of queues are averages."""
     at: Time
     intervalMillis: int
-    active: bool
     completed: int
     failed: int
     unfinished: int
+    stuck: int
+    hospitalised: int
     outbound: int
     notarised: int
     notaryQueued: int
+    commitMicros: NotRequired[int | None]
+    databaseBytes: NotRequired[int | None]
     meanMicros: NotRequired[int | None]
     notaryBatchMicros: NotRequired[int | None]
     p95Micros: NotRequired[int | None]
+    replicationLagMicros: NotRequired[int | None]
+    roundTripMicros: NotRequired[int | None]
 
 Field: TypeAlias = str
 """`stateType`, `notary`, `status`, `softLock`, or an application's column, such as
@@ -229,6 +234,14 @@ class AggregateQuery(TypedDict):
     criteria: NotRequired[Criteria]
     groupBy: NotRequired[list[Field]]
 
+class AppGrants(TypedDict):
+    """What the flows of a package may do beyond using the states of their own application."""
+    read: list[str]
+    sign: list[str]
+    signTearOffs: bool
+    attachments: bool
+    freshKeys: bool
+
 class AppInfo(TypedDict):
     """An application that the node has loaded."""
     name: str
@@ -253,6 +266,20 @@ AttachmentQuery = TypedDict("AttachmentQuery", {
     "uploader": NotRequired["str | None"],
 })
 """A filter for listing attachments. An empty filter matches all attachments."""
+
+class AuditRecord(TypedDict):
+    """An RPC call, as recorded before it ran. It does not show whether the call succeeded."""
+    at: Time
+    user: str
+    interface: str
+    action: str
+    parameters: str
+    allowed: bool
+
+class AuditPage(TypedDict):
+    """One page of the RPC audit log."""
+    records: list[AuditRecord]
+    next: NotRequired[str | None]
 
 class Holding(TypedDict):
     """A quantity of a fungible asset."""
@@ -286,6 +313,12 @@ Checkpoint = TypedDict("Checkpoint", {
 ClientId: TypeAlias = str
 """An idempotency key that a client chooses for starting a flow. Repeating the request with the same
 client id reattaches to the same flow, and returns the same result once the flow has finished."""
+
+class ConfigurationSetting(TypedDict):
+    """The effective value of one configuration key."""
+    key: str
+    value: str
+    source: NotRequired[str | None]
 
 class Retirement(TypedDict):
     """The retirement of one contract code."""
@@ -572,6 +605,7 @@ class InstalledApp(TypedDict):
     status: AppStatus
     signers: list[Hash]
     contractCode: NotRequired[Hash | None]
+    grants: NotRequired[AppGrants | None]
     package: NotRequired[Hash | None]
     upgradeDeadline: NotRequired[Time | None]
 
@@ -638,6 +672,20 @@ class NetworkParameters(TypedDict):
     parameters: Parameters
     update: NotRequired[ParametersUpdate | None]
 
+class NodeActivity(TypedDict):
+    """The recent work of all instances of a node."""
+    since: Time
+    until: Time
+    stepSeconds: int
+    samples: list[ActivitySample]
+    latest: NotRequired[ActivitySample | None]
+
+class NodeConfiguration(TypedDict):
+    """The configuration with which the responding instance has started."""
+    instance: str
+    settings: list[ConfigurationSetting]
+    warnings: list[str]
+
 NodeHealth: TypeAlias = Literal["healthy", "degraded", "unavailable"]
 """Whether a node can do its work."""
 
@@ -697,7 +745,6 @@ class NodeOverview(TypedDict):
     notaries: list[NotaryOverview]
     peers: list[PeerOverview]
     peerCount: int
-    activity: list[ActivitySample]
 
 TxId: TypeAlias = Hash
 """The ID of a transaction, which is the root of the Merkle tree over its components."""
@@ -867,6 +914,17 @@ class Operations:
     """One method per operation."""
     _transport: Transport
 
+    def node_activity(self, *, seconds: int | None = None) -> NodeActivity:
+        """Show throughput, latency, queues and the state of the database over time. Permission:
+        InvokeRpc.nodeActivity."""
+        route = Route("nodeActivity", "GET", "/api/v1/activity", "url", True)
+        return cast("NodeActivity", self._transport.call(route, {"seconds": seconds}))
+
+    def audit_log(self, *, action: str | None = None, after: str | None = None, include_queries: bool | None = None, user: str | None = None) -> AuditPage:
+        """List the recorded RPC calls, newest first. Permission: InvokeRpc.auditLog."""
+        route = Route("auditLog", "GET", "/api/v1/admin/audit-log", "url", True)
+        return cast("AuditPage", self._transport.call(route, {"action": action, "after": after, "includeQueries": include_queries, "user": user}))
+
     def finished_flows_with_client_ids_as_admin(self, *, after: ClientId | None = None) -> list[FinishedFlow]:
         """List all users' finished flows whose results are stored under client ids. Permission:
         InvokeRpc.finishedFlowsWithClientIdsAsAdmin."""
@@ -934,6 +992,12 @@ class Operations:
         InvokeRpc.reattachFlowWithClientId."""
         route = Route("reattachFlowWithClientId", "GET", "/api/v1/client-ids/{clientId}", "url", True)
         return cast("FlowStatus", self._transport.call(route, {"clientId": client_id, "waitMillis": wait_millis}))
+
+    def node_configuration(self) -> NodeConfiguration:
+        """Show the effective configuration, without secrets. Permission:
+        InvokeRpc.nodeConfiguration."""
+        route = Route("nodeConfiguration", "GET", "/api/v1/configuration", "url", True)
+        return cast("NodeConfiguration", self._transport.call(route, {}))
 
     def node_diagnostic_info(self) -> Diagnostics:
         """Show the node's version, role, lease, flow counts and message queues. Permission:
@@ -1063,6 +1127,11 @@ class Operations:
         route = Route("setInstancePreferred", "PUT", "/api/v1/instances/preferred", "json", True)
         return cast("None", self._transport.call(route, {"instance": instance, "preferred": preferred}))
 
+    def remove_instance(self, instance: str) -> None:
+        """Remove an instance that is down from the lists. Permission: InvokeRpc.removeInstance."""
+        route = Route("removeInstance", "POST", "/api/v1/instances/remove", "json", True)
+        return cast("None", self._transport.call(route, {"instance": instance}))
+
     def network_map_snapshot(self) -> list[NodeInfo]:
         """List all entries of the network map. Permission: InvokeRpc.networkMapSnapshot."""
         route = Route("networkMapSnapshot", "GET", "/api/v1/network-map", "url", True)
@@ -1102,8 +1171,7 @@ class Operations:
         return cast("NotaryStatus", self._transport.call(route, {}))
 
     def node_overview(self) -> NodeOverview:
-        """Show the node's health, warnings, topology and recent activity. Permission:
-        InvokeRpc.nodeOverview."""
+        """Show the node's health, warnings and topology. Permission: InvokeRpc.nodeOverview."""
         route = Route("nodeOverview", "GET", "/api/v1/overview", "url", True)
         return cast("NodeOverview", self._transport.call(route, {}))
 
@@ -1127,11 +1195,11 @@ class Operations:
         route = Route("startableFlows", "GET", "/api/v1/startable-flows", "url", True)
         return cast("list[RegisteredFlow]", self._transport.call(route, {}))
 
-    def terminate(self, drain: bool) -> None:
+    def terminate(self, drain: bool, *, timeout_seconds: int | None = None) -> None:
         """Stop the node, optionally waiting for its flows to finish. Permission:
         InvokeRpc.terminate."""
         route = Route("terminate", "POST", "/api/v1/terminate", "json", False)
-        return cast("None", self._transport.call(route, {"drain": drain}))
+        return cast("None", self._transport.call(route, {"drain": drain, "timeoutSeconds": timeout_seconds}))
 
     def current_node_time(self) -> Time:
         """Show the current time on the node. Permission: InvokeRpc.currentNodeTime."""

@@ -5,20 +5,25 @@ import type { Transport } from "./transport.js";
 /** A 64-bit integer. In a response, it is a `bigint` only beyond `Number.MAX_SAFE_INTEGER`. */
 export type Int64 = number | bigint;
 
-/** The work of one instance in one sampling interval. */
+/** The work of all instances in one step. The lengths of queues are averages. */
 export interface ActivitySample {
   at: Time;
   intervalMillis: Int64;
-  active: boolean;
   completed: Int64;
   failed: Int64;
   unfinished: Int64;
+  stuck: Int64;
+  hospitalised: Int64;
   outbound: Int64;
   notarised: Int64;
   notaryQueued: Int64;
+  commitMicros?: Int64 | null;
+  databaseBytes?: Int64 | null;
   meanMicros?: Int64 | null;
   notaryBatchMicros?: Int64 | null;
   p95Micros?: Int64 | null;
+  replicationLagMicros?: Int64 | null;
+  roundTripMicros?: Int64 | null;
 }
 
 /** A function that summarises a group of states. As in SQL, all functions except `Count` ignore
@@ -82,6 +87,15 @@ export interface AggregateValueText {
   text: string;
 }
 
+/** What the flows of a package may do beyond using the states of their own application. */
+export interface AppGrants {
+  read: Array<string>;
+  sign: Array<string>;
+  signTearOffs: boolean;
+  attachments: boolean;
+  freshKeys: boolean;
+}
+
 /** An application that the node has loaded. */
 export interface AppInfo {
   name: string;
@@ -107,6 +121,22 @@ export interface AttachmentQuery {
   from?: Time | null;
   until?: Time | null;
   uploader?: string | null;
+}
+
+/** One page of the RPC audit log. */
+export interface AuditPage {
+  records: Array<AuditRecord>;
+  next?: string | null;
+}
+
+/** An RPC call, as recorded before it ran. It does not show whether the call succeeded. */
+export interface AuditRecord {
+  at: Time;
+  user: string;
+  interface: string;
+  action: string;
+  parameters: string;
+  allowed: boolean;
 }
 
 /** The sum of an owner's unconsumed states of one type, unit and issuer, including soft-locked
@@ -162,6 +192,13 @@ export interface ColumnValueBytes {
 /** A text value. */
 export interface ColumnValueText {
   text: string;
+}
+
+/** The effective value of one configuration key. */
+export interface ConfigurationSetting {
+  key: string;
+  value: string;
+  source?: string | null;
 }
 
 /** Lists of trusted and retired contract code. */
@@ -536,6 +573,7 @@ export interface InstalledApp {
   status: AppStatus;
   signers: Array<Hash>;
   contractCode?: Hash | null;
+  grants?: AppGrants | null;
   package?: Hash | null;
   upgradeDeadline?: Time | null;
 }
@@ -598,6 +636,22 @@ export interface NetworkParameters {
   update?: ParametersUpdate | null;
 }
 
+/** The recent work of all instances of a node. */
+export interface NodeActivity {
+  since: Time;
+  until: Time;
+  stepSeconds: number;
+  samples: Array<ActivitySample>;
+  latest?: ActivitySample | null;
+}
+
+/** The configuration with which the responding instance has started. */
+export interface NodeConfiguration {
+  instance: string;
+  settings: Array<ConfigurationSetting>;
+  warnings: Array<string>;
+}
+
 /** Whether a node can do its work. */
 export type NodeHealth = "healthy" | "degraded" | "unavailable";
 
@@ -622,7 +676,6 @@ export interface NodeOverview {
   notaries: Array<NotaryOverview>;
   peers: Array<PeerOverview>;
   peerCount: Int64;
-  activity: Array<ActivitySample>;
 }
 
 /** A condition on which an operator should act. */
@@ -988,6 +1041,17 @@ export type WaitMillis = Int64;
 export class Operations {
   constructor(protected readonly transport: Transport) {}
 
+  /** Show throughput, latency, queues and the state of the database over time. Permission:
+  InvokeRpc.nodeActivity. */
+  nodeActivity(request: { seconds?: number } = {}): Promise<NodeActivity> {
+    return this.transport.call(["nodeActivity", "GET", "/api/v1/activity", "url", true], request);
+  }
+
+  /** List the recorded RPC calls, newest first. Permission: InvokeRpc.auditLog. */
+  auditLog(request: { action?: string; after?: string; includeQueries?: boolean; user?: string } = {}): Promise<AuditPage> {
+    return this.transport.call(["auditLog", "GET", "/api/v1/admin/audit-log", "url", true], request);
+  }
+
   /** List all users' finished flows whose results are stored under client ids. Permission:
   InvokeRpc.finishedFlowsWithClientIdsAsAdmin. */
   finishedFlowsWithClientIdsAsAdmin(request: { after?: ClientId } = {}): Promise<Array<FinishedFlow>> {
@@ -1053,6 +1117,11 @@ export class Operations {
   InvokeRpc.reattachFlowWithClientId. */
   reattachFlowWithClientId(request: { clientId: ClientId; waitMillis?: WaitMillis }): Promise<FlowStatus> {
     return this.transport.call(["reattachFlowWithClientId", "GET", "/api/v1/client-ids/{clientId}", "url", true], request);
+  }
+
+  /** Show the effective configuration, without secrets. Permission: InvokeRpc.nodeConfiguration. */
+  nodeConfiguration(): Promise<NodeConfiguration> {
+    return this.transport.call(["nodeConfiguration", "GET", "/api/v1/configuration", "url", true], {});
   }
 
   /** Show the node's version, role, lease, flow counts and message queues. Permission:
@@ -1179,6 +1248,11 @@ export class Operations {
     return this.transport.call(["setInstancePreferred", "PUT", "/api/v1/instances/preferred", "json", true], request);
   }
 
+  /** Remove an instance that is down from the lists. Permission: InvokeRpc.removeInstance. */
+  removeInstance(request: { instance: string }): Promise<null> {
+    return this.transport.call(["removeInstance", "POST", "/api/v1/instances/remove", "json", true], request);
+  }
+
   /** List all entries of the network map. Permission: InvokeRpc.networkMapSnapshot. */
   networkMapSnapshot(): Promise<Array<NodeInfo>> {
     return this.transport.call(["networkMapSnapshot", "GET", "/api/v1/network-map", "url", true], {});
@@ -1217,8 +1291,7 @@ export class Operations {
     return this.transport.call(["notaryStatus", "GET", "/api/v1/notary-status", "url", true], {});
   }
 
-  /** Show the node's health, warnings, topology and recent activity. Permission:
-  InvokeRpc.nodeOverview. */
+  /** Show the node's health, warnings and topology. Permission: InvokeRpc.nodeOverview. */
   nodeOverview(): Promise<NodeOverview> {
     return this.transport.call(["nodeOverview", "GET", "/api/v1/overview", "url", true], {});
   }
@@ -1244,7 +1317,7 @@ export class Operations {
   }
 
   /** Stop the node, optionally waiting for its flows to finish. Permission: InvokeRpc.terminate. */
-  terminate(request: { drain: boolean }): Promise<null> {
+  terminate(request: { drain: boolean; timeoutSeconds?: number | null }): Promise<null> {
     return this.transport.call(["terminate", "POST", "/api/v1/terminate", "json", false], request);
   }
 

@@ -21,6 +21,7 @@ mod recover;
 mod registration;
 mod rpc_ssl;
 pub(crate) mod trust;
+mod verify;
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -132,6 +133,18 @@ enum Command {
         #[arg(long)]
         off: bool,
     },
+    /// Remove an instance that is down, such as a renamed one, from the node's lists
+    RemoveInstance {
+        /// A machine name, or MACHINE:DIRECTORY
+        instance: String,
+    },
+    /// Stop the instance in the base directory, and wait until it has exited. Unfinished flows resume
+    /// later, or on another instance
+    Stop {
+        /// First refuse new flows on all instances, and wait up to this long for the others to finish
+        #[arg(long, value_name = "SECONDS")]
+        timeout: Option<u32>,
+    },
     /// Check that flows, messaging and the database work. Uses the exit codes of a Nagios plugin
     Health {
         /// Exit with 0 if a restart would not help. Use this in a probe that restarts the node
@@ -148,6 +161,9 @@ enum Command {
     /// Fetch the transactions that the database has lost from the other members, and lift the
     /// quarantine. Exits with code 3 if something may still be missing
     Recover(recover::Arguments),
+    /// Verify every transaction, and the vault against them and the notaries. The node may be running.
+    /// Exits with code 1 if there is a fault, and with code 3 if something could not be checked
+    Verify,
     /// Acknowledge the result of a recovery, or the members that have left. The node may be running
     Acknowledge {
         /// What to acknowledge
@@ -231,7 +247,12 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             })
             .await
         }
+        Command::RemoveInstance { instance } => {
+            control::change(location, async |node| node.remove(&instance).await).await
+        }
+        Command::Stop { timeout } => control::stop(location, timeout).await,
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
+        Command::Verify => recover::with_node_options(load()?, apps, verify::run).await,
         Command::Archive(arguments) => Box::pin(archive::run(arguments, load, apps)).await,
         Command::Acknowledge { subject } => {
             let run = async |node| acknowledge::run(subject, node).await;

@@ -14,9 +14,25 @@
   const sleep = (millis) => new Promise((resolve) => setTimeout(resolve, millis));
   const parse = (html) => new DOMParser().parseFromString(html, "text/html");
 
-  function showProblem(text) {
+  let shownProblem = "";
+
+  function showProblem(text, links = []) {
     // A screen reader would announce an unchanged text again.
-    if (byId("connection").textContent !== text) byId("connection").textContent = text;
+    if (shownProblem === text) return;
+    shownProblem = text;
+    byId("connection").textContent = text;
+    if (links.length > 0) byId("connection").append(" Try another instance:", ...links);
+  }
+
+  // Only some pages list the other instances, so the tab remembers them for all pages.
+  function rememberConsoles() {
+    const links = byId("other-consoles")?.querySelectorAll("a");
+    if (links) sessionStorage.setItem("consoles", JSON.stringify([...links].map((it) => [it.text, it.href])));
+  }
+
+  function otherConsoles() {
+    const known = JSON.parse(sessionStorage.getItem("consoles") ?? "[]");
+    return known.map(([text, href]) => Object.assign(document.createElement("a"), { text, href }));
   }
 
   // Theme
@@ -38,13 +54,53 @@
 
   // Charts. An element with an id and a `data-chart` attribute holds this JSON:
   // {"times": [Unix seconds], "series": [{"label": text, "values": [number or null]}]}
+  // It may also have "unit": "ms" or "bytes", "range": [from, until], and vertical
+  // "marks": [{"time": Unix seconds, "tone": "warn" or "bad"}].
 
   const charts = new Map();
   const colour = (name) => () => getComputedStyle(root).getPropertyValue(name);
   const clockTime = (seconds) => new Date(seconds * 1000).toISOString().slice(11, 19);
   const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
-  function createChart(element, series, data) {
+  const digits = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
+  const definitions = new WeakMap();
+
+  function formatValue(value, unit) {
+    if (unit === "ms") return value < 1000 ? `${digits.format(value)} ms` : `${digits.format(value / 1000)} s`;
+    if (unit !== "bytes") return compact.format(value);
+    const power = Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), 4);
+    return `${digits.format(value / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  }
+
+  function formatTicks(chart, ticks) {
+    const span = chart.scales.x.max - chart.scales.x.min;
+    const [start, end] = span > 172800 ? [5, 10] : span > 300 ? [11, 16] : [11, 19];
+    return ticks.map((seconds) => new Date(seconds * 1000).toISOString().slice(start, end));
+  }
+
+  function drawMarks({ ctx, bbox, valToPos }, marks = []) {
+    ctx.save();
+    ctx.lineWidth = devicePixelRatio;
+    ctx.setLineDash([4 * devicePixelRatio, 3 * devicePixelRatio]);
+    for (const { time, tone } of marks) {
+      const x = Math.round(Math.min(valToPos(time, "x", true), bbox.left + bbox.width - 1));
+      ctx.strokeStyle = colour(`--${tone}`)();
+      ctx.beginPath();
+      ctx.moveTo(x, bbox.top);
+      ctx.lineTo(x, bbox.top + bbox.height);
+      ctx.stroke();
+    }
+    ctx.restore();
+  }
+
+  // A value between two gaps has no line, so it is drawn as a point.
+  function isolatedPoints(chart, line) {
+    const values = chart.data[line];
+    return [...values.keys()].filter((it) => values[it] != null && values[it - 1] == null && values[it + 1] == null);
+  }
+
+  function createChart(element, data) {
+    const { series, unit } = definitions.get(element);
     const axis = {
       stroke: colour("--muted"),
       font: `11px ${getComputedStyle(element).fontFamily}`,
@@ -54,21 +110,32 @@
     // Without a cursor, the legend shows the latest values.
     const value = (chart, hovered, line, index) => {
       const shown = index === null ? chart.data[line].at(-1) : hovered;
-      return shown == null ? "–" : compact.format(shown);
+      return shown == null ? "–" : formatValue(shown, unit);
     };
     const lines = series.map(({ label }, index) => {
       const stroke = colour(`--series-${index + 1}`);
-      return { label, value, stroke, fill: () => `${stroke()}14`, width: 1.5, points: { show: false } };
+      const points = { show: false, filter: isolatedPoints, size: 4, fill: stroke };
+      return { label, value, stroke, fill: () => `${stroke()}14`, width: 1.5, points };
     });
     const options = {
       width: element.clientWidth,
       height: CHART_HEIGHT,
-      series: [{}, ...lines],
+      series: [{ label: "At", value: (_chart, seconds) => (seconds == null ? "–" : clockTime(seconds)) }, ...lines],
+      tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), "UTC"),
+      hooks: { draw: [(chart) => drawMarks(chart, definitions.get(element).marks)] },
       cursor: { y: false, drag: { x: false } },
-      scales: { y: { range: (_chart, _min, max) => [0, Math.max(max * 1.15, 1)] } },
+      scales: {
+        x: { range: (_chart, min, max) => definitions.get(element).range ?? [min, max] },
+        y: { range: (_chart, _min, max) => [0, Math.max(max * 1.15, 1)] },
+      },
       axes: [
-        { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map(clockTime) },
-        { ...axis, size: 40, values: (_, ticks) => ticks.map(compact.format) },
+        { ...axis, size: 24, space: 80, grid: { show: false }, values: formatTicks },
+        {
+          ...axis,
+          size: unit ? 62 : 40,
+          values: (_, ticks) => ticks.map((tick) => formatValue(tick, unit)),
+          ...(unit === "bytes" && { incrs: Array.from({ length: 50 }, (_, power) => 2 ** power) }),
+        },
       ],
     };
     return new uPlot(options, data, element);
@@ -81,9 +148,10 @@
       charts.delete(element);
     }
     for (const element of document.querySelectorAll("[data-chart]")) {
-      const { times, series } = JSON.parse(element.dataset.chart);
+      definitions.set(element, JSON.parse(element.dataset.chart));
+      const { times, series } = definitions.get(element);
       const data = [times, ...series.map(({ values }) => values)];
-      if (!charts.has(element)) charts.set(element, createChart(element, series, data));
+      if (!charts.has(element)) charts.set(element, createChart(element, data));
       charts.get(element).setSize({ width: element.clientWidth, height: CHART_HEIGHT });
       charts.get(element).setData(data);
     }
@@ -127,6 +195,7 @@
     health.classList.add("stale");
     const label = Object.assign(document.createElement("strong"), { textContent: "Health unknown" });
     health.replaceChildren(label);
+    for (const badge of document.querySelectorAll("#topology .tile .badge")) badge.textContent = "unknown";
   }
 
   async function refresh() {
@@ -134,7 +203,9 @@
     if (result?.status !== 200) {
       const reason = result?.page.getElementById("error-message")?.textContent;
       const since = clockTime(updatedAt / 1000);
-      showProblem(`Reconnecting: ${reason ?? "the server does not respond"}. This page is from ${since} UTC.`);
+      const text = `Reconnecting: ${reason ?? "the server does not respond"}. This page is from ${since} UTC.`;
+      showProblem(text, otherConsoles());
+      root.classList.add("disconnected");
       showUnknownHealth();
       return;
     }
@@ -146,6 +217,8 @@
     }
     updatedAt = Date.now();
     showProblem("");
+    root.classList.remove("disconnected");
+    rememberConsoles();
     drawCharts();
   }
 
@@ -181,6 +254,7 @@
     if (error) {
       showProblem([...error.querySelectorAll("p")].map((line) => line.textContent).join("; "));
     } else {
+      shownProblem = "";
       byId("main").replaceChildren(...page.getElementById("main").childNodes);
       // The error is above the fields, and the button may be a screen below it.
       scrollTo(0, 0);
@@ -220,6 +294,7 @@
   addEventListener("DOMContentLoaded", () => {
     byId("theme")?.addEventListener("click", switchTheme);
     byId("live")?.addEventListener("click", switchLive);
+    rememberConsoles();
     drawCharts();
     refreshWhileLive();
   });

@@ -21,6 +21,17 @@ pub(crate) fn count(value: impl Display, noun: &str) -> String {
     format!("{value} {noun}{suffix}")
 }
 
+/// Returns a size in a binary unit, with at most one decimal: `512 bytes`, `6.9 MiB`, `500 MiB`.
+pub(crate) fn bytes(size: u64) -> String {
+    let power = (size.max(1).ilog2() / 10).min(4);
+    match power.checked_sub(1).and_then(|it| ["KiB", "MiB", "GiB", "TiB"].get(it as usize)) {
+        Some(unit) => {
+            format!("{} {unit}", (size as f64 / 1024_f64.powi(power as i32) * 10.0).round() / 10.0)
+        }
+        None => count(size, "byte"),
+    }
+}
+
 /// Returns a duration in at most two units: `850 ms`, `3.2 s`, `5 min 3 s`, `2 h 1 min`, `12 days`.
 pub(crate) fn duration(value: Duration) -> String {
     match value.as_secs() {

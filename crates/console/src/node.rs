@@ -11,6 +11,7 @@ mod network;
 mod notary;
 mod overview;
 mod session;
+mod system;
 
 use axum::Router;
 use axum::extract::Request;
@@ -22,7 +23,7 @@ use self::session::Session;
 use crate::page::{NavItem, PageError};
 use crate::site;
 
-static NAVIGATION: [NavItem; 6] = [
+static NAVIGATION: [NavItem; 7] = [
     NavItem {
         label: "Overview",
         url: "./",
@@ -45,6 +46,7 @@ static NAVIGATION: [NavItem; 6] = [
         url: "notary",
         icon: "M12 3l8 3v6c0 4-3 7.5-8 9-5-1.5-8-5-8-9V6zM9 12l2 2 4-4",
     },
+    NavItem { label: "System", url: "apps", icon: "M4 6h16M4 12h16M4 18h16M9 4v4M15 10v4M8 16v4" },
 ];
 
 /// Returns the pages of a node, for [`quorate_node_api::ConsoleHost`].
@@ -54,6 +56,7 @@ pub fn router() -> Router {
         .merge(ledger::routes())
         .merge(network::routes())
         .merge(notary::routes())
+        .merge(system::routes())
         .layer(middleware::from_fn(require_web_port));
     let pages = web_port_only
         .merge(overview::routes())

@@ -1,20 +1,58 @@
-//! `quorate node status`, `promote`, `handover`, `prefer` and `drain`: requests to a running
-//! instance's control socket. They do not load the configuration, so they need no access to its
+//! `quorate node status`, `promote`, `handover`, `prefer`, `drain`, `remove-instance` and `stop`:
+//! requests to a running instance's control socket. They do not load the configuration, so they need no access to its
 //! secrets.
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use quorate_node::control::check_not_running;
 use quorate_rpc::RpcResult;
 use quorate_rpc::api::InstanceStatus;
 use quorate_rpc::control::{ControlClient, ControlError};
 
 use super::configuration::NodeLocation;
+use crate::progress::Progress;
 
 /// Timeout for a control socket request. It exceeds the node's own timeouts for the requested
 /// operations.
 pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// How long an instance may take to exit, after it has stopped waiting for flows.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Stops the running instance, and waits until its process has exited.
+pub(super) async fn stop(
+    location: &NodeLocation,
+    timeout_seconds: Option<u32>,
+) -> Result<ExitCode> {
+    let base_directory = location.base_dir()?;
+    let node = ControlClient::new(&base_directory);
+    let process = query_node(node.stop(timeout_seconds), CONTROL_TIMEOUT).await??;
+    let limit = Duration::from_secs(timeout_seconds.unwrap_or(0).into()) + EXIT_TIMEOUT;
+    let started = Instant::now();
+    let progress = Progress::spinner("Waiting for the instance to stop");
+    // The socket closes before the instance has released its lease.
+    while process.map_or_else(|| check_not_running(&base_directory).is_err(), is_running) {
+        if started.elapsed() > limit {
+            bail!(
+                "the instance is still running after {} s; check its log, and whether draining \
+                 mode was turned off, which cancels the stop",
+                limit.as_secs()
+            );
+        }
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+    }
+    progress.print("The instance has stopped.");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A process that has exited has no executable, even if its parent has not reaped it yet.
+fn is_running(process: i32) -> bool {
+    let link = std::fs::read_link(format!("/proc/{process}/exe"));
+    !link.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+}
 
 /// Changes the role of the running instance, and prints its report and the outcome.
 pub(super) async fn change_role(

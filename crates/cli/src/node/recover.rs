@@ -185,7 +185,7 @@ fn print_deposits(deposits: &DepositReport, dry_run: bool) {
     }
 }
 
-fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
+pub(super) fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
     for example in &examples.first {
         // The text may come from another member.
         show!("    {}", describe(example).replace(char::is_control, " "));

@@ -52,7 +52,11 @@ static CORDA_VARIANTS: [(&str, &str, &str); 8] = [
     (NODE_BY_PARTY, "party: \"O=…, L=…, C=…\"", "Find the network map entry of a party"),
     ("vaultQueryBy", QUERY_BY_SYNTAX, "Query vault states with Corda's arguments"),
     ("vaultTrackBy", TRACK_BY_SYNTAX, "Stream vault updates with Corda's arguments"),
-    ("gracefulShutdown", "", "Stop the node after its flows have finished"),
+    (
+        "gracefulShutdown",
+        "timeoutSeconds?: <number>",
+        "Stop the node after its flows have finished",
+    ),
     ("shutdown", "", "Stop the node"),
 ];
 
@@ -304,8 +308,9 @@ pub(super) async fn invoke(
                 "shutdown" => false,
                 _ => args.required("drainPendingFlows")?,
             };
+            let timeout_seconds = args.optional("timeoutSeconds")?;
             args.expect_no_more()?;
-            client.graceful_shutdown(drain).await?;
+            client.graceful_shutdown(drain, timeout_seconds).await?;
             to_result(if drain {
                 "The node will stop after its flows have finished"
             } else {

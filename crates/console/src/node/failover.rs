@@ -18,7 +18,7 @@ use quorate_rpc::methods;
 
 use self::range::{Range, RangeQuery};
 use self::timeline::Timeline;
-use super::instance::{labels, role_tone};
+use super::instance::{labels, other_consoles, role_tone};
 use super::session::Session;
 use crate::format;
 use crate::page::{Page, PageError};
@@ -209,6 +209,7 @@ struct FailoverPage<'a> {
     instances: Vec<InstanceRow<'a>>,
     /// Newest first.
     changes: Vec<Change<'a>>,
+    other_consoles: Vec<(String, String)>,
 }
 
 impl FailoverPage<'_> {
@@ -264,6 +265,7 @@ async fn show(session: Session, Query(query): Query<RangeQuery>) -> Result<Page,
         timeline: Timeline::new(&history, range, &changes),
         instances: instances.into_iter().map(row).collect(),
         changes,
+        other_consoles: other_consoles(data, session.is_on_web_port()),
     };
     Page::new(PAGE, "Failover", &page)
 }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_rpc::api::FailoverHistory;
+
 use crate::format;
 
 /// The maximum length of an instance's label.
@@ -25,6 +27,27 @@ pub(super) fn labels(names: BTreeSet<&str>) -> BTreeMap<String, String> {
         (name.to_owned(), label)
     };
     names.into_iter().map(label).collect()
+}
+
+/// The maximum number of other consoles that a page offers when its instance stops responding.
+const MAX_OTHER_CONSOLES: usize = 4;
+
+/// Returns the label and the console's URL of the other instances that are running. A standby's web
+/// port opens when it takes over.
+pub(super) fn other_consoles(
+    history: &FailoverHistory,
+    is_on_web_port: bool,
+) -> Vec<(String, String)> {
+    let mut labels = labels(history.instances.iter().map(|it| it.instance.as_str()).collect());
+    let others = history.instances.iter();
+    let others =
+        others.filter(|it| it.role != "down" && Some(&it.instance) != history.instance.as_ref());
+    let links = others.filter_map(|it| {
+        let url = it.web_url.as_ref().filter(|_| is_on_web_port).or(it.operations_url.as_ref())?;
+        let is_http = url.starts_with("http://") || url.starts_with("https://");
+        labels.remove(&it.instance).zip(is_http.then(|| url.clone()))
+    });
+    links.take(MAX_OTHER_CONSOLES).collect()
 }
 
 pub(super) fn role_tone(role: &str) -> &'static str {

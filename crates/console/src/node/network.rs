@@ -78,7 +78,8 @@ async fn network(session: Session, Query(filter): Query<Filter>) -> Result<Page,
     nodes.retain(|node| node.legal_identities.iter().any(|it| matches(&it.party.name)));
     let mut hidden_queues = 0;
     if let Ok(queues) = &mut queues {
-        queues.retain(|queue| matches(&queue.peer));
+        // The node's health checks send messages to itself.
+        queues.retain(|queue| matches(&queue.peer) && queue.peer != *session.legal_name());
         hidden_queues = queues.len().saturating_sub(PAGE_SIZE);
         // Select the longest queues, but keep the rows from moving with every update.
         queues.sort_by_key(|queue| Reverse(queue.queued));
@@ -133,14 +134,23 @@ fn settings(parameters: &NetworkParameters) -> Vec<(String, String)> {
     let settings = [
         ("Epoch", epoch.to_string()),
         ("Minimum platform version", minimum_platform_version.to_string()),
-        ("Maximum message size", format::count(max_message_size, "byte")),
-        ("Maximum transaction size", format::count(max_transaction_size, "byte")),
+        ("Maximum message size", exact_size(*max_message_size)),
+        ("Maximum transaction size", exact_size(*max_transaction_size)),
         ("Event horizon", format::count(event_horizon_days, "day")),
     ];
     let settings = settings.map(|(name, value)| (name.to_owned(), value));
     let contracts = contracts.describe().into_iter();
     let contracts = contracts.map(|entry| (entry, "yes".to_owned()));
     settings.into_iter().chain(contracts).collect()
+}
+
+/// Different sizes never give the same text, because a change of a parameter is found by its text.
+fn exact_size(bytes: u64) -> String {
+    let unit = 1 << (bytes.max(1).ilog2() / 10 * 10);
+    match bytes.is_multiple_of(unit) {
+        true => format::bytes(bytes),
+        false => format!("{} ({})", format::bytes(bytes), format::count(bytes, "byte")),
+    }
 }
 
 /// Returns each current and former notary with its status.

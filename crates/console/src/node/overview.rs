@@ -1,4 +1,4 @@
-//! The Overview page: health, warnings, topology and charts, all from one call of `nodeOverview`.
+//! The Overview page: health, warnings, and topology from `nodeOverview`, and charts from `nodeActivity`.
 
 mod charts;
 mod topology;
@@ -7,38 +7,59 @@ use std::time::Duration;
 
 use askama::Template;
 use axum::Router;
+use axum::extract::Query;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use quorate_rpc::api::{NodeHealth, NodeOverview, NodeWarning};
-use quorate_rpc::{Method, methods};
+use quorate_rpc::api::{ActivitySample, NodeHealth, NodeOverview, NodeWarning};
+use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, methods};
+use serde::Deserialize;
 
 use self::charts::Charts;
 use self::topology::Topology;
+use super::instance::other_consoles;
 use super::session::Session;
 use crate::page::{Page, PageError};
 
 /// `nodeOverview` limits its own reads, but its audit record waits for the database.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The health is shown without the charts if they take longer. A later refresh gets them.
+const CHARTS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The name and the length in seconds of each range of the charts.
+const RANGES: [(&str, u32); 5] =
+    [("10m", 600), ("1h", 3_600), ("6h", 21_600), ("24h", 86_400), ("7d", 604_800)];
+
+#[derive(Deserialize)]
+struct RangeQuery {
+    range: Option<String>,
+}
+
 pub(super) fn routes() -> Router {
     Router::new().route("/", get(home))
 }
 
 /// Shows the overview. A login leads here, so a user who may only use flows is redirected to them.
-async fn home(session: Session) -> Response {
+async fn home(session: Session, Query(query): Query<RangeQuery>) -> Response {
     let may_open_flows = session.is_on_web_port() && session.may_call(Method::QueryFlows);
     if may_open_flows && !session.may_call(Method::NodeOverview) {
         return Redirect::to("flows").into_response();
     }
-    overview(session).await.into_response()
+    overview(session, query).await.into_response()
 }
 
 #[derive(Template)]
 #[template(path = "overview.html")]
 struct OverviewPage {
     topology: Topology,
-    charts: Charts,
+    range: &'static str,
+    charts: RpcResult<Charts>,
+    latest: Option<ActivitySample>,
+    /// The number of flows that have failed in the range.
+    failed: u64,
+    has_flow_pages: bool,
+    other_consoles: Vec<(String, String)>,
     node: NodeOverview,
 }
 
@@ -52,23 +73,86 @@ impl OverviewPage {
         }
     }
 
+    fn ranges() -> [&'static str; 5] {
+        RANGES.map(|(name, _)| name)
+    }
+
+    /// Returns the label, number, tone and page of each count of flows.
+    fn counts(&self) -> Vec<(&'static str, u64, &'static str, &'static str)> {
+        let Some(latest) = &self.latest else { return Vec::new() };
+        let tone = |count, tone| if count > 0 { tone } else { "neutral" };
+        vec![
+            ("Unfinished flows", latest.unfinished, "neutral", "flows?state=unfinished"),
+            (
+                "Stuck flows",
+                latest.stuck,
+                tone(latest.stuck, "warn"),
+                "flows?order=longestSuspended",
+            ),
+            (
+                "Hospitalised flows",
+                latest.hospitalised,
+                tone(latest.hospitalised, "bad"),
+                "hospital",
+            ),
+            (
+                "Failed in the charts' range",
+                self.failed,
+                tone(self.failed, "warn"),
+                "flows?state=failed",
+            ),
+        ]
+    }
+
     fn title(warning: &NodeWarning) -> String {
         warning.code.replace('-', " ")
     }
 }
 
-async fn overview(session: Session) -> Result<Page, PageError> {
-    let call = tokio::time::timeout(CALL_TIMEOUT, session.call(methods::NodeOverview {}));
-    let node = call.await.map_err(|_| {
+async fn overview(session: Session, query: RangeQuery) -> Result<Page, PageError> {
+    let selected =
+        RANGES.into_iter().find(|(name, _)| query.range.as_ref().is_none_or(|it| it == name));
+    let (range, seconds) = selected.ok_or_else(|| {
+        PageError::invalid(format!(
+            "the range must be one of {}",
+            OverviewPage::ranges().join(", ")
+        ))
+    })?;
+    let (node, activity, history) = tokio::join!(
+        tokio::time::timeout(CALL_TIMEOUT, session.call(methods::NodeOverview {})),
+        optional(&session, methods::NodeActivity { seconds: Some(seconds) }),
+        optional(&session, methods::FailoverHistory {}),
+    );
+    let node = node.map_err(|_| {
         let message = "the node did not respond in time; if RPC auditing is on, its database \
             probably accepts no writes";
         PageError::new(StatusCode::SERVICE_UNAVAILABLE, message)
             .with_remedy("check the database, or open the console on a standby's operations port")
     })??;
+    let history = history.ok();
+    let is_notary = node.notaries.iter().any(|notary| notary.kind.is_some());
+    let samples = activity.iter().flat_map(|it| &it.samples);
     let page = OverviewPage {
         topology: Topology::new(&node, session.is_on_web_port()),
-        charts: Charts::new(&node, &topology::short_name(&node, &node.instance)),
+        range,
+        latest: activity.as_ref().ok().and_then(|it| it.latest.clone()),
+        failed: samples.map(|sample| sample.failed).sum(),
+        charts: activity.map(|it| Charts::new(&it, history.as_ref(), is_notary)),
+        has_flow_pages: session.is_on_web_port(),
+        other_consoles: history
+            .map(|it| other_consoles(&it, session.is_on_web_port()))
+            .unwrap_or_default(),
         node,
     };
     Page::new("./", "Overview", &page)
+}
+
+/// Makes a call that the page can do without. A missing permission is not recorded as a denied call.
+async fn optional<C: methods::Call>(session: &Session, call: C) -> RpcResult<C::Response> {
+    if !session.may_call(C::METHOD) {
+        let message = format!("this needs the permission InvokeRpc.{}", C::METHOD);
+        return Err(RpcError::new(ErrorCode::PermissionDenied, message));
+    }
+    let late = |_| RpcError::new(ErrorCode::TimedOut, "the database does not respond in time");
+    tokio::time::timeout(CHARTS_TIMEOUT, session.call(call)).await.map_err(late)?
 }

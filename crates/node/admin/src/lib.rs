@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`archive`] | Writes, verifies and imports archive files, and prunes under the exclusive lease |
 //! | [`backup`] | Backs up and restores a node |
-//! | [`recovery`] | Fetches lost transactions from members, and compares the vault with the notaries |
+//! | [`recovery`] | Fetches lost transactions from members, and compares the vault with the notaries; verifies a ledger |
 //! | [`notary`] | Initialises, recovers, resumes, migrates and snapshots a notary |
 //! | [`support_bundle`] | Collects diagnostic information, without secrets |
 //!

@@ -19,6 +19,7 @@ mod recorder;
 mod repairs;
 mod spool;
 mod totals;
+mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,6 +42,7 @@ use self::deposits::DepositRecovery;
 use self::ledger::Ledger;
 use self::member::MemberRecovery;
 pub use self::totals::StateTotals;
+pub use self::verification::{VerificationReport, verify_ledger};
 
 /// The maximum number of members that are contacted at once to find out which of them respond.
 const MAX_CONCURRENT_CONTACTS: usize = 32;

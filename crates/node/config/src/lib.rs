@@ -174,6 +174,8 @@ pub struct NodeConfiguration {
     pub maintenance: Option<MaintenanceMode>,
     /// How long the client id and result of a finished flow are kept.
     pub finished_flow_retention: Period,
+    /// How long operators can see the other finished flows.
+    pub flow_history: quorate_node_maintenance::FlowHistory,
     /// The settings for periodic health checks of the network's notaries, if enabled.
     pub notary_health_check: Option<NotaryHealthCheck>,
     /// Which private keys are stored in an HSM, and how to reach it.
@@ -589,6 +591,7 @@ fn decode(
         Duration::from_millis(100)..=Duration::from_secs(3600),
     );
     let finished_flow_retention = maintenance::finished_flow_retention(root);
+    let flow_history = maintenance::flow_history(root);
     let notary_health_check = maintenance::notary_health_check(root);
     let telemetry = telemetry(root);
     let logging = logging(root);
@@ -627,6 +630,7 @@ fn decode(
         events_to_record,
         maintenance,
         finished_flow_retention,
+        flow_history,
         crypto_services,
         flow_timeout,
         soft_lock_timeout,

@@ -5,7 +5,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use quorate_node_flow_runner::system::NotaryHealthCheck;
-use quorate_node_maintenance::{MaintenanceMode, Period, ProcessedMessageCleanup, Schedule};
+use quorate_node_maintenance::{
+    FlowHistory, MaintenanceMode, Period, ProcessedMessageCleanup, Schedule,
+};
 use quorate_runtime::config::Section;
 
 use super::InvalidChoiceError;
@@ -82,6 +84,19 @@ pub(crate) fn notary_health_check(root: &Section<'_>) -> Option<NotaryHealthChec
 
 pub(crate) fn finished_flow_retention(root: &Section<'_>) -> Period {
     root.parsed_or("finishedFlowRetentionPeriod", DEFAULT_FLOW_RETENTION)
+}
+
+pub(crate) fn flow_history(root: &Section<'_>) -> FlowHistory {
+    let section = root.section("flowHistory");
+    let days = |count| Duration::from_secs(count * SECONDS_PER_DAY);
+    let range = || Duration::from_secs(1)..=days(MAX_RETENTION_DAYS);
+    let history = FlowHistory {
+        retention: section.duration_or("retention", "seconds", days(1), range()),
+        failure_retention: section.duration_or("failureRetention", "seconds", days(30), range()),
+        max_failures: section.integer_or("maxFailures", 10_000, 0..=1_000_000) as u32,
+    };
+    section.finish();
+    history
 }
 
 pub(crate) fn events_to_record(enterprise: &Section<'_>) -> EventsToRecord {

@@ -5,13 +5,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use quorate_flow::standard::StandardApp;
-use quorate_flow::{App, FlowRegistry, Holding, RegistryError, SideEffect};
+use quorate_flow::{App, FlowRegistry, Grants, Holding, RegistryError, SideEffect};
 use quorate_identity::SecureHash;
 use quorate_ledger::contract_policy::app_of;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::verifier::InstalledContracts;
 use quorate_ledger::{ContractRegistry, DuplicateContractError, TransactionState};
-use quorate_rpc::api::{AppStatus, InstalledApp};
+use quorate_rpc::api::{AppGrants, AppStatus, InstalledApp};
 use quorate_wasm::WasmApp;
 use quorate_wasm::package::Package;
 
@@ -205,8 +205,15 @@ impl Applications {
         installed
     }
 
-    /// Lists every version for operators.
-    pub fn list(&self) -> Vec<InstalledApp> {
+    /// Lists every version for operators. `granted` has the operator's grants by application.
+    pub fn list(&self, granted: &BTreeMap<String, Grants>) -> Vec<InstalledApp> {
+        let grants = |name: &str| {
+            let Grants { read, sign, sign_tear_offs, attachments, fresh_keys } =
+                granted.get(name).cloned().unwrap_or_default();
+            let read = read.into_iter().collect();
+            let sign = sign.into_iter().collect();
+            Some(AppGrants { read, sign, sign_tear_offs, attachments, fresh_keys })
+        };
         let built_in = self.built_in.iter().map(|app| InstalledApp {
             name: app.name().to_owned(),
             version: app.version(),
@@ -218,6 +225,7 @@ impl Applications {
             contract_code: None,
             signers: Vec::new(),
             upgrade_deadline: None,
+            grants: None,
         });
         let loaded = self.loaded.iter().rev().map(|(entry, _)| InstalledApp {
             name: entry.name.clone(),
@@ -227,6 +235,7 @@ impl Applications {
             contract_code: entry.contract_code,
             signers: entry.signers.clone(),
             upgrade_deadline: entry.upgrade_deadline.map(|it| it.time),
+            grants: grants(&entry.name),
         });
         built_in.chain(loaded).collect()
     }

@@ -13,7 +13,7 @@ pub struct FlowMonitorMetrics {
     pub(crate) heartbeat: IntGauge,
     pub(crate) suspended: IntGauge,
     pub(crate) runnable: IntGauge,
-    pub(crate) stuck: IntGauge,
+    pub stuck: IntGauge,
 }
 
 impl FlowMonitorMetrics {
@@ -57,6 +57,11 @@ pub struct FlowMetrics {
 }
 
 impl FlowMetrics {
+    /// Returns the number of this instance's flows that have `status`.
+    pub fn count(&self, status: FlowStatus) -> u64 {
+        self.by_status.with_label_values(&[status.name()]).get().unsigned_abs()
+    }
+
     pub fn new(metrics: &Metrics) -> Self {
         Self {
             started: metrics.counter("quorate_flows_started_total", "Flows started by clients."),

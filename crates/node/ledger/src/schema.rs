@@ -588,6 +588,7 @@ const NODE_COLUMNS: [&str; 2] = ["tx_id", "idx"];
 /// The node's own tables and indexes. They share one namespace with those of applications, which
 /// cannot use these names. A test in the storage crate compares them with its migrations.
 pub const NODE_RELATIONS: &[&str] = &[
+    "activity_samples",
     "app_packages",
     "archived_transactions",
     "archives",
@@ -610,6 +611,10 @@ pub const NODE_RELATIONS: &[&str] = &[
     "distributions",
     "distributions_peer",
     "flow_changes",
+    "flow_history",
+    "flow_history_completed",
+    "flow_history_failed",
+    "flow_history_origin",
     "flows",
     "flows_client_id",
     "flows_finished",

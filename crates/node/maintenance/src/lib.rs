@@ -1,6 +1,6 @@
 //! Database cleanup, on one active instance only.
 //!
-//! Three jobs always run: the expiry of finished flows, the deletion of staged backchains
+//! Four jobs always run: the expiry of finished flows and of the flow `history`, the deletion of staged backchains
 //! (`staging`), and vacuuming (`vacuum`). The other tasks run in the scheduled windows of
 //! maintenance mode.
 //!
@@ -11,6 +11,7 @@
 //! [`Schedule`] and [`Period`] are pure values. The SQL is left to `quorate-storage`, and the
 //! choice of the instance to `quorate-node`. Start reading at [`MaintenanceScheduler::run`].
 
+mod history;
 pub mod metrics;
 mod period;
 mod schedule;
@@ -26,6 +27,7 @@ use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
 
 use crate::metrics::MaintenanceMetrics;
 
+pub use history::FlowHistory;
 pub use period::{Period, PeriodError};
 use schedule::Overlap;
 pub use schedule::{Schedule, ScheduleError};

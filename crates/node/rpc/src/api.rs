@@ -4,6 +4,7 @@
 //! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
+mod administration;
 mod apps;
 mod control;
 mod failover;
@@ -29,7 +30,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::apps::{AppStatus, InstalledApp, InstalledApps, RejectedPackage};
+pub use self::administration::{AuditPage, AuditRecord, ConfigurationSetting, NodeConfiguration};
+pub use self::apps::{AppGrants, AppStatus, InstalledApp, InstalledApps, RejectedPackage};
 pub use self::control::{
     HealthCheck, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
 };
@@ -46,9 +48,9 @@ pub use self::ledger::{
     TransactionStatus, TransactionSummary,
 };
 pub use self::overview::{
-    ActivitySample, DatabaseOverview, InstanceOverview, NodeHealth, NodeOverview, NodeWarning,
-    NotaryConflict, NotaryCounters, NotaryKind, NotaryOverview, NotaryStatus, NotaryWorker,
-    PeerOverview, Reachability,
+    ActivitySample, DatabaseOverview, InstanceOverview, MAX_ACTIVITY_SECONDS, NodeActivity,
+    NodeHealth, NodeOverview, NodeWarning, NotaryConflict, NotaryCounters, NotaryKind,
+    NotaryOverview, NotaryStatus, NotaryWorker, PeerOverview, Reachability,
 };
 
 /// The maximum length of a client id (the idempotency key of a flow start), in bytes.

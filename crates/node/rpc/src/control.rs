@@ -192,6 +192,23 @@ impl ControlClient {
         })
     }
 
+    /// Removes an instance that is down, and describes the outcome. `name` is as for [`Self::prefer`].
+    pub async fn remove(&self, name: &str) -> Result<String, ControlError> {
+        let (instance, _) = self.resolve(Some(name)).await?;
+        self.call(methods::RemoveInstance { instance: instance.clone() }).await?;
+        Ok(format!("{instance} is removed; it is listed again if it starts"))
+    }
+
+    /// Asks the instance to stop, after waiting for the node's flows for up to `timeout_seconds`.
+    /// Returns its process id, if this process can see it.
+    pub async fn stop(&self, timeout_seconds: Option<u32>) -> Result<Option<i32>, ControlError> {
+        let stream = UnixStream::connect(&self.socket).await.ok();
+        let process = stream.and_then(|it| it.peer_cred().ok()?.pid()).filter(|id| *id > 0);
+        let drain = timeout_seconds.is_some();
+        self.call(methods::Terminate { drain, timeout_seconds }).await?;
+        Ok(process)
+    }
+
     /// Waits for the responding instance to start. Returns the full name for `name`, and all
     /// instances. An unknown or ambiguous name is returned unchanged, for the node to reject.
     async fn resolve(

@@ -730,17 +730,68 @@ methods! {
         policy: default,
     }
 
-    /// Returns the node's health, warnings, topology and recent activity. Available in every role.
+    /// Returns the node's health, warnings and topology. Available in every role.
     /// If a database does not respond, the result says so.
     NodeOverview {
         call: fn node_overview() -> api::NodeOverview,
         name: "nodeOverview",
-        help: "Show the node's health, warnings, topology and recent activity",
+        help: "Show the node's health, warnings and topology",
         read_only: true,
         http: Get "/overview",
         grpc: { NodeOverview(Empty {}) -> NodeOverviewReply },
         policy: default,
         always_available: true,
+    }
+
+    /// Returns the work of all instances over time, in at most 361 steps. Available in every role.
+    NodeActivity {
+        call: fn node_activity(
+            /// The length of the range, from 60 to 604,800. Defaults to 600.
+            seconds: Option<u32>,
+        ) -> api::NodeActivity,
+        name: "nodeActivity",
+        help: "Show throughput, latency, queues and the state of the database over time",
+        read_only: true,
+        http: Get "/activity",
+        grpc: { NodeActivity(NodeActivityRequest { seconds }) -> NodeActivityReply },
+        policy: default,
+        usage: "seconds?: <number>",
+        always_available: true,
+    }
+
+    /// Returns the responding instance's effective configuration, without secrets.
+    NodeConfiguration {
+        call: fn node_configuration() -> api::NodeConfiguration,
+        name: "nodeConfiguration",
+        help: "Show the effective configuration, without secrets",
+        read_only: true,
+        http: Get "/configuration",
+        grpc: { NodeConfiguration(Empty {}) -> NodeConfigurationReply },
+        policy: default,
+        admin_only: true,
+    }
+
+    /// Returns a page of the RPC calls that all instances have recorded, newest first. Calls are
+    /// recorded only with `auditService.eventsToRecord`.
+    AuditLog {
+        call: fn audit_log(
+            /// Return only the calls of this user.
+            user: Option<String>,
+            /// Return only the calls of this method.
+            action: Option<String>,
+            /// Also return the allowed calls that change nothing. `action` implies this.
+            #[serde(default)] include_queries: bool,
+            /// The `next` cursor of the previous page.
+            after: Option<String>,
+        ) -> api::AuditPage,
+        name: "auditLog",
+        help: "List the recorded RPC calls, newest first",
+        read_only: true,
+        http: Get "/admin/audit-log",
+        grpc: { AuditLog(AuditLogRequest { user, action, include_queries, after }) -> AuditLogReply },
+        policy: default,
+        usage: "user?: <name>, action?: <method>, includeQueries?: true|false, after?: <cursor>",
+        admin_only: true,
     }
 
     /// Returns the current time according to the node's clock.
@@ -898,20 +949,42 @@ methods! {
         http_status: 204,
     }
 
+    /// Removes an instance that is down from all lists, with its flags. Its history stays, and it is
+    /// listed again if it starts. Returns `NOT_FOUND` if it is unknown, and `CONFLICT` if it is not down.
+    RemoveInstance {
+        call: fn remove_instance(
+            /// A machine name, or `machine:base_directory`.
+            instance: String,
+        ) -> (),
+        name: "removeInstance",
+        help: "Remove an instance that is down from the lists",
+        read_only: false,
+        http: Post "/instances/remove",
+        grpc: { RemoveInstance(RemoveInstanceRequest { instance }) -> Empty },
+        policy: custom,
+        usage: "instance: <name>",
+        http_status: 204,
+    }
+
     /// Requests a shutdown of this instance. With `drain`, the node first rejects new flows and
     /// waits for the flows of all its instances to finish.
     ///
     /// Returns once the node has accepted the request, not once it has stopped. The client does not
     /// retry the call, because a retry could stop the instance that has taken over.
     Terminate {
-        call: fn graceful_shutdown(drain: bool) -> (),
+        call: fn graceful_shutdown(
+            drain: bool,
+            /// With `drain`, the instance stops after this time even if flows are unfinished. They
+            /// resume later from their checkpoints.
+            timeout_seconds: Option<u32>,
+        ) -> (),
         name: "terminate",
         help: "Stop the node, optionally waiting for its flows to finish",
         read_only: false,
         http: Post "/terminate",
-        grpc: { GracefulShutdown(ShutdownRequest { drain }) -> Empty },
+        grpc: { GracefulShutdown(ShutdownRequest { drain, timeout_seconds }) -> Empty },
         policy: custom,
-        usage: "drainPendingFlows: true|false",
+        usage: "drainPendingFlows: true|false, timeoutSeconds?: <number>",
         aliases: &["gracefulShutdown", "shutdown"],
         idempotent: false,
         http_status: 202,

@@ -263,8 +263,9 @@ wrapper!(Vec<api::NodeInfo> => NetworkMap.nodes);
 enumeration!(AppStatus { Current, Superseded, Retired });
 message!(api::InstalledApps => InstalledAppsReply { apps, rejected });
 message!(api::InstalledApp => InstalledApp {
-    name, version, status, package, contract_code, signers, upgrade_deadline,
+    name, version, status, package, contract_code, signers, upgrade_deadline, grants,
 });
+message!(api::AppGrants => AppGrants { read, sign, sign_tear_offs, attachments, fresh_keys });
 message!(api::RejectedPackage => RejectedPackage { file, package, reason });
 
 // Flows.
@@ -574,7 +575,7 @@ message!(api::PeerQueue => PeerQueue { peer, queued, connected, oldest_at, last_
 wrapper!(Vec<api::PeerQueue> => PeerQueueList.queues);
 message!(api::NodeOverview => NodeOverviewReply {
     legal_name, instance, mode, health, summary, warnings, instances, databases, notaries, peers,
-    peer_count, activity,
+    peer_count,
 });
 enumeration!(NodeHealth { Healthy, Degraded, Unavailable });
 message!(api::NodeWarning => NodeWarning { code, critical, message, remedy });
@@ -597,9 +598,15 @@ message!(api::NotaryCounters => NotaryCounters {
 message!(api::NotaryStatus => NotaryStatusReply { notaries, conflicts });
 message!(api::NotaryConflict => NotaryConflict { at, worker, requester, tx, state, state_count });
 message!(api::ActivitySample => ActivitySample {
-    at, interval_millis, active, completed, failed, mean_micros, p95_micros, unfinished, outbound,
-    notarised, notary_batch_micros, notary_queued,
+    at, interval_millis, completed, failed, mean_micros, p95_micros, unfinished, stuck, hospitalised,
+    outbound, notarised, notary_batch_micros, notary_queued, commit_micros, round_trip_micros,
+    database_bytes, replication_lag_micros,
 });
+message!(api::NodeActivity => NodeActivityReply { since, until, step_seconds, samples, latest });
+message!(api::NodeConfiguration => NodeConfigurationReply { instance, settings, warnings });
+message!(api::ConfigurationSetting => ConfigurationSetting { key, value, source });
+message!(api::AuditPage => AuditLogReply { records, next });
+message!(api::AuditRecord => AuditRecord { at, user, interface, action, parameters, allowed });
 message!(api::AppInfo => App { name, version });
 message!(api::Diagnostics => DiagnosticsReply {
     version, revision, platform_version, legal_name, instance, role, lease, flows_by_state, queues,

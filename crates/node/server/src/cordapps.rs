@@ -132,7 +132,7 @@ impl AppLoader {
     pub(crate) fn list(&self) -> InstalledApps {
         let running = lock(&self.running).clone();
         InstalledApps {
-            apps: running.applications.list(),
+            apps: running.applications.list(&self.configuration.cordapps.grants),
             rejected: [running.failures, lock(&self.scan).rejected.clone()].concat(),
         }
     }

@@ -17,6 +17,17 @@ const OUTDATED_FLOWS: &str = "SELECT flow_id FROM flows
     WHERE finished_at > 0 AND finished_at < $1 AND (status <> 'KILLED' OR outcome IS NULL)
     ORDER BY finished_at LIMIT $2";
 
+/// Selects flows from the history for deletion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OutdatedHistory {
+    /// The flows that completed before this time.
+    CompletedBefore(Timestamp),
+    /// The flows that failed or were killed before this time.
+    FailedBefore(Timestamp),
+    /// The oldest failures of each peer or user that has more than this number.
+    FailuresBeyond(u32),
+}
+
 /// Selects records from the RPC audit log. The default filter matches all records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RpcAuditFilter {
@@ -84,6 +95,41 @@ impl Store {
         rows.iter().map(audit_record).collect()
     }
 
+    /// Returns up to `limit` RPC audit records that precede the time and id in `before`, newest first.
+    /// It omits the allowed calls of `omitted_actions`, whose names must be alphanumeric.
+    pub async fn latest_rpc_audit(
+        &self,
+        filter: &RpcAuditFilter,
+        omitted_actions: &[&'static str],
+        before: Option<(Timestamp, InvocationId)>,
+        limit: u32,
+    ) -> Result<Vec<RpcAuditRecord>, Error> {
+        let omitted = omitted_actions.join("', '");
+        let sql = format!(
+            "SELECT recorded_at, invocation_id, username, interface, action, parameters, allowed
+             FROM rpc_audit
+             WHERE (recorded_at, invocation_id) < ($1, $2) AND recorded_at >= $3 AND recorded_at < $4
+                 AND ($5 IS NULL OR username = $5) AND ($6 IS NULL OR action = $6)
+                 AND (allowed = 0 OR action NOT IN ('{omitted}'))
+             ORDER BY recorded_at DESC, invocation_id DESC LIMIT $7"
+        );
+        let before =
+            before.map_or((i64::MAX, Vec::new()), |(at, id)| (at.as_micros(), id.to_vec()));
+        let parameters = values![
+            before.0,
+            before.1,
+            filter.from.map_or(i64::MIN, Timestamp::as_micros),
+            filter.until.map_or(i64::MAX, Timestamp::as_micros),
+            filter.username.clone(),
+            filter.action.clone(),
+            limit.min(MAX_ROWS),
+        ];
+        let _permit = self.database().scan_permit().await?;
+        let mut reader = self.reader().await?;
+        let rows = reader.fetch_dynamic("reading the RPC audit log", sql, parameters).await?;
+        rows.iter().map(audit_record).collect()
+    }
+
     /// Returns the server's clock in microseconds. On a replica, which may be behind its clock, it
     /// returns the time of the last replayed commit, or 0 if there is none yet.
     async fn replayed_until(&self) -> Result<i64, Error> {
@@ -128,6 +174,37 @@ impl Store {
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
         let found = self.fetch_all(operation, OUTDATED_FLOWS, parameters, |row| row.flow_id(0));
         Ok(Cleanup(Outdated::Flows(found.await?)))
+    }
+
+    /// Returns a request to delete up to [`MAX_CLEANUP_ROWS`] flows from the history.
+    pub async fn outdated_flow_history(&self, rule: OutdatedHistory) -> Result<Cleanup, Error> {
+        let (sql, bound) = match rule {
+            OutdatedHistory::CompletedBefore(time) => (
+                "SELECT flow_id FROM flow_history
+                 WHERE status = 'COMPLETED' AND started_at < $1 AND finished_at < $1
+                 ORDER BY started_at LIMIT $2",
+                time.as_micros(),
+            ),
+            OutdatedHistory::FailedBefore(time) => (
+                "SELECT flow_id FROM flow_history
+                 WHERE status <> 'COMPLETED' AND started_at < $1 AND finished_at < $1
+                 ORDER BY started_at LIMIT $2",
+                time.as_micros(),
+            ),
+            OutdatedHistory::FailuresBeyond(count) => (
+                "SELECT flow_id FROM flow_history
+                 WHERE status IN ('FAILED', 'KILLED') AND finished_at >= 0 AND origin = (
+                     SELECT origin FROM flow_history
+                     WHERE status IN ('FAILED', 'KILLED') AND finished_at >= 0
+                     GROUP BY origin HAVING COUNT(*) > $1 ORDER BY origin LIMIT 1)
+                 ORDER BY finished_at DESC LIMIT $2 OFFSET $1",
+                count.into(),
+            ),
+        };
+        let parameters = values![bound, MAX_CLEANUP_ROWS];
+        let found =
+            self.fetch_all("finding expired flow history", sql, parameters, |row| row.flow_id(0));
+        Ok(Cleanup(Outdated::FlowHistory(found.await?)))
     }
 
     /// Returns a request to delete the deduplication state of up to [`MAX_CLEANUP_ROWS`] epochs

@@ -43,6 +43,7 @@
 #[cfg(test)]
 mod account_plans;
 mod acknowledgements;
+mod activity;
 mod adhoc_query;
 mod aggregate;
 mod apply;
@@ -108,6 +109,7 @@ mod timeline;
 mod unit;
 mod vacuum;
 mod vault;
+mod vault_rows;
 mod write_health;
 mod write_queue;
 mod writer;
@@ -116,10 +118,11 @@ use std::sync::Arc;
 
 use quorate_ledger::schema::MappedSchema;
 
+pub use activity::{ACTIVITY_INTERVAL, ACTIVITY_RETENTION, Activity, ActivityStep};
 pub use adhoc_query::AdHocQueryError;
 pub use archive::{ArchiveBatch, ArchivePlan, ArchiveSummary};
 pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning};
-pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
+pub use audit::{MAX_CLEANUP_ROWS, OutdatedHistory, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
 pub use copies::CopyLevel;
 pub use deposit_account::{DatabaseIncarnation, DepositAccount};
@@ -165,8 +168,9 @@ pub use unit::{
 };
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;
+pub use vault_rows::{RowStatus, VaultRow};
 pub use write_health::{Outage, StalledFeeds, WriteHealth};
-pub use writer::{BufferedBatch, Writer, WriterExit, WriterService};
+pub use writer::{BufferedBatch, Writer, WriterExit, WriterService, commit_duration};
 
 use database::Database;
 use schemas::Schemas;

@@ -377,8 +377,8 @@ impl Store {
         found.await
     }
 
-    /// Returns the stored record of a flow. A finished flow is kept only if it was started with a
-    /// client id.
+    /// Returns the stored record of a flow. A finished flow has one only if it was started with a
+    /// client id. [`Self::listed_flow`] also reads the history.
     pub async fn flow(&self, flow: FlowId) -> Result<Option<FlowRecord>, Error> {
         let flows = self.flows_where("flow_id = $1", values![&flow]);
         Ok(flows.await?.pop())

@@ -354,7 +354,7 @@ impl Cleanup {
         match &self.0 {
             Outdated::RpcAudit(rows) => rows.is_empty(),
             Outdated::Epochs { superseded, .. } => superseded.is_empty(),
-            Outdated::Flows(flows) => flows.is_empty(),
+            Outdated::Flows(flows) | Outdated::FlowHistory(flows) => flows.is_empty(),
             Outdated::Mapped(_)
             | Outdated::Archived(_)
             | Outdated::Imported(_)
@@ -391,6 +391,8 @@ pub(crate) enum Outdated {
     FlowChanges(Option<i64>),
     /// Finished flows, with their client ids and results.
     Flows(Vec<FlowId>),
+    /// Entries of the flow history.
+    FlowHistory(Vec<FlowId>),
 }
 
 /// Returns the name of the setting that holds the [`RecoveryToken`] of `notary`.

@@ -368,6 +368,15 @@ impl std::fmt::Debug for WriterService {
     }
 }
 
+/// Returns the histogram of the durations of all writers' commits, in seconds.
+pub fn commit_duration(metrics: &Metrics) -> Histogram {
+    metrics.histogram(
+        "quorate_database_commit_seconds",
+        "Duration of a database transaction, from its start until it is durable",
+        DURATION_BUCKETS,
+    )
+}
+
 #[derive(Clone)]
 struct WriterMetrics {
     units: Histogram,
@@ -482,11 +491,7 @@ impl WriterService {
                 "Units of work that shared one database transaction",
                 BATCH_BUCKETS,
             ),
-            seconds: metrics.histogram(
-                "quorate_database_commit_seconds",
-                "Duration of a database transaction, from its start until it is durable",
-                DURATION_BUCKETS,
-            ),
+            seconds: commit_duration(metrics),
             retries: metrics.counter(
                 "quorate_database_commit_retries_total",
                 "Database transactions that were retried because the database was \

@@ -21,6 +21,7 @@ enum Action {
     ClearPreference,
     Drain,
     Undrain,
+    Remove,
 }
 
 #[derive(Deserialize)]
@@ -33,8 +34,14 @@ pub(super) struct ActionQuery {
 }
 
 impl Action {
-    const ALL: [Self; 5] =
-        [Self::HandOver, Self::Prefer, Self::ClearPreference, Self::Drain, Self::Undrain];
+    const ALL: [Self; 6] = [
+        Self::HandOver,
+        Self::Prefer,
+        Self::ClearPreference,
+        Self::Drain,
+        Self::Undrain,
+        Self::Remove,
+    ];
 
     fn label(self) -> &'static str {
         match self {
@@ -43,6 +50,7 @@ impl Action {
             Self::ClearPreference => "Clear preference",
             Self::Drain => "Drain",
             Self::Undrain => "Undrain",
+            Self::Remove => "Remove",
         }
     }
 
@@ -51,6 +59,7 @@ impl Action {
             Self::HandOver => Method::HandOver,
             Self::Prefer | Self::ClearPreference => Method::SetInstancePreferred,
             Self::Drain | Self::Undrain => Method::SetInstanceDrained,
+            Self::Remove => Method::RemoveInstance,
         }
     }
 
@@ -60,6 +69,7 @@ impl Action {
             (Self::HandOver, "hot-cold" | "hot-warm") => {
                 target.role == "active" && history.is_responding(target)
             }
+            (Self::Remove, _) => target.role == "down" && target.generation.is_none(),
             (Self::Prefer, "hot-warm") => !target.preferred,
             (Self::ClearPreference, "hot-warm") => target.preferred,
             (Self::Drain, "hot-warm" | "hot-hot") => !target.drained,
@@ -139,6 +149,7 @@ pub(super) async fn perform(
         Action::Drain | Action::Undrain => {
             session.call(methods::SetInstanceDrained { instance, drained }).await
         }
+        Action::Remove => session.call(methods::RemoveInstance { instance }).await,
     }?;
     let result = match action {
         Action::HandOver => "has accepted the handover request",
@@ -146,6 +157,7 @@ pub(super) async fn perform(
         Action::ClearPreference => "is no longer preferred",
         Action::Drain => "is now drained",
         Action::Undrain => "can take work again",
+        Action::Remove => "is removed",
     };
     Ok(done(PAGE, format!("The instance {} {result}.", query.instance)))
 }
@@ -170,6 +182,11 @@ impl<'a> Effects<'a> {
             }
             Action::Drain => self.drain(),
             Action::Undrain => self.undrain(),
+            Action::Remove => self.add(format!(
+                "{} is no longer listed or reported as down, and its flags are cleared. Its history \
+                 stays. If it starts again, it joins as a new instance.",
+                self.name
+            )),
         }
         let Some(stopping) = self.stopping else {
             return;

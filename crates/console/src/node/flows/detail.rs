@@ -65,7 +65,7 @@ pub(super) async fn page(
     Query(Key { id }): Query<Key>,
 ) -> Result<Page, PageError> {
     let details = match session.call(methods::FlowDetails { flow_id: id.clone() }).await {
-        // This is how the open page of a responder flow ends, so it is not an error.
+        // This is how the open page of a health check ends, so it is not an error.
         Err(error) if error.code == ErrorCode::NotFound => {
             return Page::new(SECTION, "Flow", &Gone { id });
         }
@@ -73,7 +73,7 @@ pub(super) async fn page(
     };
     let status = &details.flow.status;
     let json = |value: &Value| format::truncate(format_args!("{value:#}"), MAX_TEXT_CHARS);
-    let too_large = || "The result is too large to show. The method flowStatus returns it.".into();
+    let too_large = || "The result is too large to show.".into();
     let result = || status.result.as_ref().map_or_else(too_large, json);
     let detail = Detail {
         steps: steps(&details),

@@ -123,6 +123,15 @@ impl Field {
         self.kind == Kind::Number
     }
 
+    /// Sets `error` if the node's message about invalid arguments starts with this field's path.
+    pub(super) fn mark_if_named(&mut self, message: &str) {
+        let reason = message.split_once(": ").zip(self.argument.as_ref());
+        let rest = reason.and_then(|((_, reason), name)| reason.strip_prefix(name));
+        if rest.is_some_and(|rest| rest.starts_with([':', '[', '.'])) {
+            self.error = Some("This value is invalid.".to_owned());
+        }
+    }
+
     /// Returns the submitted value, or `None` if it is omitted. Invalid input sets `error`.
     pub(super) fn parse(&mut self) -> Option<Value> {
         let parse = |text: &str| match self.kind {

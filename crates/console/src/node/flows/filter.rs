@@ -23,6 +23,8 @@ pub(super) struct Filter {
     pub(super) text: String,
     /// The minimum time since the flow's last step, in seconds.
     pub(super) suspended: String,
+    /// Matches flows that started before this time in UTC, as a `datetime-local` field sends it.
+    pub(super) before: String,
     pub(super) order: String,
     /// The page cursor.
     pub(super) after: String,
@@ -40,7 +42,12 @@ impl Filter {
         let order = given(&self.order).map(|it| serde_json::from_value::<FlowOrder>(it.into()));
         let seconds = given(&self.suspended).map(|seconds| seconds.parse::<u32>());
         let seconds = seconds.transpose().map_err(invalid("time suspended"))?;
+        let before = given(&self.before).map(|time| match time.matches(':').count() {
+            1 => format!("{time}:00Z").parse(),
+            _ => format!("{time}Z").parse(),
+        });
         Ok(FlowQuery {
+            started_before: before.transpose().map_err(invalid("start time"))?,
             states,
             class: given(&self.class),
             party: party.transpose().map_err(invalid("party"))?,
@@ -64,6 +71,7 @@ impl Filter {
             ("party", &self.party),
             ("text", &self.text),
             ("suspended", &self.suspended),
+            ("before", &self.before),
             ("order", &self.order),
         ];
         format::url(page, &[more, own].concat())

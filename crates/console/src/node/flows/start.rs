@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use askama::Template;
 use axum::Form;
 use axum::extract::Query;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{self, ClientId, RegisteredFlow};
 use quorate_rpc::methods;
@@ -93,8 +93,23 @@ impl StartForm {
                               before you open a new form";
                 Err(PageError::from(error).with_remedy(remedy))
             }
+            Err(error) if error.code == ErrorCode::InvalidArgument => {
+                for field in &mut self.fields {
+                    field.mark_if_named(&error.message);
+                }
+                Err(error.into())
+            }
             result => Ok(result?),
         }
+    }
+
+    /// Returns the index of the first optional field, if they follow required ones and are folded away.
+    fn first_optional(&self) -> Option<usize> {
+        self.fields.iter().position(|field| !field.is_required).filter(|index| *index > 0)
+    }
+
+    fn uses_optional_field(&self) -> bool {
+        self.fields.iter().any(|field| !field.is_required && !field.input.is_empty())
     }
 
     fn page(&self) -> Result<Page, PageError> {
@@ -134,11 +149,14 @@ pub(super) async fn submit(
     form.incarnation = hidden("incarnation")?.parse().map_err(PageError::invalid)?;
     match form.start(&session).await {
         Ok(handle) => {
-            let message = match handle.reattached {
-                true => "This form had already started the flow, so it was not started again.",
-                false => "Started the flow.",
-            };
-            Ok(done(&format!("flow?id={}", handle.flow_id), message))
+            let url = format!("flow?id={}", handle.flow_id);
+            Ok(match handle.reattached {
+                true => done(
+                    &url,
+                    "This form had already started the flow, so it was not started again.",
+                ),
+                false => Redirect::to(&url).into_response(),
+            })
         }
         Err(error) => {
             let status = error.status;

@@ -86,7 +86,7 @@ impl Topology {
 }
 
 /// Returns the label of one of the node's instances.
-pub(super) fn short_name(node: &NodeOverview, instance: &str) -> String {
+fn short_name(node: &NodeOverview, instance: &str) -> String {
     let names = node.instances.iter().map(|it| it.instance.as_str());
     labels(names.collect()).remove(instance).unwrap_or_default()
 }
@@ -171,7 +171,7 @@ fn instance_tiles(node: &NodeOverview) -> Vec<Tile> {
         let partitions = rest.iter().flat_map(|it| it.partitions.iter().copied());
         summary = Some(Tile {
             detail: format!("{} active · {} down", count("active"), count("down")),
-            partitions: Some(partition_path(partitions)),
+            partitions: (node.mode == "hot-hot").then(|| partition_path(partitions)),
             ..more_tile(rest.len(), "instances", "failover")
         });
     }
@@ -179,7 +179,8 @@ fn instance_tiles(node: &NodeOverview) -> Vec<Tile> {
 }
 
 fn instance_tile(node: &NodeOverview, instance: &InstanceOverview) -> Tile {
-    let is_known = node.databases.first().is_some_and(|it| it.failure.is_none());
+    let has_partitions = node.mode == "hot-hot";
+    let is_known = has_partitions && node.databases.first().is_some_and(|it| it.failure.is_none());
     let details = [
         is_known.then(|| format::count(instance.partitions.len(), "partition")),
         instance.drained.then(|| "drained".to_owned()),
@@ -194,7 +195,7 @@ fn instance_tile(node: &NodeOverview, instance: &InstanceOverview) -> Tile {
         status: instance.role.clone(),
         tone: role_tone(&instance.role),
         detail: Vec::from_iter(details.into_iter().flatten()).join(" · "),
-        partitions: Some(partition_path(instance.partitions.iter().copied())),
+        partitions: has_partitions.then(|| partition_path(instance.partitions.iter().copied())),
         is_this_instance: instance.instance == node.instance,
         is_replica: false,
     }
@@ -290,7 +291,7 @@ mod tests {
         let node = json!({
             "legalName": name, "instance": "m60:/node", "mode": "hot-hot", "health": "degraded",
             "summary": "", "warnings": [], "instances": instances, "databases": [], "notaries": [],
-            "peers": vec![peer; 8], "peerCount": 2_000, "activity": [],
+            "peers": vec![peer; 8], "peerCount": 2_000,
         });
         let topology = Topology::new(&serde_json::from_value(node).unwrap(), true);
         let names = |column: Column| Vec::from_iter(column.tiles.into_iter().map(|it| it.name));

@@ -143,7 +143,7 @@ async fn graceful_shutdown_outlasts_a_retirement() -> Result<()> {
     node.start().await?;
     let client = node.client().await?;
     client.start_flow("notes.Await", json!({ "text": "never" })).await?;
-    client.graceful_shutdown(true).await?;
+    client.graceful_shutdown(true, None).await?;
     app_command(node, RPC_USER, &["retire", "notes", "1"])?;
     let flow = client.flows().await?.remove(0).flow_id;
     // The node may exit before it responds.

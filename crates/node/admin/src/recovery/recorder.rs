@@ -211,6 +211,17 @@ impl<'a> Recorder<'a> {
     }
 }
 
+/// Verifies a stored final transaction, whose parents and attachments must be stored too.
+pub(super) async fn verify_stored(
+    ledger: &Ledger<'_>,
+    transaction: &SignedTransaction,
+) -> Result<Result<(), Rejection>, RecoveryError> {
+    let none = BTreeSet::new();
+    let own_name = &ledger.node.prepared.configuration.my_legal_name;
+    let recorder = Recorder::new(ledger, &none, &none, own_name);
+    recorder.verify(transaction, &[], &SignaturePolicy::All).await
+}
+
 /// The reason why a verification did not succeed. A database error ends the recovery.
 enum Failure {
     Rejected(Rejection),

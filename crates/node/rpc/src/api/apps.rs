@@ -33,6 +33,24 @@ pub struct InstalledApp {
     pub signers: Vec<SecureHash>,
     /// The deadline for contract upgrades with which the package was retired.
     pub upgrade_deadline: Option<Timestamp>,
+    /// What the operator has granted to the package. An application in the binary is not restricted.
+    pub grants: Option<AppGrants>,
+}
+
+/// What the flows of a package may do beyond using the states of their own application.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct AppGrants {
+    /// The applications whose states they may read.
+    pub read: Vec<String>,
+    /// The applications whose states they may also create and spend.
+    pub sign: Vec<String>,
+    /// Whether they may sign a transaction whose states are hidden from the node.
+    pub sign_tear_offs: bool,
+    /// Whether they may use the stored attachments.
+    pub attachments: bool,
+    /// Whether they may use all of the node's fresh keys.
+    pub fresh_keys: bool,
 }
 
 /// What a version of an application is used for. Running flows finish in every status.

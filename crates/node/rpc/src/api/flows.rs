@@ -86,7 +86,7 @@ pub struct FlowDetails {
     pub flow: FlowEntry,
     /// The flow's arguments, if the caller started the flow or may call `dumpCheckpoints`.
     pub arguments: Option<Value>,
-    /// The committed events, oldest first. A finished flow keeps them only if it has a client id.
+    /// The committed events, oldest first.
     pub timeline: Vec<FlowEvent>,
     /// Whether events before those in `timeline` are no longer stored.
     pub timeline_truncated: bool,

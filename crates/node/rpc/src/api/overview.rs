@@ -33,8 +33,6 @@ pub struct NodeOverview {
     pub peers: Vec<PeerOverview>,
     /// The number of peers, including those that are not listed.
     pub peer_count: u64,
-    /// The responding instance's work in the last ten minutes, oldest first.
-    pub activity: Vec<ActivitySample>,
 }
 
 /// Whether a node can do its work.
@@ -219,26 +217,47 @@ pub struct NotaryConflict {
     pub state_count: u64,
 }
 
-/// The work of one instance in one sampling interval.
+/// The longest range of `nodeActivity`, in seconds. Older samples are deleted.
+pub const MAX_ACTIVITY_SECONDS: u32 = 7 * 86_400;
+
+/// The recent work of all instances of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeActivity {
+    /// The start of the range.
+    pub since: Timestamp,
+    /// The end of the range, which is up to 12 seconds in the past.
+    pub until: Timestamp,
+    /// The length of a step, which is a multiple of ten seconds.
+    pub step_seconds: u32,
+    /// At most one sample for each step, oldest first. A step in which no instance was active has none.
+    pub samples: Vec<ActivitySample>,
+    /// The latest sample of ten seconds, unless no instance was active in the last 30 seconds.
+    pub latest: Option<ActivitySample>,
+}
+
+/// The work of all instances in one step. The lengths of queues are averages.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ActivitySample {
-    /// The end of the interval.
+    /// The end of the measured time.
     pub at: Timestamp,
-    /// The length of the interval.
+    /// For how much of the step an instance was active.
     pub interval_millis: u64,
-    /// Whether the instance was active at the end of the interval. If not, nothing was measured.
-    pub active: bool,
     /// The number of flows that completed.
     pub completed: u64,
     /// The number of flows that failed or were killed.
     pub failed: u64,
     /// The mean duration of the flows that finished, if any did.
     pub mean_micros: Option<u64>,
-    /// The 95th percentile of their duration, estimated from a histogram.
+    /// The highest 95th percentile of their duration on one instance in ten seconds. It is estimated.
     pub p95_micros: Option<u64>,
     /// The number of unfinished flows.
     pub unfinished: u64,
+    /// The number of flows that have waited for `flowMonitorSuspensionLoggingThresholdMillis`.
+    pub stuck: u64,
+    /// The number of flows in the flow hospital.
+    pub hospitalised: u64,
     /// The number of messages that peers have not acknowledged.
     pub outbound: u64,
     /// The number of requests that the node's notary signed.
@@ -247,4 +266,12 @@ pub struct ActivitySample {
     pub notary_batch_micros: Option<u64>,
     /// The number of requests in the notary's queue.
     pub notary_queued: u64,
+    /// The mean duration of database commits, if there were any.
+    pub commit_micros: Option<u64>,
+    /// The longest measured duration of an empty query.
+    pub round_trip_micros: Option<u64>,
+    /// The size of the node's database.
+    pub database_bytes: Option<u64>,
+    /// The longest lag of a connected replica. The database user needs the role `pg_monitor` for this.
+    pub replication_lag_micros: Option<u64>,
 }

@@ -379,6 +379,12 @@ impl Call for super::SetInstanceDrained {
     }
 }
 
+impl Call for super::RemoveInstance {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.instance.clone())
+    }
+}
+
 impl Call for super::Promote {
     fn log_subject(&self) -> Option<String> {
         Some(format!("force={}", self.force))
@@ -387,6 +393,7 @@ impl Call for super::Promote {
 
 impl Call for Terminate {
     fn audit_parameters(&self) -> String {
-        format!("drainPendingFlows: {}", self.drain)
+        let timeout = self.timeout_seconds.map(|it| format!(", timeoutSeconds: {it}"));
+        format!("drainPendingFlows: {}{}", self.drain, timeout.unwrap_or_default())
     }
 }

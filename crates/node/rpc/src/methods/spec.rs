@@ -53,8 +53,8 @@ pub struct MethodSpec {
     /// The Corda interface that the method belongs to, or would belong to, in permissions of the
     /// form `InvokeRpc:<interface>#<name>`. The default is [`CORDA_RPC_OPS`].
     pub interface: &'static str,
-    /// Whether the RPC method is irreversible for the node, or can access the client ids of all
-    /// users. The wildcards `*`, `#ALL` and `#READ_ONLY` never grant such a method.
+    /// Whether the RPC method is irreversible for the node, or can access the client ids or the
+    /// permissions of all users. The wildcards `*`, `#ALL` and `#READ_ONLY` never grant such a method.
     pub admin_only: bool,
     /// Whether the client may retry the call after its response was lost. The default is `true`.
     pub idempotent: bool,

@@ -57,8 +57,8 @@ pub(crate) struct ActiveOperations {
     pub(crate) audit: Option<Arc<RpcAudit>>,
     /// The signal through which an RPC call shuts down the whole process.
     pub(crate) shutdown: Shutdown,
-    /// Whether the process exits once all flows have finished.
-    pub(crate) stop_when_drained: watch::Sender<bool>,
+    /// If set, the process exits once all flows have finished, or at this time.
+    pub(crate) stop_when_drained: watch::Sender<Option<Instant>>,
 }
 
 impl ActiveOperations {
@@ -218,23 +218,32 @@ impl ActiveOperations {
         Some(local.max(counts.values().sum()))
     }
 
-    /// Shuts this instance down once the flows of all instances have finished, unless draining mode
-    /// is turned off first.
-    pub(crate) async fn stop_when_drained(self) {
+    /// Shuts this instance down once the flows of all instances have finished or `deadline` has passed,
+    /// unless draining mode is turned off first.
+    pub(crate) async fn stop_when_drained(self, deadline: Instant) {
         let mut draining = self.node_flows.draining();
         let mut logged = None;
         let mut is_cancelled = false;
+        let mut reason = ShutdownReason::OperatorAfterDrain;
         loop {
             // Count the flows before acting on a cancellation. Another instance that waits for the
             // same flows turns draining mode off when they have finished.
-            let remaining = self.remaining_flows().await;
+            let remaining = timeout_at(deadline, self.remaining_flows()).await.ok().flatten();
             if remaining == Some(0) {
                 break;
             }
             if is_cancelled {
-                self.stop_when_drained.send_replace(false);
+                self.stop_when_drained.send_replace(None);
                 tracing::info!("draining mode was turned off, so the shutdown is cancelled");
                 return;
+            }
+            if Instant::now() >= deadline {
+                tracing::warn!(
+                    remaining = logged,
+                    "the timeout has passed; stopping with unfinished flows"
+                );
+                reason = ShutdownReason::Operator;
+                break;
             }
             if std::mem::replace(&mut logged, remaining) != remaining {
                 tracing::info!(
@@ -258,7 +267,7 @@ impl ActiveOperations {
                 "cannot clear draining mode, so it stays on after a restart"
             );
         }
-        self.shutdown.request(ShutdownReason::OperatorAfterDrain);
+        self.shutdown.request(reason);
     }
 
     /// Runs `work` in its own task, so that it completes even if the caller is cancelled. This
@@ -427,7 +436,7 @@ impl Operations<Caller> for ActiveOperations {
     async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
         let flow = flow_id(&id)?;
         let mut details = match self.queries.flow_details(caller, id).await {
-            // The result of a flow without a client id is only in memory.
+            // The flow has not committed a step yet, or is not kept in the history.
             Err(error) if error.code == ErrorCode::NotFound => {
                 let found = self.visible_flow(caller, flow).await?;
                 let status = self.status(found.ok_or(error)?);
@@ -605,7 +614,7 @@ impl Operations<Caller> for ActiveOperations {
 
     async fn diagnostics(&self, _: &Caller) -> RpcResult<api::Diagnostics> {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
-        diagnostics.stops_when_drained = *self.stop_when_drained.borrow();
+        diagnostics.stops_when_drained = self.stop_when_drained.borrow().is_some();
         let counts = self.node_flows.counts().await.map_err(store_error)?;
         for (status, count) in counts {
             let state = to_api_flow_state(status);
@@ -642,14 +651,21 @@ impl Operations<Caller> for ActiveOperations {
         .await
     }
 
-    async fn graceful_shutdown(&self, caller: &Caller, drain: bool) -> RpcResult<()> {
+    async fn graceful_shutdown(
+        &self,
+        caller: &Caller,
+        drain: bool,
+        timeout_seconds: Option<u32>,
+    ) -> RpcResult<()> {
         if !drain {
             self.shutdown.request(ShutdownReason::Operator);
             return Ok(());
         }
         self.set_flows_draining_mode(caller, true).await?;
-        self.stop_when_drained.send_replace(true);
-        self.flows.tasks().spawn("drain", self.clone().stop_when_drained());
+        let deadline =
+            Instant::now() + Duration::from_secs(timeout_seconds.unwrap_or(u32::MAX).into());
+        self.stop_when_drained.send_replace(Some(deadline));
+        self.flows.tasks().spawn("drain", self.clone().stop_when_drained(deadline));
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! The RPC queries that need only the database and the network map. They are all that a read-only
 //! node offers, and most of what an active node offers.
 
+mod audit;
 mod failure;
 mod flows;
 mod ledger;
@@ -29,7 +30,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{AttachmentContent, ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::blocking;
-use quorate_storage::{AttachmentFilter, CoveredStore, FlowRecord};
+use quorate_storage::{AttachmentFilter, CoveredStore, FlowRecord, RpcAuditFilter};
 use tokio::sync::watch;
 
 use self::limited_reads::LimitedReads;
@@ -409,6 +410,18 @@ impl Operations<Caller> for Queries {
             flow.map_err(store_error)?.filter(|it| caller.may_see_flow(&it.record.start.origin));
         let flow = flow.ok_or_else(|| flow_not_found(&api::FlowKey::Flow(id)))?;
         Ok(flows::details(flow, caller))
+    }
+
+    async fn audit_log(
+        &self,
+        _: &Caller,
+        user: Option<String>,
+        action: Option<String>,
+        include_queries: bool,
+        after: Option<String>,
+    ) -> RpcResult<api::AuditPage> {
+        let filter = RpcAuditFilter { username: user, action, ..RpcAuditFilter::default() };
+        audit::page(&self.store, filter, include_queries, after.as_deref()).await
     }
 
     async fn vault_query(

@@ -127,7 +127,7 @@ impl Operations<Caller> for ReadOnlyOperations {
         self.queries.stored_diagnostics(api::Role::ReadOnly).await
     }
 
-    async fn graceful_shutdown(&self, _: &Caller, drain: bool) -> RpcResult<()> {
+    async fn graceful_shutdown(&self, _: &Caller, drain: bool, _: Option<u32>) -> RpcResult<()> {
         if drain {
             let reason = "there are no flows to drain; request an immediate shutdown instead";
             return Err(rejection(reason));

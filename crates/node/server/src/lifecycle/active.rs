@@ -244,8 +244,10 @@ impl<'a> ActiveNode<'a> {
             shutdown: tasks.shutdown().root(),
             stop_when_drained: prepared.stop_when_drained.clone(),
         });
-        let resumed_stop =
-            prepared.stop_when_drained.borrow().then(|| ActiveOperations::clone(&operations));
+        let resumed_stop = prepared
+            .stop_when_drained
+            .borrow()
+            .map(|it| ActiveOperations::clone(&operations).stop_when_drained(it));
         let cluster_worker = notary.as_ref().and_then(|it| it.cluster_worker.as_ref());
         let status = ServiceStatus {
             services: services.clone(),
@@ -275,8 +277,8 @@ impl<'a> ActiveNode<'a> {
             Ownership::new(startup, notary, operations, settings, router.clone(), api, p2p);
         ownership.adopt(granted).await?;
         // The flows count as unfinished only after their adoption.
-        if let Some(operations) = resumed_stop {
-            services.core.spawn("drain", operations.stop_when_drained());
+        if let Some(stop) = resumed_stop {
+            services.core.spawn("drain", stop);
         }
         Ok(Self { messaging, router, ownership, status })
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
+use quorate_node_api::NodeOperations;
 use quorate_node_config::Mode;
 use quorate_node_flow_runner::driver::StartError;
 use quorate_node_flow_runner::node_flows::NodeFlows;
@@ -33,6 +34,7 @@ use super::checks::ping::Pinger;
 use super::checks::self_check::SelfChecks;
 use super::membership::instances::{Instances, InstancesError};
 use super::notary::worker_status;
+use super::prepared::ServingOperations;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
 
@@ -138,6 +140,7 @@ struct Inner {
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
     apps: OnceLock<Arc<AppLoader>>,
+    operations: OnceLock<Arc<ServingOperations>>,
 }
 
 impl NodeControl {
@@ -157,6 +160,7 @@ impl NodeControl {
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
                 apps: OnceLock::new(),
+                operations: OnceLock::new(),
                 report: watch::Sender::new(ReadinessReport::new(false, "starting")),
             }),
         }
@@ -231,6 +235,15 @@ impl NodeControl {
 
     pub(crate) fn set_apps(&self, loader: &Arc<AppLoader>) {
         let _ = self.inner.apps.set(Arc::clone(loader));
+    }
+
+    pub(crate) fn set_serving_operations(&self, operations: &Arc<ServingOperations>) {
+        let _ = self.inner.operations.set(Arc::clone(operations));
+    }
+
+    /// Returns the RPC operations, if this instance runs flows.
+    pub(crate) fn active_operations(&self) -> Option<Arc<dyn NodeOperations>> {
+        self.inner.operations.get().filter(|_| self.role() == "active")?.get()
     }
 
     pub(crate) fn apps(&self) -> Result<InstalledApps, RequestError> {

@@ -252,7 +252,7 @@ impl Node {
         Ok(Self {
             prepared: PreparedNode {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
-                stop_when_drained: tokio::sync::watch::Sender::new(false),
+                stop_when_drained: tokio::sync::watch::Sender::new(None),
                 configuration,
                 fresh_keys: FreshKeys::new(keys.owning_key().clone(), &deposit_key)
                     .with_earlier(&keys.earlier_secrets()),

@@ -1,4 +1,4 @@
-//! Collects the responses to `nodeOverview` and `notaryStatus`, in every role.
+//! Collects the responses to `nodeOverview`, `nodeActivity` and `notaryStatus`, in every role.
 //!
 //! Operators need them most during a fault, so no source may delay a response for long. `stored`
 //! reads the databases with a timeout. `probes` and `activity` work in the background. `assessment`
@@ -18,12 +18,12 @@ use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_node_flow_runner::system::notary_workers;
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_rpc::api;
+use quorate_rpc::{RpcResult, api};
 use quorate_runtime::{Clock, Tasks};
 use quorate_storage::lease::Holder;
 use tokio::sync::watch;
 
-use self::activity::Activity;
+use self::activity::ActivityReader;
 use self::assessment::{Assessor, add_problem};
 use self::probes::Prober;
 pub(crate) use self::probes::ReportServer;
@@ -54,7 +54,7 @@ pub(crate) struct Overview {
     stored: StoredReader,
     assessor: Assessor,
     prober: Arc<Prober>,
-    activity: Arc<Activity>,
+    activity: ActivityReader,
     warnings: Warnings,
 }
 
@@ -80,6 +80,7 @@ impl Overview {
             prepared.metrics.set_certificate_expiry(purpose, expires.0);
         }
         super::checks::retired_notaries::monitor(prepared, &warnings, tasks);
+        activity::start_sampler(prepared, control.clone(), tasks);
         let overview = Arc::new(Self {
             control: control.clone(),
             info: Arc::clone(&prepared.instance_info),
@@ -92,7 +93,7 @@ impl Overview {
             stored: StoredReader::new(prepared, holder),
             assessor,
             prober: Prober::start(control.clone(), prepared.network.clone(), notary.clone(), tasks),
-            activity: Activity::start(prepared, control.clone(), tasks),
+            activity: ActivityReader::new(prepared.store.clone()),
             warnings,
             notary: notary.map(|name| (name, kind)),
         });
@@ -153,7 +154,6 @@ impl Overview {
             notaries: self.probed_notaries().notaries,
             peer_count: peers.len() as u64,
             peers,
-            activity: self.activity.samples(),
         };
         let failure = self.control.standby_failure().or_else(|| self.control.quarantine());
         self.assessor.assess(&mut overview, failure, stored.is_draining, now);
@@ -180,6 +180,11 @@ impl Overview {
             });
         }
         overview
+    }
+
+    /// Returns the work of all instances in the last `seconds`. Cancellation-safe.
+    pub(crate) async fn activity(&self, seconds: Option<u32>) -> RpcResult<api::NodeActivity> {
+        self.activity.read(seconds, Timestamp::from_micros(self.clock.now_micros())).await
     }
 
     /// Returns the state of all notary workers. Cancellation-safe.

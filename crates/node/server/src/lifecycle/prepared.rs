@@ -96,9 +96,9 @@ pub struct PreparedNode {
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.
     pub(crate) pause_flows: AtomicBool,
-    /// Whether the process exits once all flows have finished. The request outlasts a switch to
-    /// other applications, and ends when the instance becomes a standby.
-    pub(crate) stop_when_drained: watch::Sender<bool>,
+    /// If set, the process exits once all flows have finished, or at this time. The request outlasts a
+    /// switch to other applications, and ends when the instance becomes a standby.
+    pub(crate) stop_when_drained: watch::Sender<Option<tokio::time::Instant>>,
 }
 
 /// The parts of a notary cluster's worker that outlive active/standby changes. A standby loads

@@ -335,7 +335,7 @@ impl Roles<'_> {
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Option<Fence>, NodeError> {
         self.prepared.app_loader.stop_scanning();
-        self.prepared.stop_when_drained.send_replace(false);
+        self.prepared.stop_when_drained.send_replace(None);
         let is_isolated = membership.yields() == Some(YieldCause::Isolated);
         let measuring = Box::pin(self.measure_reach(is_isolated));
         let standby = Standby::new(self.prepared, self.reporter, membership, state);

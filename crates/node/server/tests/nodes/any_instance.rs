@@ -207,7 +207,7 @@ async fn draining_covers_the_flows_of_all_instances() {
     let other = two.client().await;
     let start = async || other.start_flow("test.Nap", json!({ "millis": 1 })).await;
     let flow = nap(&other, 600_000).await;
-    stopping.graceful_shutdown(true).await.unwrap();
+    stopping.graceful_shutdown(true, None).await.unwrap();
     assert_eq!(start().await.unwrap_err().code(), Some(ErrorCode::Draining));
     assert!(stopping.diagnostics().await.unwrap().stops_when_drained);
 
@@ -217,7 +217,7 @@ async fn draining_covers_the_flows_of_all_instances() {
     })
     .await;
 
-    stopping.graceful_shutdown(true).await.unwrap();
+    stopping.graceful_shutdown(true, None).await.unwrap();
     assert!(stopping.kill_flow(flow).await.unwrap());
     one.node.wait_for_exit(TIMEOUT).await;
     until("draining mode is off", async || start().await.is_ok()).await;

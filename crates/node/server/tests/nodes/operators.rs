@@ -347,6 +347,20 @@ async fn draining_node_rejects_starts_and_defers_responders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unfinished_flow_delays_a_stop_only_until_its_timeout() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    let node = world.start("PartyA").await;
+    let client = node.client().await;
+    let nap = start_flow(&client, "test.Nap", json!({ "millis": 600_000 })).await;
+    node.socket.stop(Some(1)).await.unwrap();
+    node.stopped().await;
+    let node = world.start("PartyA").await;
+    wait_for_state(&client, nap.id(), FlowState::Suspended).await;
+    assert!(!client.is_flows_draining_mode().await.unwrap());
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn graceful_shutdown_drains_flows() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let a = world.start("PartyA").await;
@@ -356,7 +370,7 @@ async fn graceful_shutdown_drains_flows() {
     let request = json!({ "peer": name("PartyB"), "millis": 1 });
     let request_flow = client.start_flow_with_client_id(id, "test.Ask", request.clone());
     let request_flow = request_flow.await.unwrap();
-    client.graceful_shutdown(true).await.unwrap();
+    client.graceful_shutdown(true, None).await.unwrap();
     let nap = client.start_flow("test.Nap", json!({ "millis": 1 }));
     assert_code(nap.await, ErrorCode::Draining);
     let b = world.start("PartyB").await;
@@ -373,7 +387,7 @@ async fn graceful_shutdown_drains_flows() {
     // A pending shutdown is reported, and disabling draining cancels it.
     let nap = json!({ "millis": 600_000 });
     let nap = start_flow(&client, "test.Nap", nap).await;
-    client.graceful_shutdown(true).await.unwrap();
+    client.graceful_shutdown(true, None).await.unwrap();
     let will_stop = async || {
         let (_, report) = http(a.operations, "GET", "/readyz", None, "").await;
         let diagnostics = client.diagnostics().await.unwrap();
@@ -388,7 +402,7 @@ async fn graceful_shutdown_drains_flows() {
     let request_flow = start_flow(&client, "test.Ask", request).await;
     let nap = client.start_flow("test.Nap", json!({ "millis": 500 }));
     let nap = nap.await.unwrap();
-    client.graceful_shutdown(false).await.unwrap();
+    client.graceful_shutdown(false, None).await.unwrap();
     a.stopped().await;
     let b = world.start("PartyB").await;
     let a = world.start("PartyA").await;
@@ -412,7 +426,7 @@ async fn permissions_are_enforced() {
     let denied = ErrorCode::PermissionDenied;
     assert_code(payer.flows().await, denied);
     assert_code(payer.set_flows_draining_mode(true).await, denied);
-    assert_code(payer.graceful_shutdown(false).await, denied);
+    assert_code(payer.graceful_shutdown(false, None).await, denied);
     let wrong = a.client_as("payer", "secret").await;
     assert_code(wrong, ErrorCode::Unauthenticated);
     let unknown = a.client_as("nobody", "pay").await;

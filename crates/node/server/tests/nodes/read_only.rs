@@ -76,6 +76,6 @@ enterpriseConfiguration {{ readOnlyMode = true }}
     a.stop().await;
     notary.stop().await;
     assert_eq!(balance(&reader).await, 1_500);
-    reader.graceful_shutdown(false).await.unwrap();
+    reader.graceful_shutdown(false, None).await.unwrap();
     reports.wait_for_exit(Duration::from_secs(10)).await;
 }

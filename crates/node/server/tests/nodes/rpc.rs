@@ -121,7 +121,7 @@ async fn every_operation_round_trips() {
     query.until = query.from;
     assert!(client.query_attachments(query).await.unwrap().is_empty());
 
-    client.graceful_shutdown(true).await.unwrap();
+    client.graceful_shutdown(true, None).await.unwrap();
     assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 1);
 }
 
@@ -229,7 +229,7 @@ async fn denied_call_names_missing_permission() {
     assert_contains(&missing, "InvokeRpc.nodeInfo");
     let missing = denial_message(app.start_flow("test.Other", json!({})).await.unwrap_err());
     assert_contains(&missing, "StartFlow.test.Other");
-    let missing = denial_message(app.graceful_shutdown(false).await.unwrap_err());
+    let missing = denial_message(app.graceful_shutdown(false, None).await.unwrap_err());
     assert_contains(&missing, "InvokeRpc.terminate");
     assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 0);
     let missing = denial_message(app.upload_attachment(b"x").await.unwrap_err());

@@ -11,6 +11,8 @@ batch!(DELETE_RPC_AUDIT, 0, [recorded: Int, id: Bytes],
     "recorded_at = {key d.recorded} AND invocation_id = d.id");
 batch!(DELETE_FLOWS, 0, [flow: Bytes],
     "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id {in d.flow}");
+batch!(DELETE_FLOW_HISTORY, 0, [flow: Bytes],
+    "DELETE FROM flow_history WHERE flow_id {in d.flow}");
 batch!(DELETE_EPOCHS, 1, [whom: Text, part: Int, id: Bytes],
     delete "former_epochs", ["peer", "partition_id", "epoch"],
     "peer = {key d.whom} AND partition_id = d.part AND epoch = d.id AND ended_at < $1");
@@ -46,6 +48,10 @@ pub(super) async fn apply(control: &mut Control<'_>, rows: &Outdated) -> Result<
             let rows = id_rows(flows);
             control.write(operation, &DELETE_FLOWS, &[], rows).await?
         }
+        Outdated::FlowHistory(flows) => {
+            let operation = "deleting expired flow history";
+            control.write(operation, &DELETE_FLOW_HISTORY, &[], id_rows(flows)).await?
+        }
         Outdated::Archived(pruning) => super::archive::prune(control, pruning).await?,
         Outdated::Imported(import) => super::archive::import(control, import).await?,
         Outdated::Draft(content) => super::attachments::delete_draft(control, *content).await?,
@@ -60,5 +66,5 @@ pub(super) async fn apply(control: &mut Control<'_>, rows: &Outdated) -> Result<
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DELETE_EPOCHS]
+    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DELETE_FLOW_HISTORY, &DELETE_EPOCHS]
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_flow::{ClientId, ClientTag, FlowId, FlowOutcome, FlowStart, FlowStatus, Partition};
 
+use super::flow_history::{self, Ending};
 use super::{Batch, BatchError, Control, ReadHandle};
 use crate::columns::id_rows;
 use crate::error::{DriverError, Error};
@@ -96,13 +97,27 @@ impl FlowChange<'_> {
 
     /// Returns the status to store. The outcome of a finished flow determines its status, so that
     /// the two cannot disagree.
-    fn status(&self) -> &'static str {
+    fn status(&self) -> FlowStatus {
         match self.outcome {
-            None => self.status.name(),
-            Some(FlowOutcome::Completed { .. }) => FlowStatus::Completed.name(),
-            Some(FlowOutcome::Failed { .. }) => FlowStatus::Failed.name(),
-            Some(FlowOutcome::Killed | FlowOutcome::Unknown(_)) => FlowStatus::Killed.name(),
+            None => self.status,
+            Some(FlowOutcome::Completed { .. }) => FlowStatus::Completed,
+            Some(FlowOutcome::Failed { .. }) => FlowStatus::Failed,
+            Some(FlowOutcome::Killed | FlowOutcome::Unknown(_)) => FlowStatus::Killed,
         }
+    }
+
+    /// Returns the flow's entry for the history, if it finishes and may have no client id.
+    fn ending(&self, flow: FlowId) -> Option<Ending<'_>> {
+        let has_client_id = self.start.is_some_and(|start| start.client_id.is_some());
+        (self.outcome.is_some() && !has_client_id).then(|| Ending {
+            flow,
+            start: self.start,
+            status: self.status(),
+            progress: self.progress,
+            outcome: self.outcome(),
+            parties: self.parties,
+            timeline: &self.timeline,
+        })
     }
 }
 
@@ -132,6 +147,8 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
             change.outcome = step.outcome.as_ref();
         }
     }
+    let endings = changes.iter().filter_map(|(flow, change)| change.ending(*flow));
+    flow_history::add_ending(batch, endings.collect())?;
     write_flows(batch, &changes)?;
     write_journals(batch, units, &changes);
     let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
@@ -181,7 +198,7 @@ fn write_flows(
                     start.arguments.as_str(),
                     start.client_id.as_ref().map(|id| id.as_str().to_owned()),
                     origin,
-                    change.status(),
+                    change.status().name(),
                     outcome.map_or(change.checkpoint, |_| &[]),
                     progress,
                     change.outcome(),
@@ -192,12 +209,12 @@ fn write_flows(
                 inserted.extend(activity());
             }
             (None, None) => {
-                updated.extend(values![flow, change.status(), change.checkpoint, progress]);
+                updated.extend(values![flow, change.status().name(), change.checkpoint, progress]);
                 updated.extend(activity());
             }
             (None, Some(_)) => {
                 ended.push(flow);
-                finished.extend(values![flow, change.status(), change.outcome(), progress]);
+                finished.extend(values![flow, change.status().name(), change.outcome(), progress]);
                 finished.extend(activity());
             }
         }
@@ -302,6 +319,7 @@ pub(super) async fn delete_results(
     for row in batch.rows(finished).await? {
         removed.insert(row.flow_id(0)?);
     }
+    flow_history::add_finished(batch, &removed);
     let deletion = Step::batch("deleting flow results", &FORGET_RESULTS, vec![], id_rows(&removed));
     batch.write(deletion.requiring_each());
     for (unit, committed) in units.iter().zip(committed) {

@@ -22,6 +22,7 @@ mod cleanup;
 mod deliveries;
 mod deposits;
 mod distributions;
+mod flow_history;
 mod flows;
 mod instances;
 mod locks;
@@ -466,6 +467,7 @@ mod tests {
             deliveries::statements(),
             distributions::statements(),
             crate::distributions::statements(),
+            flow_history::statements(),
             flows::statements(),
             crate::forged::statements(),
             states::statements(),

@@ -1,6 +1,8 @@
-//! The flags that an operator sets on an instance's lease. They outlive the instance's process.
+//! The flags that an operator sets on an instance's lease. They outlive the instance's process,
+//! until the operator removes the instance.
 
 use super::locking::{begin_control, update};
+use super::rows::Lease;
 use crate::Store;
 use crate::error::{Error, ErrorContext};
 use crate::sql::values;
@@ -50,4 +52,15 @@ pub async fn clear_preferred(store: &Store, resource: &str, instance: &str) -> R
     let parameters = values![resource, instance];
     let updated = update(store, &mut control, operation, sql, parameters);
     updated.await.map(drop)
+}
+
+/// Deletes a released lease with its flags, and keeps its history. Returns `false` if the instance has
+/// sent a heartbeat or become active since `lease` was read. An instance that starts again gets a new row.
+pub async fn remove(store: &Store, lease: &Lease) -> Result<bool, Error> {
+    let sql = "DELETE FROM leases WHERE resource = $1 AND machine || ':' || base_directory = $2
+                   AND released = 1 AND renewed_at = $3 RETURNING released";
+    let mut control = store.database().control().await?;
+    let instance = lease.holder.instance();
+    let parameters = values![lease.resource.as_str(), instance, lease.renewed_at.as_micros()];
+    Ok(update(store, &mut control, "removing an instance", sql, parameters).await?.is_some())
 }

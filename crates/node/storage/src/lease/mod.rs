@@ -21,8 +21,9 @@
 //! * Schema migrations precede the lease, and take a database lock instead.
 //! * A rollback check sets the quarantine flag and records the timeline without a lease.
 //! * A restore replaces the database while no instance holds a lease.
-//! * Standby heartbeats, revocations of lapsed leases, the drained and preferred flags, known
-//!   logins, logouts from the console and an operator's acknowledgements need no active lease.
+//! * Standby heartbeats, revocations of lapsed leases, the drained and preferred flags, the
+//!   removal of an instance, known logins, logouts from the console, the samples of charts and an
+//!   operator's acknowledgements need no active lease.
 //!
 //! Start reading at [`Candidate`].
 
@@ -50,7 +51,7 @@ pub(crate) use eviction::{EVICTION_INTERVAL, WriterBackends, begin_operation, ev
 pub use expiry::Policy;
 pub use fence::Fence;
 pub(crate) use fence::fenced_error;
-pub use flags::{clear_preferred, set_drained, set_preferred};
+pub use flags::{clear_preferred, remove, set_drained, set_preferred};
 pub use holder::{Holder, ProcessIdentity};
 pub(crate) use locking::begin;
 pub(crate) use rows::active_holders;

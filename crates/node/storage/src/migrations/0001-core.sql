@@ -422,6 +422,55 @@ CREATE INDEX flows_started ON flows (started_at) WHERE started_at >= 0;
 CREATE INDEX flows_unfinished_started ON flows (started_at)
     WHERE finished_at IS NULL AND started_at > -1;
 
+-- The finished flows that have no row in flows, for operators. Nothing else depends on them. The
+-- columns are as in flows, but long texts are truncated.
+CREATE TABLE flow_history (
+    flow_id {bytes} NOT NULL PRIMARY KEY,
+    class {text} NOT NULL,
+    arguments {text} NOT NULL,
+    client_id {text},
+    origin {text} NOT NULL,
+    status {text} NOT NULL,
+    progress {text},
+    outcome {text},
+    started_at BIGINT NOT NULL,
+    finished_at BIGINT NOT NULL,
+    owner {text} NOT NULL,
+    generation BIGINT NOT NULL,
+    parties {text},
+    timeline {text} NOT NULL
+);
+CREATE INDEX flow_history_completed ON flow_history (started_at) WHERE status = 'COMPLETED';
+CREATE INDEX flow_history_failed ON flow_history (started_at) WHERE status <> 'COMPLETED';
+-- The condition on finished_at is always true. It lets a query select this index.
+CREATE INDEX flow_history_origin ON flow_history (origin, finished_at)
+    WHERE status IN ('FAILED', 'KILLED') AND finished_at >= 0;
+
+-- The work of each active instance, for charts. ends_at is by the instance's clock. See the module
+-- `activity` for the other columns.
+CREATE TABLE activity_samples (
+    ends_at BIGINT NOT NULL,
+    instance {text} NOT NULL,
+    completed BIGINT NOT NULL,
+    failed BIGINT NOT NULL,
+    flow_micros BIGINT NOT NULL,
+    notarised BIGINT NOT NULL,
+    batches BIGINT NOT NULL,
+    batch_micros BIGINT NOT NULL,
+    commits BIGINT NOT NULL,
+    commit_micros BIGINT NOT NULL,
+    unfinished BIGINT NOT NULL,
+    stuck BIGINT NOT NULL,
+    hospitalised BIGINT NOT NULL,
+    outbound BIGINT NOT NULL,
+    notary_queued BIGINT NOT NULL,
+    p95_micros BIGINT,
+    round_trip_micros BIGINT,
+    database_bytes BIGINT,
+    lag_micros BIGINT,
+    PRIMARY KEY (ends_at, instance)
+) {clustered};
+
 -- One row per flow step. seq: the number of the step's first journal entry.
 -- entries: the step's entries, each prefixed with its length as 8 little-endian bytes.
 CREATE TABLE journal (

@@ -1,7 +1,9 @@
-//! Searches the stored flows of all instances, as of their last commits.
+//! Searches the stored flows of all instances, as of their last commits, and the flow history.
 //!
 //! Only the start time is indexed. An index on a column that each step changes would slow down
 //! every payment, so the other conditions are checked row by row.
+
+use std::cmp::Reverse;
 
 use quorate_flow::{FlowId, FlowStatus, FlowView, Origin, TimelineEvent};
 use quorate_identity::X500Name;
@@ -25,6 +27,68 @@ const MAX_LISTED_PARTIES: usize = 32;
 
 /// The time of a flow's last commit.
 const UPDATED_AT: &str = "COALESCE(finished_at, updated_at)";
+
+/// A set of rows with its own index on the start time. A search merges their results.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Unfinished,
+    /// The unfinished flows, and the finished ones that have a client id.
+    Stored,
+    CompletedHistory,
+    FailedHistory,
+}
+
+impl Source {
+    /// Returns the sources that can have a match.
+    fn of(filter: &FlowFilter, order: FlowOrder) -> Vec<Self> {
+        let wants = |status| filter.statuses.is_empty() || filter.statuses.contains(&status);
+        let mut sources = vec![Self::Stored];
+        sources.extend(wants(FlowStatus::Completed).then_some(Self::CompletedHistory));
+        let wants_failures = wants(FlowStatus::Failed) || wants(FlowStatus::Killed);
+        sources.extend(wants_failures.then_some(Self::FailedHistory));
+        let only_unfinished = order == FlowOrder::LongestSuspended
+            || filter.suspended_before.is_some()
+            || sources == [Self::Stored];
+        if only_unfinished { vec![Self::Unfinished] } else { sources }
+    }
+
+    fn table(self) -> &'static str {
+        match self {
+            Self::Unfinished | Self::Stored => "flows",
+            Self::CompletedHistory | Self::FailedHistory => "flow_history",
+        }
+    }
+
+    /// Returns the condition of the partial index.
+    fn condition(self) -> &'static str {
+        match self {
+            Self::Unfinished => "finished_at IS NULL AND started_at > -1",
+            Self::Stored => "started_at >= 0",
+            Self::CompletedHistory => "status = 'COMPLETED'",
+            Self::FailedHistory => "status <> 'COMPLETED'",
+        }
+    }
+
+    fn select(self, max_chars: u32) -> String {
+        let (header, updated_at) = match self {
+            Self::Unfinished | Self::Stored => {
+                ("CASE WHEN status IN ('HOSPITALISED', 'PAUSED') THEN checkpoint END", UPDATED_AT)
+            }
+            Self::CompletedHistory | Self::FailedHistory => {
+                ("NULLIF(flow_id, flow_id)", "finished_at")
+            }
+        };
+        format!(
+            "SELECT flow_id, class, SUBSTR(arguments, 1, {max_chars}), client_id, origin, status,
+                 progress,
+                 CASE WHEN status = 'KILLED' THEN outcome ELSE SUBSTR(outcome, 1, {max_chars}) END,
+                 started_at, finished_at, owner, generation, {header}, {updated_at},
+                 COALESCE(parties, ''), timeline
+             FROM {}",
+            self.table()
+        )
+    }
+}
 
 /// Selects the flows that meet all conditions. The default matches every flow.
 #[derive(Debug, Clone, Default)]
@@ -107,29 +171,41 @@ impl Store {
         let page = self.snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;
             let engine = connection.engine();
-            let (matches, parameters) = condition(engine, &filter, order, after)?;
-            // The subquery keeps the wide columns out of the sort.
-            let sql = format!(
-                "{} WHERE flow_id IN (
-                     SELECT flow_id FROM flows WHERE {matches} ORDER BY {sort} LIMIT {limit})
-                 ORDER BY {sort}",
-                select(MAX_LISTED_CHARS)
-            );
-            let rows = connection.fetch_dynamic(OPERATION, sql, parameters).await?;
-            let flows = rows.iter().map(listed_flow).collect::<Result<Vec<_>, _>>()?;
-            let last = flows.last().map(|flow| match order {
+            let sources = Source::of(&filter, order);
+            let mut flows = Vec::new();
+            for &source in &sources {
+                let (matches, parameters) = condition(engine, source, &filter, order, after)?;
+                // The subquery keeps the wide columns out of the sort.
+                let sql = format!(
+                    "{} WHERE flow_id IN (
+                         SELECT flow_id FROM {} WHERE {matches} ORDER BY {sort} LIMIT {limit})
+                     ORDER BY {sort}",
+                    source.select(MAX_LISTED_CHARS),
+                    source.table()
+                );
+                for row in connection.fetch_dynamic(OPERATION, sql, parameters).await? {
+                    flows.push(listed_flow(&row)?);
+                }
+            }
+            let position = |flow: &ListedFlow| match order {
                 FlowOrder::Newest => (flow.record.start.started_at, flow.record.flow),
                 FlowOrder::LongestSuspended => (flow.updated_at, flow.record.flow),
-            });
+            };
+            if order == FlowOrder::Newest {
+                flows.sort_by_key(|flow| Reverse(position(flow)));
+                flows.truncate(limit as usize);
+            }
+            let last = flows.last().map(position);
             let mut remaining = 0;
-            if flows.len() as i64 == limit {
-                let (matches, parameters) = condition(engine, &filter, order, last)?;
+            for source in sources.into_iter().filter(|_| flows.len() as i64 == limit) {
+                let (matches, parameters) = condition(engine, source, &filter, order, last)?;
                 let sql = format!(
-                    "SELECT COUNT(*) FROM (
-                         SELECT 1 FROM flows WHERE {matches} LIMIT {max_counted}) AS later"
+                    "SELECT COUNT(*) FROM (SELECT 1 FROM {} WHERE {matches} LIMIT {}) AS later",
+                    source.table(),
+                    u64::from(max_counted) - remaining
                 );
                 let rows = connection.fetch_dynamic(OPERATION, sql, parameters).await?;
-                remaining = rows.first().map_or(Ok(0), |row| row.count(0))?;
+                remaining += rows.first().map_or(Ok(0), |row| row.count(0))?;
             }
             let next = last.filter(|_| remaining > 0);
             Ok(FlowPage { flows, remaining, next })
@@ -137,25 +213,20 @@ impl Store {
         page.await
     }
 
-    /// Returns one stored flow with its timeline.
+    /// Returns one flow with its timeline, if it is stored or in the history.
     pub async fn listed_flow(&self, flow: FlowId) -> Result<Option<ListedFlow>, Error> {
-        let sql = format!("{} WHERE flow_id = $1", select(MAX_DETAIL_CHARS));
         let mut reader = self.reader().await?;
-        let rows = reader.fetch_dynamic("reading a flow", sql, values![&flow]);
-        rows.await?.first().map(listed_flow).transpose()
+        // In this order, a flow that moves to the history meanwhile is found.
+        for source in [Source::Stored, Source::CompletedHistory] {
+            let sql = format!("{} WHERE flow_id = $1", source.select(MAX_DETAIL_CHARS));
+            if let Some(row) =
+                reader.fetch_dynamic("reading a flow", sql, values![&flow]).await?.first()
+            {
+                return listed_flow(row).map(Some);
+            }
+        }
+        Ok(None)
     }
-}
-
-fn select(max_chars: u32) -> String {
-    format!(
-        "SELECT flow_id, class, SUBSTR(arguments, 1, {max_chars}), client_id, origin, status,
-             progress,
-             CASE WHEN status = 'KILLED' THEN outcome ELSE SUBSTR(outcome, 1, {max_chars}) END,
-             started_at, finished_at, owner, generation,
-             CASE WHEN status IN ('HOSPITALISED', 'PAUSED') THEN checkpoint END,
-             {UPDATED_AT}, COALESCE(parties, ''), timeline
-         FROM flows"
-    )
 }
 
 fn listed_flow(row: &Row) -> Result<ListedFlow, Error> {
@@ -196,6 +267,7 @@ fn listed_flow(row: &Row) -> Result<ListedFlow, Error> {
 /// Returns the SQL condition of a search, and its parameters.
 fn condition(
     engine: Engine,
+    source: Source,
     filter: &FlowFilter,
     order: FlowOrder,
     after: Option<FlowPosition>,
@@ -210,14 +282,7 @@ fn condition(
         Engine::Sqlite => ("INSTR", "LIKE"),
     };
     let statuses = &filter.statuses;
-    let only_unfinished = order == FlowOrder::LongestSuspended
-        || filter.suspended_before.is_some()
-        || !(statuses.is_empty() || statuses.iter().any(|status| status.is_terminal()));
-    // The first term selects the partial index.
-    let mut terms = vec![String::from(match only_unfinished {
-        true => "finished_at IS NULL AND started_at > -1",
-        false => "started_at >= 0",
-    })];
+    let mut terms = vec![source.condition().to_owned()];
     if !statuses.is_empty() {
         let wanted = FlowStatus::ALL.iter().filter(|it| statuses.contains(it));
         let names: Vec<_> = wanted.map(|status| status.name()).collect();

@@ -1,10 +1,12 @@
-//! Tests the search for flows, and their timelines.
+//! Tests the search for flows, their timelines and history, and the samples of their activity.
 
-use quorate_flow::{FlowStatus, Origin, StepCommit, TimelineEvent, TimelineKind};
+use std::time::Duration;
+
+use quorate_flow::{FlowOutcome, FlowStatus, Origin, StepCommit, TimelineEvent, TimelineKind};
 use quorate_ledger::Timestamp;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::FlowOrder::{LongestSuspended, Newest};
-use quorate_storage::{Engine, FlowFilter, FlowOrder, UnitOfWork};
+use quorate_storage::{Activity, Engine, FlowFilter, FlowOrder, OutdatedHistory, UnitOfWork};
 use quorate_testkit::poll;
 use rstest::rstest;
 
@@ -110,6 +112,85 @@ async fn timeline_is_bounded_and_outlives_its_flow(#[values(Sqlite, Postgres)] e
     let listed = commit(end(flow(1), "1"), vec![event("last")]).await;
     assert_eq!(listed.timeline, [vec![long; 9], vec![event("last")]].concat());
     assert!(listed.timeline_truncated);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn history_is_searched_with_the_stored_flows_and_limited(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let failure = Some(FlowOutcome::Failed { error: format!("no\0{}", "é".repeat(9_000)) });
+    let failed_at_once = |number, origin| {
+        let mut step = StepCommit { outcome: failure.clone(), ..start(flow(number), None) };
+        step.start.as_mut().unwrap().origin = origin;
+        step
+    };
+    let peer = || Origin::Peer { name: BANK.parse().unwrap() };
+    let mut own = start(flow(7), None);
+    own.start.as_mut().unwrap().origin = Origin::Service;
+    let steps = [
+        start(flow(1), None),
+        end(flow(1), "1"),
+        failed_at_once(2, peer()),
+        start(flow(3), None),
+        failed_at_once(4, peer()),
+        start(flow(5), Some("id")),
+        end(flow(5), "5"),
+        failed_at_once(6, Origin::Service),
+        own,
+        end(flow(7), "7"),
+        // A peer can cause the same id again.
+        failed_at_once(2, peer()),
+    ];
+    for step in steps {
+        node.commit(UnitOfWork::step(step)).await;
+    }
+    let all = async || search(&node, Newest, |_| ()).await;
+    assert_eq!(all().await, [6, 5, 4, 3, 2, 1]);
+    node.commit(UnitOfWork { forgotten: vec![flow(5)], ..UnitOfWork::new() }).await;
+    assert_eq!(
+        (all().await, node.store.flow(flow(5)).await.unwrap()),
+        (vec![6, 5, 4, 3, 2, 1], None)
+    );
+    assert_eq!(search(&node, Newest, |it| it.statuses = vec![FlowStatus::Failed]).await, [6, 4, 2]);
+    let listed = node.store.listed_flow(flow(4)).await.unwrap().unwrap().record.outcome;
+    assert_eq!(listed, Some(FlowOutcome::Failed { error: format!("no {}", "é".repeat(1_997)) }));
+
+    let long_ago = Timestamp::from_seconds(1_700_000_001);
+    let later = node.store.now().await.unwrap() + Duration::from_secs(1);
+    for (rule, left) in [
+        (OutdatedHistory::CompletedBefore(long_ago), 6),
+        (OutdatedHistory::FailuresBeyond(1), 5),
+        (OutdatedHistory::FailuresBeyond(1), 5),
+        (OutdatedHistory::CompletedBefore(later), 3),
+        (OutdatedHistory::FailedBefore(later), 1),
+    ] {
+        let outdated = node.store.outdated_flow_history(rule).await.unwrap();
+        node.commit(UnitOfWork::cleanup(outdated)).await;
+        assert_eq!(all().await.len(), left, "{rule:?}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_is_summed_over_instances_and_expires(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let store = &node.store;
+    let minute = store.now().await.unwrap().as_seconds() / 60 * 60;
+    let at = |seconds| Timestamp::from_seconds(minute + seconds);
+    let mut sample = Activity { completed: 3, unfinished: 2, ..Activity::default() };
+    store.measure_database(&mut sample).await.unwrap();
+    assert!(sample.database_bytes > Some(0) && sample.lag_micros.is_none(), "{sample:?}");
+    for (instance, ends) in [("a", [-700_000, 10, 20]), ("a", [10, 20, 60]), ("b", [20, 60, 70])] {
+        store.save_activity(instance, &ends.map(|it| (at(it), sample.clone()))).await.unwrap();
+    }
+    store.quarantine("a test").await.unwrap();
+    store.save_activity("c", &[(at(10), sample.clone())]).await.unwrap();
+    let steps = store.activity(at(-800_000), at(70), Duration::from_secs(60)).await.unwrap();
+    let found = Vec::from_iter(steps.iter().map(|it| (it.ends_at, it.intervals, it.sum.completed)));
+    assert_eq!(found, [(at(60), 3, 15), (at(70), 1, 3)]);
+    assert_eq!(steps[0].sum.database_bytes, sample.database_bytes);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -198,7 +198,7 @@ async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<(
     let cash = json!({ "amount": 1, "currency": "USD" });
     let issue = run(&client, "cash.Issue", &cash).await?;
     run(&client, "cash.Exit", &cash).await?;
-    client.graceful_shutdown(true).await?;
+    client.graceful_shutdown(true, None).await?;
     node.wait_for_exit().await?;
     let directory = node.directory.display().to_string();
     node.run(&["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory])?;

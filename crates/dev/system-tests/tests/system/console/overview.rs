@@ -48,13 +48,30 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
         "1 instance is on standby",
         "mixed releases",
         "Finish the rolling upgrade",
-        "runs no flows",
+        "data-chart",
     ];
     wait_for(&console, "", &mixed).await?;
 
+    let refused = network.node("PartyA-2").run(&["remove-instance", "PartyA-1"]);
+    ensure_contains(&format!("{refused:?}"), &["is not down"])?;
+
+    // The charts keep the samples of the dead instance, and mark the failover.
     network.node("PartyA-1").kill()?;
-    let page = wait_for(&console, "", &["Degraded", "1 instance is down", "Only PartyA-2"]).await?;
-    ensure!(!page.contains("mixed releases"), "{page}");
+    let after = ["Degraded", "1 instance is down", "data-chart", "Show the reasons"];
+    let page = wait_for(&console, "?range=24h", &after).await?;
+    ensure!(!page.contains("mixed releases") && !page.contains("partitions"), "{page}");
+    ensure!(console.get("?range=1y").await?.status == 400);
+
+    wait_for(&console, "failover", &["Remove: PartyA-1"]).await?;
+    network.node("PartyA-2").run(&["remove-instance", "PartyA-1"])?;
+    let page = wait_for(&console, "", &["No other instance is ready"]).await?;
+    ensure!(!page.contains("is down"), "{page}");
+
+    let node = network.node("PartyA-2");
+    ensure_contains(&node.run(&["verify"])?, &["The ledger is consistent"])?;
+    node.run(&["stop", "--timeout", "5"])?;
+    ensure!(!node.is_running()?, "the command has returned before the exit");
+    node.start().await?;
     network.finish().await
 }
 
@@ -174,7 +191,7 @@ async fn payment_conflict_and_lost_worker_are_shown() -> Result<()> {
     network.node("One").kill()?;
     wait_for(&console, "", &["Degraded", "Notary Service is unavailable"]).await?;
     let sampled = within(TIMEOUT, "each flow is counted once", async || {
-        let samples = client.node_overview().await?.activity;
+        let samples = client.node_activity(None).await?.samples;
         let total = |(completed, failed), it: &ActivitySample| {
             (completed + it.completed, failed + it.failed)
         };

@@ -24,6 +24,7 @@ use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::Holder;
 
 use crate::error::NodeError;
+use crate::lifecycle::control::check_not_running;
 use crate::lifecycle::instance::{Node, NodeOptions};
 use crate::lifecycle::membership::copies::PortClaim;
 use crate::lifecycle::prepared::PreparedNode;
@@ -52,6 +53,20 @@ impl OfflineNode {
     /// Returns the errors of [`Node::prepare`]. Behind a firewall, also returns an error if the
     /// port is in use, because the bridges connect to it.
     pub async fn open(options: NodeOptions) -> Result<Self, NodeError> {
+        Self::open_with(options, true).await
+    }
+
+    /// Like [`Self::open`], for a command that only sends queries and must not delay a failover. It
+    /// leaves the P2P port alone, unless a firewall's bridges need it and no instance runs in the base
+    /// directory.
+    pub async fn open_beside_instance(options: NodeOptions) -> Result<Self, NodeError> {
+        let configuration = &options.configuration;
+        let needs_port = configuration.external_bridge.is_some()
+            && check_not_running(&configuration.base_directory).is_ok();
+        Self::open_with(options, needs_port).await
+    }
+
+    async fn open_with(options: NodeOptions, takes_port: bool) -> Result<Self, NodeError> {
         let messaging = options.tasks.child("offline");
         let node = open_for_command(options).await?;
         let mut prepared = node.prepared;
@@ -65,7 +80,7 @@ impl OfflineNode {
         key_succession_query::serve(&mut router, prepared.network.clone());
         notary_availability::serve(&mut router, || false);
         let server = QueryServer::new(prepared.network.clone(), router);
-        let (bound, port_claim) = bind(&prepared)?;
+        let (bound, port_claim) = bind(&prepared, takes_port)?;
         let handle = bound.with_queries(server.clone()).start(&messaging);
         let peers = PeerClient::new(prepared.network.clone());
         peers.connect(handle.queries(), &server);
@@ -109,7 +124,10 @@ pub(crate) async fn open_for_command(options: NodeOptions) -> Result<Node, NodeE
     Ok(node)
 }
 
-fn bind(prepared: &PreparedNode) -> Result<(Messaging, Option<PortClaim>), NodeError> {
+fn bind(
+    prepared: &PreparedNode,
+    takes_port: bool,
+) -> Result<(Messaging, Option<PortClaim>), NodeError> {
     let mut options = prepared.messaging_options()?;
     let bind = |options| {
         let security = prepared.messaging_security();
@@ -117,18 +135,20 @@ fn bind(prepared: &PreparedNode) -> Result<(Messaging, Option<PortClaim>), NodeE
         let queues = Arc::new(NoQueues);
         Messaging::bind(options, security, queues.clone(), queues, entropy)
     };
-    let claim = PortClaim::take(prepared);
-    match bind(options.clone()) {
-        Err(error @ BindError::Listen { .. })
-            if prepared.configuration.external_bridge.is_none() =>
-        {
-            let reason = error_chain(&error);
-            tracing::info!(reason, "this process does not respond to queries");
-            options.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-            Ok((bind(options)?, None))
+    if takes_port {
+        let claim = PortClaim::take(prepared);
+        match bind(options.clone()) {
+            Err(error @ BindError::Listen { .. })
+                if prepared.configuration.external_bridge.is_none() =>
+            {
+                let reason = error_chain(&error);
+                tracing::info!(reason, "this process does not respond to queries");
+            }
+            bound => return Ok((bound?, claim)),
         }
-        bound => Ok((bound?, claim)),
     }
+    options.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    Ok((bind(options)?, None))
 }
 
 /// Sends nothing, and rejects every link and message temporarily.

@@ -1,5 +1,5 @@
-//! The operator's view of all instances of a node: `quorate node status`, `prefer` and `drain`, and
-//! the failover history.
+//! The operator's view of all instances of a node: `quorate node status`, `prefer`, `drain` and
+//! `remove-instance`, and the failover history.
 //!
 //! The commands only set flags in the lease rows. Each instance reads them and acts for itself.
 
@@ -36,6 +36,11 @@ pub enum InstancesError {
     Unknown(String),
     #[error("several instances run on '{0}'; name one in the form machine:directory")]
     Ambiguous(String),
+    #[error(
+        "the instance {0} is not down, or still holds its lease; stop it, and wait until `quorate node \
+         status` shows it as down without a lease"
+    )]
+    NotDown(String),
     #[error("cannot use the database")]
     Store(#[from] StoreError),
 }
@@ -139,6 +144,21 @@ impl Instances {
         match lease::set_drained(&self.store, LEASE_RESOURCE, &instance, drained).await? {
             true => Ok(()),
             false => Err(InstancesError::Unknown(instance)),
+        }
+    }
+
+    /// Removes the instance `name`, which must be down.
+    pub(crate) async fn remove(&self, name: &str) -> Result<(), InstancesError> {
+        if self.is_read_only {
+            return Err(InstancesError::ReadOnly);
+        }
+        let instance = self.resolve(name).await?;
+        let members = self.members().await?;
+        let is_down =
+            |it: &&Member| it.lease.holder.instance() == instance && state_of(it) == State::Gone;
+        match members.iter().find(is_down).filter(|_| !self.is_own(&instance)) {
+            Some(down) if lease::remove(&self.store, &down.lease).await? => Ok(()),
+            _ => Err(InstancesError::NotDown(instance)),
         }
     }
 

@@ -31,6 +31,9 @@ const ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// How long a call waits for the round that it has started. A later call gets slower results.
 const MAX_WAIT: Duration = Duration::from_millis(100);
 
+/// Like [`MAX_WAIT`], if there is no recent result. The first probes may need new connections.
+const MAX_FIRST_WAIT: Duration = Duration::from_secs(1);
+
 /// The age at which a result is no longer reported.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
@@ -151,7 +154,8 @@ impl Prober {
     pub(super) async fn refresh(&self) {
         let finished = self.round_finished.notified();
         if !self.is_busy.send_replace(true) {
-            let _ = timeout(MAX_WAIT, finished).await;
+            let has_results = lock(&self.results).values().any(|(at, _)| at.elapsed() < MAX_AGE);
+            let _ = timeout(if has_results { MAX_WAIT } else { MAX_FIRST_WAIT }, finished).await;
         }
     }
 

@@ -15,7 +15,7 @@ use quorate_node_api::{
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
-use quorate_runtime::{Clock, Entropy, Tasks, Traces};
+use quorate_runtime::{Clock, Entropy, Shutdown, ShutdownReason, Tasks, Traces};
 
 use crate::error::NodeError;
 use crate::lifecycle::control::{NodeControl, RequestError, check_not_running};
@@ -35,16 +35,29 @@ pub(crate) struct InstanceOperations {
     is_audited: bool,
     serving: Arc<ServingOperations>,
     control: ControlOperations,
+    configuration: api::NodeConfiguration,
 }
 
 impl InstanceOperations {
     pub(crate) fn new(node: &Node, warnings: Warnings, tasks: &Tasks) -> Self {
+        node.control.set_serving_operations(&node.prepared.serving);
+        let findings = &node.prepared.configuration.findings;
+        let settings = findings.settings.iter().map(|setting| api::ConfigurationSetting {
+            key: setting.key.clone(),
+            value: setting.value.clone(),
+            source: setting.origin.as_ref().map(ToString::to_string),
+        });
         let holder = node.holder.clone();
         Self {
             overview: Overview::start(&node.prepared, &node.control, warnings, holder, tasks),
             is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
             serving: Arc::clone(&node.prepared.serving),
             control: ControlOperations::new(node.control.clone()),
+            configuration: api::NodeConfiguration {
+                instance: node.holder.instance(),
+                settings: settings.collect(),
+                warnings: findings.warnings.iter().map(ToString::to_string).collect(),
+            },
         }
     }
 }
@@ -80,6 +93,18 @@ impl Operations<Caller> for InstanceOperations {
 
     async fn node_overview(&self, _: &Caller) -> RpcResult<api::NodeOverview> {
         Ok(self.overview.node().await)
+    }
+
+    async fn node_activity(
+        &self,
+        _: &Caller,
+        seconds: Option<u32>,
+    ) -> RpcResult<api::NodeActivity> {
+        self.overview.activity(seconds).await
+    }
+
+    async fn node_configuration(&self, _: &Caller) -> RpcResult<api::NodeConfiguration> {
+        Ok(self.configuration.clone())
     }
 
     async fn notary_status(&self, _: &Caller) -> RpcResult<api::NotaryStatus> {
@@ -148,6 +173,11 @@ impl Operations<Caller> for ControlOperations {
         let change = |all| self.one_at_a_time(Instances::set_drained(all, &instance, drained));
         Ok(self.control.change_instances(change).await?)
     }
+
+    async fn remove_instance(&self, _: &Caller, instance: String) -> RpcResult<()> {
+        let change = |all| self.one_at_a_time(Instances::remove(all, &instance));
+        Ok(self.control.change_instances(change).await?)
+    }
 }
 
 /// Implements the control socket. Its calls are never recorded in the database, because they must
@@ -157,6 +187,7 @@ struct SocketOperations {
     /// Has its own queue for the lease rows, so that remote users cannot delay the operator.
     shared: ControlOperations,
     clock: Clock,
+    shutdown: Shutdown,
 }
 
 impl NodeOperations for SocketOperations {}
@@ -168,13 +199,28 @@ impl Operations<Caller> for SocketOperations {
             Method::InstalledApps
             | Method::HandOver
             | Method::SetInstancePreferred
-            | Method::SetInstanceDrained => Ok(&self.shared),
+            | Method::SetInstanceDrained
+            | Method::RemoveInstance => Ok(&self.shared),
             _ => {
                 let message = format!("the control socket does not serve {method}");
                 let error = RpcError::new(ErrorCode::Unimplemented, message);
                 Err(error.with_remedy("use the node's RPC or web address"))
             }
         }
+    }
+
+    /// An instance that runs no flows stops at once.
+    async fn graceful_shutdown(
+        &self,
+        caller: &Caller,
+        drain: bool,
+        timeout_seconds: Option<u32>,
+    ) -> RpcResult<()> {
+        if let Some(active) = self.control.active_operations().filter(|_| drain) {
+            return active.graceful_shutdown(caller, drain, timeout_seconds).await;
+        }
+        self.shutdown.request(ShutdownReason::Operator);
+        Ok(())
     }
 
     async fn instance_report(&self, _: &Caller) -> RpcResult<api::InstanceReport> {
@@ -241,6 +287,7 @@ impl NodeControl {
             control: self.clone(),
             shared: ControlOperations::new(self.clone()),
             clock: Clock::system(),
+            shutdown: tasks.shutdown().root(),
         };
         let options = RpcOptions {
             users: Users::default(),

@@ -149,7 +149,7 @@ impl Reporter {
         if *status.draining.borrow() {
             report = report.with_detail("draining", true);
         }
-        if *prepared.stop_when_drained.borrow() {
+        if prepared.stop_when_drained.borrow().is_some() {
             report = report.with_detail("stopsWhenDrained", true);
         }
         self.publish(report);

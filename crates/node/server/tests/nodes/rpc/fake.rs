@@ -694,7 +694,7 @@ impl Operations<Caller> for FakeNode {
         Ok(self.shared.tables().draining)
     }
 
-    async fn graceful_shutdown(&self, _: &Caller, _: bool) -> RpcResult<()> {
+    async fn graceful_shutdown(&self, _: &Caller, _: bool, _: Option<u32>) -> RpcResult<()> {
         self.shared.shutdown_requests.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }

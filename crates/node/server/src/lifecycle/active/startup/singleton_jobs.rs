@@ -52,6 +52,11 @@ impl Startup<'_> {
             MaintenanceMetrics::new(&prepared.metrics),
         );
         jobs.spawn("flow expiry", expiry);
+        let history = prepared.configuration.flow_history;
+        jobs.spawn(
+            "history expiry",
+            tables.clone().expire_history(history, prepared.clock.clone()),
+        );
         let vacuum = tables.clone().vacuum_tables(prepared.clock.clone());
         jobs.spawn("vacuum", vacuum);
         let sweep = tables.clone().sweep_staging(prepared.clock.clone());

@@ -1,0 +1,44 @@
+//! `quorate node verify`: verifies a node's ledger, and prints a report.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use quorate_node::NodeOptions;
+use quorate_node_admin::recovery::verify_ledger;
+
+use super::recover::{self, print_examples};
+use crate::progress::Progress;
+
+pub(super) async fn run(options: NodeOptions) -> Result<ExitCode> {
+    let progress = Progress::new();
+    let report =
+        verify_ledger(options, &|stage, done, total| progress.update(stage, done, total)).await?;
+    drop(progress);
+    show!(
+        "Final transactions: {}, and {} in flight that were skipped",
+        report.transactions,
+        report.in_flight
+    );
+    show!("Vault states: {}", report.states);
+    if report.unverified.count > 0 {
+        show!("NOT VERIFIED: {} transaction(s)", report.unverified.count);
+        print_examples(&report.unverified, String::clone);
+    }
+    for (notary, reason) in &report.silent_notaries {
+        show!("{notary}: DID NOT RESPOND as a notary, so its states are unchecked: {reason}");
+    }
+    if report.faults.count > 0 {
+        show!("FAULTS: {}", report.faults.count);
+        print_examples(&report.faults, String::clone);
+        show!(
+            "If only the notary disagrees, `quorate node recover` can fetch what is missing. For \
+             damaged data, restore a backup or start with an empty database, and then recover."
+        );
+        return Ok(ExitCode::FAILURE);
+    }
+    match report.is_complete() {
+        true => show!("The ledger is consistent."),
+        false => show!("No fault was found, but the check is incomplete."),
+    }
+    Ok(recover::exit_code(report.is_complete()))
+}

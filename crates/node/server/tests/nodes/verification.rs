@@ -1,0 +1,104 @@
+//! Tests `quorate node verify`.
+
+use quorate_node_admin::recovery::{VerificationReport, verify_ledger};
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+
+use crate::ledger_recovery::{back_up, edit_database, put_back};
+use crate::notary_recovery::command;
+use crate::world::*;
+
+async fn verify(world: &TestNetwork, node: &str) -> VerificationReport {
+    command(world, node, async |options| verify_ledger(options, &|_, _, _| {}).await.unwrap()).await
+}
+
+async fn assert_consistent(world: &TestNetwork, node: &str) -> VerificationReport {
+    let report = verify(world, node).await;
+    assert!(report.faults.count == 0 && report.is_complete(), "{node}: {report:?}");
+    report
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_payments_are_no_fault() {
+    let specs =
+        vec![node_spec("PartyA").on_postgres(), node_spec("PartyB"), node_spec("Notary").notary()];
+    let world = TestNetwork::new(specs).await;
+    let nodes = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client = nodes[0].client().await;
+    issue(&client, "1000").await;
+    let paying = async {
+        loop {
+            pay(&client, "0.01", "PartyB").await.unwrap();
+        }
+    };
+    let verifying = async {
+        for node in ["PartyA", "PartyB", "Notary", "PartyA"] {
+            assert_consistent(&world, node).await;
+        }
+    };
+    tokio::select! {
+        () = Box::pin(paying) => {}
+        () = Box::pin(verifying) => {}
+    }
+    stop_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_damage_is_found() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client = a.client().await;
+    let issued = issue(&client, "10").await;
+    let paid = pay(&client, "4", "PartyB").await.unwrap();
+    a.stop().await;
+    let report = assert_consistent(&world, "PartyA").await;
+    assert_eq!((report.transactions, report.states), (2, 2));
+
+    let intact = back_up(&world, "PartyA");
+    let flip_signature = "UPDATE transactions SET bytes = CAST(SUBSTR(bytes, 1, LENGTH(bytes) - 20) || 'twelve bytes' || SUBSTR(bytes, -8) AS BLOB)";
+    for (sql, fault) in [
+        (format!("{flip_signature} WHERE tx_id = x'{paid}'"), "signature"),
+        (format!("UPDATE transactions SET bytes = x'00' WHERE tx_id = x'{paid}'"), "corrupt"),
+        (
+            format!("DELETE FROM transactions WHERE tx_id = x'{issued}'"),
+            "of its backchain is not available",
+        ),
+        (
+            format!("DELETE FROM transactions WHERE tx_id = x'{paid}'"),
+            "is not an output of a final transaction",
+        ),
+        ("DELETE FROM vault_states WHERE status = 0".to_owned(), "is missing from the vault"),
+        ("UPDATE vault_states SET status = 0 WHERE status = 1".to_owned(), "has spent it"),
+        (
+            "UPDATE vault_states SET status = 1 WHERE status = 0".to_owned(),
+            "its notary has no record",
+        ),
+        (
+            format!(
+                "UPDATE vault_states SET status = 1, consumed_by = x'{issued}' WHERE status = 0"
+            ),
+            "does not spend it",
+        ),
+        (
+            "UPDATE vault_states SET state = (SELECT state FROM vault_states WHERE status = 1)"
+                .to_owned(),
+            "differs from",
+        ),
+    ] {
+        edit_database(&world, "PartyA", &sql).await;
+        assert_contains(&verify(&world, "PartyA").await.faults.first.join("\n"), fault);
+        put_back(&world, "PartyA", &intact);
+    }
+
+    // A rollback leaves a database that only the notary contradicts.
+    let a = world.start("PartyA").await;
+    pay(&a.client().await, "6", "PartyB").await.unwrap();
+    let payee = b.client().await;
+    until("the money has arrived", async || balance(&payee).await == 1000).await;
+    a.stop().await;
+    put_back(&world, "PartyA", &intact);
+    let report = verify(&world, "PartyA").await;
+    assert_eq!(report.faults.count, 1);
+    assert_contains(&report.faults.first[0], "its notary has recorded it as spent");
+    stop_all([b, notary]).await;
+}
