@@ -1,4 +1,4 @@
-//! The web consoles of the node and the orderer: server-rendered pages below `/console/`.
+//! The web consoles of the node, the orderer and the network services: server-rendered pages below `/console/`.
 //!
 //! The console stores nothing. A node's pages call the RPC API as the user who has logged in, so
 //! the node enforces permissions and writes the audit log.
@@ -14,12 +14,15 @@
 //! |---|---|
 //! | `node` | A node's pages. `login` checks sessions and forms; `action` confirms actions. |
 //! | `orderer` | An orderer's pages, which are read-only |
-//! | `page`, `site`, `format` | Frame and errors; assets and security headers; numbers and times |
+//! | `network_services` | The network operator's page, which is read-only |
+//! | `page`, `site`, `format`, `parameters` | Frame and errors; assets and security headers; numbers and times; network parameters |
 //!
-//! Start reading at [`node::router`], and at `page` for what the two consoles share.
+//! Start reading at [`node::router`], and at `page` for what the consoles share.
 
 mod format;
+pub mod network_services;
 pub mod node;
 pub mod orderer;
 mod page;
+mod parameters;
 mod site;

@@ -109,9 +109,9 @@ pub(crate) struct NavItem {
 /// Everything on a page apart from its content.
 #[derive(Default)]
 pub(crate) struct Frame {
-    /// `Node` or `Orderer`.
+    /// `Node`, `Orderer` or `Network`.
     pub(crate) server: &'static str,
-    /// The name of the node or orderer.
+    /// The name of the node, the orderer or the services.
     pub(crate) name: String,
     pub(crate) navigation: &'static [NavItem],
     pub(crate) has_search: bool,

@@ -42,6 +42,25 @@ pub struct Review {
     pub reuses_revoked_name: bool,
 }
 
+impl Review {
+    /// Describes what the operator must consider before an approval.
+    pub fn warnings(&self) -> Vec<String> {
+        let Request { id, name, .. } = &self.request;
+        let mut warnings = Vec::new();
+        if let Some(Err(error)) = &self.kind {
+            warnings.push(format!("{id} cannot be approved: {error}"));
+        }
+        if self.reuses_revoked_name {
+            warnings.push(format!(
+                "{name} belongs to a revoked member; approve {id} only if that member confirms the id"
+            ));
+        }
+        let similar = self.similar_names.iter();
+        warnings.extend(similar.map(|other| format!("{name} is similar to the certified name {other}")));
+        warnings
+    }
+}
+
 /// Selects pending requests.
 #[derive(Debug, Clone, Copy)]
 pub enum Selection<'a> {

@@ -29,6 +29,28 @@ pub struct Member {
     pub is_listed: bool,
 }
 
+impl Member {
+    /// Returns `listed`, `dropped` from the map, `certified` without a node info, `service` or `revoked`.
+    pub fn status(&self) -> &'static str {
+        match (&self.request.status, &self.node) {
+            (_, Some(_)) if self.is_listed => "listed",
+            (_, Some(_)) => "dropped",
+            (Status::Approved(_), None) if self.request.role == CertRole::ServiceIdentity => "service",
+            (Status::Approved(_), None) => "certified",
+            (other, None) => other.as_str(),
+        }
+    }
+
+    /// Returns the certificates that the member uses, which may not be its newest. A revoked one has none.
+    pub fn certificates(&self) -> Option<&CertificatePath> {
+        match (&self.request.status, &self.node) {
+            (_, Some((_, info))) => Some(info.identities[0].path()),
+            (Status::Approved(path), None) => Some(path),
+            (_, None) => None,
+        }
+    }
+}
+
 /// The result of revoking a name.
 #[derive(Debug)]
 pub struct Revoked {

@@ -5,9 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use quorate_identity::{CertRole, UnixTime, X500Name};
+use quorate_identity::{UnixTime, X500Name};
 use quorate_network_services::Registry;
-use quorate_network_services::doorman::Status;
 use quorate_network_services::members::{self, Member};
 use serde_json::{Value, json};
 
@@ -56,21 +55,12 @@ pub(super) async fn list(arguments: ListArguments) -> Result<ExitCode> {
 fn describe(member: &Member, registry: &Registry) -> Value {
     let request = &member.request;
     let node = member.node.as_ref();
-    // The node info shows which certificate the member uses, which may not be its newest.
-    let (status, path) = match (&request.status, node) {
-        (_, Some((_, info))) if member.is_listed => ("listed", Some(info.identities[0].path())),
-        (_, Some((_, info))) => ("dropped", Some(info.identities[0].path())),
-        (Status::Approved(path), None) if request.role == CertRole::ServiceIdentity => {
-            ("service", Some(path))
-        }
-        (Status::Approved(path), None) => ("certified", Some(path)),
-        (other, None) => (other.as_str(), None),
-    };
+    let path = member.certificates();
     let doorman = registry.signers().doorman().path().leaf();
     let is_current = path.map(|path| path.certificates().contains(doorman));
     json!({
         "name": request.name,
-        "status": status,
+        "status": member.status(),
         "published": node.map(|(node, _)| UnixTime::from(node.published_at).to_string()),
         "expires": path.map(|path| path.expires_at().to_string()),
         "doorman": is_current.map(|it| if it { "current" } else { "former" }),

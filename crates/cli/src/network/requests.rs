@@ -116,28 +116,16 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
 async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
     let mut rows = Vec::new();
     let mut notes = Vec::new();
-    for Review { request, kind, similar_names, reuses_revoked_name } in
-        doorman::list(registry).await?
-    {
+    for review in doorman::list(registry).await? {
+        notes.extend(review.warnings());
+        let Review { request, kind, similar_names, reuses_revoked_name } = review;
         let kind = match kind {
             None if !all => continue,
             None => None,
             Some(Ok(Kind::New)) => Some("new"),
             Some(Ok(Kind::Renewal)) => Some("renewal"),
-            Some(Err(error)) => {
-                notes.push(format!("{} cannot be approved: {error}", request.id));
-                Some("conflict")
-            }
+            Some(Err(_)) => Some("conflict"),
         };
-        if reuses_revoked_name {
-            notes.push(format!(
-                "{} belongs to a revoked member; approve {} only if that member confirms the id",
-                request.name, request.id
-            ));
-        }
-        for other in &similar_names {
-            notes.push(format!("{} is similar to the certified name {other}", request.name));
-        }
         rows.push(json!({
             "id": request.id,
             "name": request.name,

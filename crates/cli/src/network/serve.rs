@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use quorate_console::network_services::{self, SharedRegistry};
 use quorate_network_services::config::Configuration;
 use quorate_network_services::server::{self, Monitoring};
 use quorate_network_services::{Error, Registry};
@@ -88,6 +89,7 @@ async fn start(
     logs: LogControl,
 ) -> Result<Arc<Registry>, Error> {
     let monitoring = Monitoring::default();
+    let shared = SharedRegistry::default();
     if let Some(address) = &configuration.operations_address {
         let listener =
             in_use::retry_bind(|| Listener::bind("operations endpoint", address)).await?;
@@ -103,10 +105,12 @@ async fn start(
             },
             clock: Clock::system(),
         };
-        let router = require_token(operations.router(), configuration.operations_token.as_ref());
-        http::serve(listener, tasks, router);
+        let token = configuration.operations_token.as_ref();
+        let console = network_services::router(shared.clone(), token.cloned());
+        http::serve(listener, tasks, require_token(operations.router(), token).merge(console));
     }
     let registry = Arc::new(Registry::open(configuration, Clock::system()).await?);
+    shared.get_or_init(|| registry.clone());
     let address = server::start(registry.clone(), tasks, monitoring).await?;
     let scheme = configuration.tls_files.as_ref().map_or("http", |_| "https");
     let status = format!("Network services listening on {scheme}://{address}");

@@ -7,8 +7,7 @@ use axum::Router;
 use axum::extract::Query;
 use axum::response::Response;
 use axum::routing::get;
-use quorate_identity::{Party, SecureHash, X500Name};
-use quorate_ledger::network::NetworkParameters;
+use quorate_identity::{SecureHash, X500Name};
 use quorate_rpc::{Method, RpcResult, api, methods};
 use serde::Deserialize;
 
@@ -16,6 +15,7 @@ use super::action::{Confirmation, done};
 use super::session::Session;
 use crate::format;
 use crate::page::{Page, PageError};
+use crate::parameters::{changes, notaries, settings};
 
 /// The number of members on a page, and the maximum number of queues.
 const PAGE_SIZE: usize = 25;
@@ -57,13 +57,6 @@ struct Member {
     services: String,
     addresses: String,
     platform_version: u32,
-}
-
-/// One difference between the current and the proposed parameters.
-struct Change {
-    name: String,
-    current: String,
-    proposed: String,
 }
 
 async fn network(session: Session, Query(filter): Query<Filter>) -> Result<Page, PageError> {
@@ -115,81 +108,6 @@ fn member(node: &api::NodeInfo, own_name: &X500Name) -> Option<Member> {
         addresses: format::truncate(node.addresses.join(", "), MAX_LIST_CHARS),
         platform_version: node.platform_version,
     })
-}
-
-/// Returns the name and value of each parameter, apart from the notaries.
-fn settings(parameters: &NetworkParameters) -> Vec<(String, String)> {
-    // No `..`, so that a new parameter cannot be missing from the differences.
-    let NetworkParameters {
-        minimum_platform_version,
-        max_message_size,
-        max_transaction_size,
-        epoch,
-        event_horizon_days,
-        modified_time: _,
-        notaries: _,
-        former_notaries: _,
-        contracts,
-    } = parameters;
-    let settings = [
-        ("Epoch", epoch.to_string()),
-        ("Minimum platform version", minimum_platform_version.to_string()),
-        ("Maximum message size", exact_size(*max_message_size)),
-        ("Maximum transaction size", exact_size(*max_transaction_size)),
-        ("Event horizon", format::count(event_horizon_days, "day")),
-    ];
-    let settings = settings.map(|(name, value)| (name.to_owned(), value));
-    let contracts = contracts.describe().into_iter();
-    let contracts = contracts.map(|entry| (entry, "yes".to_owned()));
-    settings.into_iter().chain(contracts).collect()
-}
-
-/// Different sizes never give the same text, because a change of a parameter is found by its text.
-fn exact_size(bytes: u64) -> String {
-    let unit = 1 << (bytes.max(1).ilog2() / 10 * 10);
-    match bytes.is_multiple_of(unit) {
-        true => format::bytes(bytes),
-        false => format!("{} ({})", format::bytes(bytes), format::count(bytes, "byte")),
-    }
-}
-
-/// Returns each current and former notary with its status.
-fn notaries(parameters: &NetworkParameters) -> Vec<(&Party, String)> {
-    let current = parameters.notaries.iter().enumerate().map(|(index, notary)| {
-        let kind = if notary.validating { "validating" } else { "non-validating" };
-        let default = if index == 0 { ", default" } else { "" };
-        (&notary.identity, format!("{kind}{default}"))
-    });
-    let former = parameters.former_notaries.iter().map(|former| {
-        let status = match &former.successor {
-            Some(successor) => format!("former notary, succeeded by {}", successor.name),
-            None => "former notary without a successor".to_owned(),
-        };
-        (&former.identity, status)
-    });
-    current.chain(former).collect()
-}
-
-fn changes(current: &NetworkParameters, proposed: &NetworkParameters) -> Vec<Change> {
-    let [current, proposed] = [current, proposed].map(|parameters| {
-        let mut rows = settings(parameters);
-        for (party, status) in notaries(parameters) {
-            let key = party.owning_key.to_string_short();
-            rows.push((format!("Notary {} (key {key})", party.name), status));
-        }
-        rows
-    });
-    let value = |rows: &[(String, String)], name: &str| {
-        let row = rows.iter().find(|row| row.0 == name);
-        row.map_or("not trusted".to_owned(), |row| row.1.clone())
-    };
-    let added = proposed.iter().filter(|new| current.iter().all(|old| old.0 != new.0));
-    let rows = current.iter().chain(added).map(|(name, _)| Change {
-        name: name.clone(),
-        current: value(&current, name),
-        proposed: value(&proposed, name),
-    });
-    rows.filter(|row| row.current != row.proposed).collect()
 }
 
 /// Names the proposal that the operator has reviewed, because another may replace it meanwhile.

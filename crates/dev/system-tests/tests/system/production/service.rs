@@ -8,7 +8,7 @@ use quorate_identity::{CertRole, CertificatePath, Csr, KeyPair, SignatureScheme}
 use quorate_testkit::test_dir::TestDir;
 
 use super::support::Operator;
-use crate::faults::support::TIMEOUT;
+use crate::faults::support::{TIMEOUT, ensure_contains};
 
 #[tokio::test]
 #[ignore = "full tier: runs many commands that derive keys from passwords"]
@@ -41,6 +41,8 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
     );
     run(&["parameters", "show"], "Shorter");
     run(&["parameters", "cancel"], "Withdrew");
+    run(&["parameters", "propose", "--event-horizon=8", "--description=<b>", deadline], "epoch");
+    submit("O=N0tary, L=Leeds, C=GB")?;
     run(&["revoke", NOTARY, "--force"], "Revoked");
     run(&["members"], "revoked");
     operator.run_root(&["revoke"]);
@@ -48,6 +50,8 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
 
     operator.start().await?;
     assert_eq!(http::get(operator.operations_port, "/healthz").await?.0, 200);
+    let (_, page) = http::get(operator.operations_port, "/console/").await?;
+    ensure_contains(&page, &["1 pending request", "L=Leeds", ">revoked<", "<strong>8 days", "&#60;b&#62;"])?;
     operator.process.signal(rustix::process::Signal::TERM)?;
     let status = operator.process.wait_or_kill(TIMEOUT).await?;
     assert_eq!(status.and_then(|status| status.code()), Some(0));
