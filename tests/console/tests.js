@@ -205,7 +205,7 @@ nodeStep("a disconnected overview does not show its last health", async (tab) =>
   await tab.page.context().setOffline(true);
   await tab.waitForText("Health unknown", "#health");
   await tab.page.context().setOffline(false);
-  await tab.waitForText("partitions", "#health");
+  await tab.waitForText("is active", "#health");
 });
 
 nodeStep("hand over from the page", async (tab) => {
@@ -370,8 +370,10 @@ nodeStep("the keyboard is enough", async (tab) => {
   await tabTo(tab.button("Start flow"));
   tab.expectNetworkError("start", 400);
   await keyboard.press("Enter");
-  await tab.waitForText("is not an amount", "main:focus [role=alert]");
+  await tab.waitForText("is not an amount", "main [role=alert]");
+  assert(await hasFocus(page.getByLabel("Amount").first()), "the invalid field lacks the focus");
   assert((await page.getByRole("alert").boundingBox()).y >= 0, "the error is above the viewport");
+  await keyboard.press("Control+A");
   await fillIn({ Amount: "4" });
   await tab.enter();
   await tab.waitForText("Completed", "h1");

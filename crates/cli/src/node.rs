@@ -141,7 +141,7 @@ enum Command {
     /// Stop the instance in the base directory, and wait until it has exited. Unfinished flows resume
     /// later, or on another instance
     Stop {
-        /// First refuse new flows on all instances, and wait up to this long for the others to finish
+        /// First refuse new flows on all instances, and wait up to this long for the running flows
         #[arg(long, value_name = "SECONDS")]
         timeout: Option<u32>,
     },

@@ -56,7 +56,9 @@ impl Review {
             ));
         }
         let similar = self.similar_names.iter();
-        warnings.extend(similar.map(|other| format!("{name} is similar to the certified name {other}")));
+        warnings.extend(
+            similar.map(|other| format!("{name} is similar to the certified name {other}")),
+        );
         warnings
     }
 }

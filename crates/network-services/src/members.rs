@@ -35,7 +35,9 @@ impl Member {
         match (&self.request.status, &self.node) {
             (_, Some(_)) if self.is_listed => "listed",
             (_, Some(_)) => "dropped",
-            (Status::Approved(_), None) if self.request.role == CertRole::ServiceIdentity => "service",
+            (Status::Approved(_), None) if self.request.role == CertRole::ServiceIdentity => {
+                "service"
+            }
             (Status::Approved(_), None) => "certified",
             (other, None) => other.as_str(),
         }

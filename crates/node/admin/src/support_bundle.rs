@@ -6,8 +6,6 @@
 //!
 //! Start reading at [`write_support_bundle`].
 
-mod redactor;
-
 use std::error::Error;
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -20,7 +18,7 @@ use flate2::write::GzEncoder;
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::node_keys::{NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE};
 use quorate_node::LEASE_RESOURCE;
-use quorate_node_config::NodeConfiguration;
+use quorate_node_config::{NodeConfiguration, Redactor};
 use quorate_node_keys::stored;
 use quorate_rpc::api::MonitoringSnapshot;
 use quorate_rpc::control::ControlClient;
@@ -28,8 +26,6 @@ use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::migrate::{self, MigrationState};
 use quorate_storage::{DatabaseUrl, Options, Store, lease};
-
-use self::redactor::Redactor;
 
 /// The directory in the archive that holds all items.
 const ROOT: &str = "quorate-support";
@@ -169,7 +165,9 @@ async fn with_timeout<T>(item: impl Future<Output = Collected<T>>) -> Collected<
 }
 
 fn settings(configuration: &NodeConfiguration) -> Collected {
-    let mut text = configuration.describe();
+    let mut findings = configuration.findings.clone();
+    findings.settings = Redactor::new(configuration).settings(configuration);
+    let mut text = findings.describe();
     for warning in &configuration.findings.warnings {
         writeln!(text, "# warning: {warning}")?;
     }

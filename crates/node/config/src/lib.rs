@@ -35,6 +35,7 @@ mod network_services;
 mod notary;
 mod oidc;
 mod ordering;
+mod redactor;
 mod rpc;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +82,7 @@ pub use firewall::ExternalBridge;
 pub use maintenance::EventsToRecord;
 pub use notary::NotaryConfiguration;
 pub use ordering::{OrderingConfiguration, RecordKeysError, read_ordering_file, read_record_keys};
+pub use redactor::Redactor;
 pub use rpc::{RpcSettings, RpcTls};
 
 /// The name of the configuration file in a node's base directory.
@@ -383,7 +385,9 @@ impl NodeConfiguration {
         let mut findings = report.finish()?;
         for setting in &mut findings.settings {
             // A value that was obfuscated is secret, whatever its key.
-            if obfuscated_keys.contains(&setting.key) {
+            let is_secret =
+                |path: &String| *path == setting.key || includes_path(&setting.key, path);
+            if obfuscated_keys.iter().any(is_secret) {
                 setting.value = REDACTED.to_owned();
             }
         }
@@ -391,6 +395,14 @@ impl NodeConfiguration {
         let configuration = decoded.expect("a configuration without problems is complete");
         Ok(Self { findings, ..configuration })
     }
+}
+
+/// Returns whether the value of the setting `key` is or contains the value at `path`, which has no
+/// array indexes.
+fn includes_path(key: &str, path: &str) -> bool {
+    let mut names = key.split('.').map(|name| name.split('[').next());
+    let mut path = path.split('.');
+    names.all(|name| name == path.next())
 }
 
 /// Decrypts every obfuscated configuration string in place and adds its key path to

@@ -951,14 +951,15 @@ fn obfuscated_values_are_decrypted_and_redacted() {
     let key = ObfuscationKey::derive("seed", "passphrase");
     let lines = "keyStorePassword = \"<encrypt{a secret}>\"\n\
                  dataSourceProperties { dataSource { url = \
-                 \"jdbc:postgresql://db/<encrypt{ledger}>\", user = \"<encrypt{owner}>\" } }\n";
+                 \"jdbc:postgresql://db/<encrypt{ledger}>\", user = \"<encrypt{owner}>\" } }\n\
+                 apps.test.banks = [ { token = \"<encrypt{owner}>\" } ]\n";
     assert_rejected(
         "keyStorePassword = \"<encrypt{a secret}>\"",
         "keyStorePassword",
         "obfuscate-config",
     );
     let (text, count) = key.obfuscate(&minimal_with(lines)).unwrap();
-    assert_eq!(count, 3);
+    assert_eq!(count, 4);
     let read_with = |key: Option<ObfuscationKey>| {
         let options = LoadOptions { obfuscation: key.map(Arc::new), ..options(&[]) };
         parse_with(&text, &options)
@@ -978,7 +979,7 @@ fn obfuscated_values_are_decrypted_and_redacted() {
         let Err(ConfigurationError::Invalid(ConfigError(problems))) = read_with(key) else {
             panic!("the configuration was accepted without the correct key");
         };
-        assert_eq!(problems.len(), 3, "{problems:?}");
+        assert_eq!(problems.len(), 4, "{problems:?}");
         assert_contains(&problems[0], expected_text);
     }
 }

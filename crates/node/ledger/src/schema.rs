@@ -614,7 +614,6 @@ pub const NODE_RELATIONS: &[&str] = &[
     "flow_history",
     "flow_history_completed",
     "flow_history_failed",
-    "flow_history_origin",
     "flows",
     "flows_client_id",
     "flows_finished",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{MAX_CLEANUP_ROWS, OutdatedHistory, UnitOfWork};
+use quorate_storage::{MAX_HISTORY_CLEANUPS, OutdatedHistory, UnitOfWork};
 
 use super::{TableCleaner, TaskError};
 
@@ -42,7 +42,7 @@ impl TableCleaner {
         self.shutdown.run(repeat).await;
     }
 
-    /// Deletes one batch for each limit. Returns whether more may be outdated.
+    /// Deletes what one search finds for each limit. Returns whether more may be outdated.
     async fn delete_history(&self, limits: FlowHistory) -> Result<bool, TaskError> {
         let now = self.store.now().await?;
         let mut has_more = false;
@@ -52,13 +52,10 @@ impl TableCleaner {
             OutdatedHistory::FailuresBeyond(limits.max_failures),
         ] {
             let outdated = self.store.outdated_flow_history(rule).await?;
-            if outdated.is_empty() {
-                continue;
+            has_more |= outdated.len() == MAX_HISTORY_CLEANUPS as usize;
+            for cleanup in outdated {
+                self.writer.commit(UnitOfWork::cleanup(cleanup)).await?;
             }
-            let removed = self.writer.commit(UnitOfWork::cleanup(outdated)).await?.removed_rows;
-            // The last rule finds the rows of only one peer or user at a time.
-            has_more |= removed == u64::from(MAX_CLEANUP_ROWS)
-                || (removed > 0 && matches!(rule, OutdatedHistory::FailuresBeyond(_)));
         }
         Ok(has_more)
     }

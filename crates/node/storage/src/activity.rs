@@ -19,11 +19,11 @@ pub const ACTIVITY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long samples are kept.
 pub const ACTIVITY_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 
-/// How long a write waits for SQLite's write lock.
+/// How long a write waits for a lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The work of one instance in one interval, or the sum over several instances and intervals. Times
-/// are in microseconds.
+/// are in microseconds. The optional fields cannot be added up, so a sum has their highest values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Activity {
     /// The number of flows that completed.
@@ -52,7 +52,7 @@ pub struct Activity {
     pub outbound: u64,
     /// The number of requests in the notary's queue.
     pub notary_queued: u64,
-    /// The 95th percentile of the flows' durations. For this and the following fields, a sum has the maximum.
+    /// The 95th percentile of the flows' durations.
     pub p95_micros: Option<u64>,
     /// The duration of an empty query.
     pub round_trip_micros: Option<u64>,
@@ -132,6 +132,11 @@ impl Store {
     ) -> Result<(), Error> {
         let operation = "saving the node's activity";
         let mut connection = begin(self, LOCK_TIMEOUT).await?;
+        if self.engine() == Engine::Postgres {
+            // An earlier attempt may still be waiting for a synchronous standby, with the same rows.
+            let limit = format!("SET LOCAL lock_timeout = {}", LOCK_TIMEOUT.as_millis());
+            connection.script(&limit).await.context(operation)?;
+        }
         for (ends_at, sample) in samples {
             let sql = "INSERT INTO activity_samples
                        SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16,

@@ -12,6 +12,9 @@ use crate::unit::{Cleanup, InvocationId, Outdated};
 /// Maximum number of outdated rows that one database transaction deletes.
 pub const MAX_CLEANUP_ROWS: u32 = 500;
 
+/// Maximum number of database transactions for which one search of the flow history finds rows.
+pub const MAX_HISTORY_CLEANUPS: u32 = 200;
+
 /// An unknown outcome is stored as the outcome of a killed flow, which otherwise has none.
 const OUTDATED_FLOWS: &str = "SELECT flow_id FROM flows
     WHERE finished_at > 0 AND finished_at < $1 AND (status <> 'KILLED' OR outcome IS NULL)
@@ -176,8 +179,12 @@ impl Store {
         Ok(Cleanup(Outdated::Flows(found.await?)))
     }
 
-    /// Returns a request to delete up to [`MAX_CLEANUP_ROWS`] flows from the history.
-    pub async fn outdated_flow_history(&self, rule: OutdatedHistory) -> Result<Cleanup, Error> {
+    /// Returns up to [`MAX_HISTORY_CLEANUPS`] requests to delete flows from the history. One search serves
+    /// many commits, because it may have to sort all failures.
+    pub async fn outdated_flow_history(
+        &self,
+        rule: OutdatedHistory,
+    ) -> Result<Vec<Cleanup>, Error> {
         let (sql, bound) = match rule {
             OutdatedHistory::CompletedBefore(time) => (
                 "SELECT flow_id FROM flow_history
@@ -192,19 +199,22 @@ impl Store {
                 time.as_micros(),
             ),
             OutdatedHistory::FailuresBeyond(count) => (
-                "SELECT flow_id FROM flow_history
-                 WHERE status IN ('FAILED', 'KILLED') AND finished_at >= 0 AND origin = (
-                     SELECT origin FROM flow_history
-                     WHERE status IN ('FAILED', 'KILLED') AND finished_at >= 0
-                     GROUP BY origin HAVING COUNT(*) > $1 ORDER BY origin LIMIT 1)
-                 ORDER BY finished_at DESC LIMIT $2 OFFSET $1",
+                // Each attempt of a scheduled flow has an origin of its own. They share one limit.
+                "SELECT flow_id FROM (
+                     SELECT flow_id, ROW_NUMBER() OVER (
+                         PARTITION BY CASE WHEN origin LIKE '_\"Scheduled\"%' THEN '' ELSE origin END
+                         ORDER BY finished_at DESC) AS place
+                     FROM flow_history WHERE status <> 'COMPLETED') failures
+                 WHERE place > $1 ORDER BY place DESC LIMIT $2",
                 count.into(),
             ),
         };
-        let parameters = values![bound, MAX_CLEANUP_ROWS];
+        let parameters = values![bound, MAX_CLEANUP_ROWS * MAX_HISTORY_CLEANUPS];
         let found =
             self.fetch_all("finding expired flow history", sql, parameters, |row| row.flow_id(0));
-        Ok(Cleanup(Outdated::FlowHistory(found.await?)))
+        let found = found.await?;
+        let batches = found.chunks(MAX_CLEANUP_ROWS as usize);
+        Ok(batches.map(|flows| Cleanup(Outdated::FlowHistory(flows.to_vec()))).collect())
     }
 
     /// Returns a request to delete the deduplication state of up to [`MAX_CLEANUP_ROWS`] epochs

@@ -122,7 +122,9 @@ pub use activity::{ACTIVITY_INTERVAL, ACTIVITY_RETENTION, Activity, ActivityStep
 pub use adhoc_query::AdHocQueryError;
 pub use archive::{ArchiveBatch, ArchivePlan, ArchiveSummary};
 pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning};
-pub use audit::{MAX_CLEANUP_ROWS, OutdatedHistory, RpcAuditFilter, RpcAuditRecord};
+pub use audit::{
+    MAX_CLEANUP_ROWS, MAX_HISTORY_CLEANUPS, OutdatedHistory, RpcAuditFilter, RpcAuditRecord,
+};
 pub use changes::Topic;
 pub use copies::CopyLevel;
 pub use deposit_account::{DatabaseIncarnation, DepositAccount};

@@ -337,12 +337,8 @@ impl Comparison<'_> {
         states: &[StateRef],
     ) -> BTreeMap<StateRef, HashedTxId> {
         let network = self.network();
-        let parameters = network.parameters();
-        let retired_successors = parameters.retired_chain(notary).skip(1).map(|it| &it.identity);
-        let successors =
-            Vec::from_iter(retired_successors.chain(parameters.current_successor(notary)));
         let mut consumers = BTreeMap::new();
-        for notary in std::iter::once(notary).chain(successors) {
+        for notary in with_successors(&network, notary) {
             let status = self.ask(notary, states, &[]).await;
             // Ignore any state in the response that this notary was not asked about.
             for state in states {
@@ -413,4 +409,14 @@ async fn sum(
 
 fn used_states(transaction: &SignedTransaction) -> Vec<StateRef> {
     transaction.wire().required_unspent()
+}
+
+/// Returns `notary` and the notaries that have succeeded it. Any of them may have spent its states.
+pub(super) fn with_successors<'a>(
+    network: &'a NetworkSnapshot,
+    notary: &'a Party,
+) -> Vec<&'a Party> {
+    let parameters = network.parameters();
+    let retired = parameters.retired_chain(notary).skip(1).map(|it| &it.identity);
+    std::iter::once(notary).chain(retired).chain(parameters.current_successor(notary)).collect()
 }

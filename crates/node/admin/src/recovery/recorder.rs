@@ -10,9 +10,12 @@ use quorate_flow::{
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::network::FormerNotary;
-use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
+use quorate_ledger::verifier::{
+    self, ContractRun, InvalidTransaction, Request, Source, StoredStatus, Verdict,
+};
 use quorate_ledger::{
     Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, StateRef, TxId,
+    VerificationError,
 };
 use quorate_node::restore::RecoveryError;
 use quorate_node_flow_runner::contracts::Contracts;
@@ -32,6 +35,8 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(super) enum Rejection {
     #[error("it is not valid: {0}")]
     Invalid(String),
+    #[error("it cannot be verified: {0}")]
+    MissingContract(String),
     #[error("it cannot be verified at the moment")]
     Unverified(#[source] HostError),
     #[error("transaction {0} of its backchain is not available")]
@@ -230,7 +235,13 @@ enum Failure {
 
 impl From<verifier::Rejection> for Failure {
     fn from(rejection: verifier::Rejection) -> Self {
-        Self::Rejected(Rejection::Invalid(rejection.reason_text()))
+        use VerificationError::{CodeMismatch, UnknownContract};
+        Self::Rejected(match *rejection.reason {
+            InvalidTransaction::Contract(UnknownContract { .. } | CodeMismatch { .. }) => {
+                Rejection::MissingContract(rejection.reason_text())
+            }
+            _ => Rejection::Invalid(rejection.reason_text()),
+        })
     }
 }
 

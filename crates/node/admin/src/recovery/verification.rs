@@ -16,6 +16,7 @@ use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Error, ListedTransaction, MAX_ROWS, RowStatus, Store, VaultRow};
 
 use super::ledger::{self, Ledger};
+use super::notaries::with_successors;
 use super::recorder::{Rejection, verify_stored};
 use super::{Examples, OnProgress};
 
@@ -125,7 +126,7 @@ impl Verification<'_> {
         let describe = |rejection| format!("transaction {id}: {}", error_chain(&rejection));
         match verify_stored(self.ledger, &stored.transaction).await? {
             Ok(()) => {}
-            Err(rejection @ Rejection::Unverified(_)) => {
+            Err(rejection @ (Rejection::Unverified(_) | Rejection::MissingContract(_))) => {
                 self.report.unverified.add(describe(rejection))
             }
             Err(rejection) => self.add_fault(describe(rejection)),
@@ -223,24 +224,12 @@ impl Verification<'_> {
     }
 
     async fn ask_notaries(&mut self, questions: Questions) -> Result<(), Error> {
-        let node = self.ledger.node;
-        let network = Arc::clone(&node.prepared.network.borrow());
         let mut spent = BTreeMap::new();
         for (notary, states) in questions {
-            if self.report.silent_notaries.contains_key(&notary.name) {
-                continue;
-            }
             let references = Vec::from_iter(states.iter().map(|(state, _)| *state));
-            let status =
-                match ask_notary(node.peers(), None, &network, &notary, &references, &[]).await {
-                    Ok(status) => status,
-                    Err(error) => {
-                        self.report.silent_notaries.insert(notary.name, error_chain(&error));
-                        continue;
-                    }
-                };
+            let Some(consumers) = self.consumers(&notary, &references).await else { continue };
             for (state, is_consumed) in states {
-                match (is_consumed, status.spent.get(&state)) {
+                match (is_consumed, consumers.get(&state)) {
                     (false, Some(consumer)) => drop(spent.insert(state, *consumer)),
                     (true, None) => self.add_fault(format!(
                         "state {state} is consumed in the vault, but no stored transaction spends it, \
@@ -251,6 +240,31 @@ impl Verification<'_> {
             }
         }
         self.report_spent(spent).await
+    }
+
+    /// Returns those of `states` that `notary` or a successor has recorded as spent, or `None` if one of
+    /// them has not responded.
+    async fn consumers(
+        &mut self,
+        notary: &Party,
+        states: &[StateRef],
+    ) -> Option<BTreeMap<StateRef, HashedTxId>> {
+        let node = self.ledger.node;
+        let network = Arc::clone(&node.prepared.network.borrow());
+        let mut consumers = BTreeMap::new();
+        for notary in with_successors(&network, notary).into_iter().rev() {
+            if self.report.silent_notaries.contains_key(&notary.name) {
+                return None;
+            }
+            match ask_notary(node.peers(), None, &network, notary, states, &[]).await {
+                Ok(status) => consumers.extend(status.spent),
+                Err(error) => {
+                    self.report.silent_notaries.insert(notary.name.clone(), error_chain(&error));
+                    return None;
+                }
+            }
+        }
+        Some(consumers)
     }
 
     /// Reports the states that a notary has recorded as spent, unless a running flow explains that. In

@@ -41,6 +41,9 @@ const DRAINING_REMEDY: &str = "to turn draining mode off, run \
 /// The interval between checks of the number of running flows while the node drains.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long after its deadline a stop waits for the commit that ends draining mode.
+const CLEAR_DRAINING_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The RPC operations of an active instance. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ActiveOperations {
@@ -261,11 +264,13 @@ impl ActiveOperations {
             }
         }
         // Clear draining mode, so that the node accepts flows after a restart.
-        if let Err(error) = self.node_flows.clear_stored_draining().await {
-            tracing::warn!(
-                error = %error_chain(&error),
-                "cannot clear draining mode, so it stays on after a restart"
-            );
+        let limit = deadline.max(Instant::now()) + CLEAR_DRAINING_TIMEOUT;
+        let error = match timeout_at(limit, self.node_flows.clear_stored_draining()).await {
+            Ok(cleared) => cleared.err().map(|error| error_chain(&error)),
+            Err(_) => Some("the database has not responded".to_owned()),
+        };
+        if let Some(error) = error {
+            tracing::warn!(error, "cannot clear draining mode, so it stays on after a restart");
         }
         self.shutdown.request(reason);
     }

@@ -630,7 +630,7 @@ impl Operations<Caller> for Queries {
 pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
     let failure = record.outcome.as_ref().and_then(failure::of_outcome);
     let (result, error) = match record.outcome {
-        Some(FlowOutcome::Completed { result }) => (serde_json::from_str(&result).ok(), None),
+        Some(FlowOutcome::Completed { result }) => (Some(stored_json(&result)), None),
         Some(FlowOutcome::Failed { error }) => (None, Some(failure_message(&error))),
         Some(FlowOutcome::Killed) => (None, Some("an operator killed the flow".to_owned())),
         Some(FlowOutcome::Unknown(unknown)) => (None, Some(unknown.to_string())),
@@ -650,6 +650,11 @@ pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
         failure,
         owner: Some(record.owner),
     }
+}
+
+/// Parses a flow's arguments or result. What the history has truncated becomes a string.
+fn stored_json(text: &str) -> serde_json::Value {
+    serde_json::from_str(text).unwrap_or_else(|_| format!("{text}…").into())
 }
 
 pub(crate) fn flow_not_found(key: &api::FlowKey) -> RpcError {

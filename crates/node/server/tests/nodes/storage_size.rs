@@ -63,15 +63,15 @@ async fn named_numbers(world: &TestNetwork, node: &str, sql: &str) -> BTreeMap<S
     rows.map(|(name, number)| (name.to_owned(), number.parse().unwrap())).collect()
 }
 
-/// Returns the number of live entries in each index of a node, except in those of queues and streams,
-/// which do not grow with the ledger.
+/// Returns the number of live entries in each index of a node, except in those of queues, streams and
+/// charts, which do not grow with the ledger.
 async fn index_entries(world: &TestNetwork, node: &str) -> BTreeMap<String, i64> {
     let generate = "SELECT string_agg(format('SELECT %L || count(*) FROM %I WHERE %s',
             indexrelname || ' ', relname, coalesce(pg_get_expr(indpred, indrelid), 'true')),
             ' UNION ALL ')
         FROM pg_index JOIN pg_stat_user_indexes USING (indexrelid)
         WHERE relname NOT IN ('inbox', 'outbox', 'journal', 'flow_changes')
-          AND relname NOT IN ('inbound_streams', 'outbound_streams')";
+          AND relname NOT IN ('inbound_streams', 'outbound_streams', 'activity_samples')";
     let sql = world.spawn_sql(node, generate).await.unwrap().unwrap();
     named_numbers(world, node, &sql).await
 }
@@ -101,6 +101,9 @@ async fn payment_adds_a_fixed_number_of_index_entries() {
         ("cash_states_pkey", 1),
         ("distributions_peer", 1),
         ("distributions_pkey", 1),
+        // These entries expire.
+        ("flow_history_completed", 1),
+        ("flow_history_pkey", 1),
         ("transactions_pkey", 1),
         ("vault_pool", 1),
         ("vault_produced", 1),
@@ -118,8 +121,9 @@ async fn payment_adds_a_fixed_number_of_index_entries() {
     issue(&client, "1000").await;
     let before = [index_entries(&world, PAYER).await, index_entries(&world, "PartyB").await];
     run_payments(&client, "cash.Payment", 0, PAYMENTS).await;
-    let received = async || index_entries(&world, "PartyB").await["cash_states_pkey"];
-    until("the payee has all coins", async || received().await == i64::from(PAYMENTS)).await;
+    let received = async || index_entries(&world, "PartyB").await["flow_history_completed"];
+    let expected = before[1]["flow_history_completed"] + i64::from(PAYMENTS);
+    until("the payee's flows have finished", async || received().await >= expected).await;
     stop_all(nodes).await;
 
     let expected = [(PAYER, &payer[..]), ("PartyB", &payee[..])];

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use quorate_flow::{FlowId, FlowStart, FlowStatus, Origin};
+use serde_json::Value as Json;
 
 use super::Batch;
 use crate::columns::id_rows;
@@ -17,6 +18,9 @@ const WRITING: &str = "writing the flow history";
 
 /// The number of characters that are kept of a flow's arguments, progress and outcome.
 const MAX_TEXT_CHARS: usize = 2_000;
+
+/// The number of elements that are kept of each list in a long error.
+const MAX_ERROR_ELEMENTS: usize = 32;
 
 const INSERT: &str = "INSERT INTO flow_history (flow_id, status, progress, outcome, parties,
     timeline, class, arguments, client_id, origin, started_at, finished_at, owner, generation)";
@@ -39,7 +43,7 @@ batch!(COPY_ENDING, 2,
      ON CONFLICT (flow_id) DO NOTHING"));
 batch!(COPY_FINISHED, 0, [flow: Bytes],
     &format!("{INSERT} SELECT f.flow_id, f.status, SUBSTR(f.progress, 1, {MAX_TEXT_CHARS}),
-         CASE WHEN f.status = 'KILLED' THEN f.outcome ELSE SUBSTR(f.outcome, 1, {MAX_TEXT_CHARS}) END,
+         CASE WHEN f.status = 'COMPLETED' THEN SUBSTR(f.outcome, 1, {MAX_TEXT_CHARS}) ELSE f.outcome END,
          f.parties, f.timeline, f.class, SUBSTR(f.arguments, 1, {MAX_TEXT_CHARS}), f.client_id,
          f.origin, f.started_at, f.finished_at, f.owner, f.generation
      FROM {{rows}} JOIN flows f ON f.flow_id = {{key d.flow}}
@@ -65,6 +69,7 @@ pub(super) fn add_ending(batch: &mut Batch<'_>, endings: Vec<Ending<'_>>) -> Res
         let outcome = match status {
             // An unknown outcome is JSON that lists transactions.
             FlowStatus::Killed => outcome,
+            FlowStatus::Failed => outcome.as_deref().map(shorten_error),
             _ => outcome.as_deref().map(shorten),
         };
         let parties = parties.map(str::to_owned);
@@ -98,8 +103,45 @@ fn shorten(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).map(|c| if c == '\0' { ' ' } else { c }).collect()
 }
 
+/// Shortens the texts and lists in an error's JSON, so that its kind can still be read.
+fn shorten_error(error: &str) -> String {
+    fn shorten_value(value: &mut Json) {
+        match value {
+            Json::String(text) => *text = shorten(text),
+            Json::Array(elements) => {
+                elements.truncate(MAX_ERROR_ELEMENTS);
+                elements.iter_mut().for_each(shorten_value);
+            }
+            Json::Object(members) => members.values_mut().for_each(shorten_value),
+            _ => {}
+        }
+    }
+    match serde_json::from_str::<Json>(error) {
+        Ok(mut value) if error.len() > MAX_TEXT_CHARS => {
+            shorten_value(&mut value);
+            value.to_string()
+        }
+        _ => shorten(error),
+    }
+}
+
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![&INSERT_UNSTORED, &COPY_ENDING, &COPY_FINISHED]
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_flow::FlowError;
+
+    use super::*;
+
+    #[test]
+    fn long_error_is_still_valid_json() {
+        let json =
+            |length| serde_json::to_string(&FlowError::internal("é".repeat(length))).unwrap();
+        let shortened: FlowError = serde_json::from_str(&shorten_error(&json(9_000))).unwrap();
+        assert_eq!(serde_json::to_string(&shortened).unwrap(), json(MAX_TEXT_CHARS));
+    }
 }

@@ -56,9 +56,15 @@ pub async fn clear_preferred(store: &Store, resource: &str, instance: &str) -> R
 
 /// Deletes a released lease with its flags, and keeps its history. Returns `false` if the instance has
 /// sent a heartbeat or become active since `lease` was read. An instance that starts again gets a new row.
+///
+/// It also returns `false` if no other instance is active or has been active later. A standby that waits
+/// for a promotion would otherwise find a lease that nobody has held, and take it.
 pub async fn remove(store: &Store, lease: &Lease) -> Result<bool, Error> {
     let sql = "DELETE FROM leases WHERE resource = $1 AND machine || ':' || base_directory = $2
-                   AND released = 1 AND renewed_at = $3 RETURNING released";
+                   AND released = 1 AND renewed_at = $3
+                   AND (generation = 0 OR EXISTS (SELECT 1 FROM leases other WHERE other.resource = $1
+                       AND (other.released = 0 OR other.generation > leases.generation)))
+               RETURNING released";
     let mut control = store.database().control().await?;
     let instance = lease.holder.instance();
     let parameters = values![lease.resource.as_str(), instance, lease.renewed_at.as_micros()];

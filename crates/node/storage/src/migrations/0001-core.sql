@@ -442,9 +442,6 @@ CREATE TABLE flow_history (
 );
 CREATE INDEX flow_history_completed ON flow_history (started_at) WHERE status = 'COMPLETED';
 CREATE INDEX flow_history_failed ON flow_history (started_at) WHERE status <> 'COMPLETED';
--- The condition on finished_at is always true. It lets a query select this index.
-CREATE INDEX flow_history_origin ON flow_history (origin, finished_at)
-    WHERE status IN ('FAILED', 'KILLED') AND finished_at >= 0;
 
 -- The work of each active instance, for charts. ends_at is by the instance's clock. See the module
 -- `activity` for the other columns.

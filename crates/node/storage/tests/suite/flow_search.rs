@@ -166,8 +166,9 @@ async fn history_is_searched_with_the_stored_flows_and_limited(
         (OutdatedHistory::CompletedBefore(later), 3),
         (OutdatedHistory::FailedBefore(later), 1),
     ] {
-        let outdated = node.store.outdated_flow_history(rule).await.unwrap();
-        node.commit(UnitOfWork::cleanup(outdated)).await;
+        for outdated in node.store.outdated_flow_history(rule).await.unwrap() {
+            node.commit(UnitOfWork::cleanup(outdated)).await;
+        }
         assert_eq!(all().await.len(), left, "{rule:?}");
     }
 }

@@ -249,14 +249,15 @@ async fn proposed_parameters_are_compared_and_accepted() -> Result<()> {
     let action = format!("accept-parameters?hash={}", update.context("no update")?.hash);
 
     let viewer = ConsoleClient::log_in(node.ports.web, "viewer", "viewer").await?;
-    let page = wait_for(&viewer, "network", &["<strong>123,456 bytes", "smaller"]).await?;
+    let page =
+        wait_for(&viewer, "network", &["<strong>120.6 KiB (123,456 bytes)", "smaller"]).await?;
     ensure!(!page.contains(&action) && !page.contains("<b>"), "{page}");
     ensure!(viewer.get(&action).await?.status == 403);
     ensure!(viewer.post(&action, &[]).await?.status == 403);
 
     let console = log_in(node.ports.web).await?;
     wait_for(&console, "network", &["not accepted", &action]).await?;
-    let page = wait_for(&console, &action, &["2099-01-01", "→ 123,456 bytes"]).await?;
+    let page = wait_for(&console, &action, &["2099-01-01", "→ 120.6 KiB (123,456 bytes)"]).await?;
     ensure!(!page.contains("Event horizon"), "{page}");
     let other = format!("accept-parameters?hash={}", "0".repeat(64));
     ensure!(console.get(&other).await?.status == 404);

@@ -51,7 +51,10 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
     operator.start().await?;
     assert_eq!(http::get(operator.operations_port, "/healthz").await?.0, 200);
     let (_, page) = http::get(operator.operations_port, "/console/").await?;
-    ensure_contains(&page, &["1 pending request", "L=Leeds", ">revoked<", "<strong>8 days", "&#60;b&#62;"])?;
+    ensure_contains(
+        &page,
+        &["1 pending request", "L=Leeds", ">revoked<", "<strong>8 days", "&#60;b&#62;"],
+    )?;
     operator.process.signal(rustix::process::Signal::TERM)?;
     let status = operator.process.wait_or_kill(TIMEOUT).await?;
     assert_eq!(status.and_then(|status| status.code()), Some(0));

@@ -94,7 +94,7 @@ pub(super) fn details(flow: ListedFlow, caller: &Caller) -> api::FlowDetails {
         text: event.text.clone(),
     });
     api::FlowDetails {
-        arguments: serde_json::from_str(&start.arguments).ok().filter(|_| may_see),
+        arguments: may_see.then(|| super::stored_json(&start.arguments)),
         timeline: events.collect(),
         timeline_truncated: flow.timeline_truncated,
         flow: entry(flow),

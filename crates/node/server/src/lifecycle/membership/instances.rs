@@ -37,8 +37,8 @@ pub enum InstancesError {
     #[error("several instances run on '{0}'; name one in the form machine:directory")]
     Ambiguous(String),
     #[error(
-        "the instance {0} is not down, or still holds its lease; stop it, and wait until `quorate node \
-         status` shows it as down without a lease"
+        "the instance {0} is not down, or no other has taken over from it; stop it, and wait until \
+         `quorate node status` shows it as down and another as active"
     )]
     NotDown(String),
     #[error("cannot use the database")]

@@ -26,6 +26,9 @@ use crate::lifecycle::prepared::PreparedNode;
 /// The number of samples that wait for the database, which is one hour of them.
 const MAX_UNSAVED: usize = 360;
 
+/// The number of samples per interval that are saved after an outage. Each takes a round trip.
+const MAX_SAVED_AT_ONCE: usize = 20;
+
 /// The time limit for each use of the database.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -93,14 +96,14 @@ impl Sampler {
                 unsaved.remove(0);
             }
             unsaved.push((ends_at, sample));
-            match timeout(DATABASE_TIMEOUT, self.store.save_activity(&self.instance, &unsaved))
-                .await
-            {
-                Ok(Ok(())) => unsaved.clear(),
+            let batch = &unsaved[..unsaved.len().min(MAX_SAVED_AT_ONCE)];
+            let saved = timeout(DATABASE_TIMEOUT, self.store.save_activity(&self.instance, batch));
+            match saved.await {
+                Ok(Ok(())) => drop(unsaved.drain(..batch.len())),
                 Ok(Err(error)) => {
-                    tracing::debug!(error = error_chain(&error), "cannot save a sample")
+                    tracing::debug!(error = error_chain(&error), "cannot save a sample");
                 }
-                Err(_) => {}
+                Err(_) => tracing::debug!("cannot save a sample in {DATABASE_TIMEOUT:?}"),
             }
         }
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use quorate_flow::PartitionSet;
 use quorate_identity::{Identity, UnixTime};
 use quorate_ledger::Timestamp;
+use quorate_node_config::Mode;
 use quorate_node_keys::EXPIRY_WARNING_DAYS;
 use quorate_node_network::map_service::{MapService, MapStatus};
 use quorate_rpc::api::{
@@ -279,6 +280,7 @@ fn healthy_summary(overview: &NodeOverview) -> String {
 fn roles(overview: &NodeOverview) -> String {
     let all = PartitionSet::ALL.len();
     let mut text = match count(overview, "active") {
+        1 if overview.mode != Mode::HotHot.name() => "1 instance is active".to_owned(),
         1 => format!("1 active instance serves all {all} partitions"),
         active => format!("{active} active instances serve all {all} partitions"),
     };

@@ -12,6 +12,7 @@ use quorate_node_api::{
     AuditedCall, Caller, ControlSocket, KnownLogins, NodeOperations, RpcOptions, Users,
     new_dispatcher,
 };
+use quorate_node_config::Redactor;
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
@@ -42,9 +43,11 @@ impl InstanceOperations {
     pub(crate) fn new(node: &Node, warnings: Warnings, tasks: &Tasks) -> Self {
         node.control.set_serving_operations(&node.prepared.serving);
         let findings = &node.prepared.configuration.findings;
-        let settings = findings.settings.iter().map(|setting| api::ConfigurationSetting {
-            key: setting.key.clone(),
-            value: setting.value.clone(),
+        let redactor = Redactor::new(&node.prepared.configuration);
+        let settings = redactor.settings(&node.prepared.configuration).into_iter();
+        let settings = settings.map(|setting| api::ConfigurationSetting {
+            key: setting.key,
+            value: setting.value,
             source: setting.origin.as_ref().map(ToString::to_string),
         });
         let holder = node.holder.clone();
@@ -56,7 +59,11 @@ impl InstanceOperations {
             configuration: api::NodeConfiguration {
                 instance: node.holder.instance(),
                 settings: settings.collect(),
-                warnings: findings.warnings.iter().map(ToString::to_string).collect(),
+                warnings: findings
+                    .warnings
+                    .iter()
+                    .map(|it| redactor.redact(it.to_string()))
+                    .collect(),
             },
         }
     }

@@ -172,7 +172,8 @@ impl NodeDatabase {
     pub(crate) async fn has_open_write(&mut self) -> Result<bool> {
         if self.engine == Engine::Postgres {
             let sql = "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database()
-                       AND backend_xid IS NOT NULL AND state = 'idle in transaction'";
+                       AND backend_xid IS NOT NULL AND state = 'idle in transaction'
+             AND query NOT LIKE '%activity_samples%'";
             return Ok(self.query_integer(sql).await? > 0);
         }
         self.connection.script("PRAGMA busy_timeout = 0").await?;
@@ -188,7 +189,8 @@ impl NodeDatabase {
     pub(crate) async fn has_open_write_from(&mut self, client: Ipv4Addr) -> Result<bool> {
         let sql = format!(
             "SELECT 1 FROM pg_stat_activity WHERE host(client_addr) = '{client}'
-             AND backend_xid IS NOT NULL AND state = 'idle in transaction'"
+             AND backend_xid IS NOT NULL AND state = 'idle in transaction'
+             AND query NOT LIKE '%activity_samples%'"
         );
         Ok(!self.connection.rows(&sql).await?.is_empty())
     }

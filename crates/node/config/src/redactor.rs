@@ -5,22 +5,25 @@
 
 use std::cmp::Reverse;
 
-use quorate_node_config::NodeConfiguration;
 use quorate_runtime::Secret;
-use quorate_runtime::config::REDACTED;
+use quorate_runtime::config::{REDACTED, Setting};
 use quorate_storage::DatabaseUrl;
+
+use super::NodeConfiguration;
 
 /// The length in bytes below which a secret is not searched for. It would match ordinary text, and
 /// the matches would reveal it.
 const MIN_SECRET_BYTES: usize = 4;
 
-pub(super) struct Redactor {
+/// Removes the secrets of one configuration from text that leaves the node.
+pub struct Redactor {
     /// Every spelling of every secret, longest first, because one secret may contain another.
     secrets: Vec<Secret>,
 }
 
 impl Redactor {
-    pub(super) fn new(configuration: &NodeConfiguration) -> Self {
+    /// Collects the secrets of `configuration`.
+    pub fn new(configuration: &NodeConfiguration) -> Self {
         let mut known = configuration.findings.secrets.clone();
         let notary = configuration.notary.as_ref();
         let shared = notary.and_then(|notary| notary.shared_database.as_ref());
@@ -30,6 +33,14 @@ impl Redactor {
             }
         }
         Self::for_secrets(&known)
+    }
+
+    /// Returns the effective settings of `configuration` that may leave the node. It omits those of
+    /// applications, because only they know which are secret.
+    pub fn settings(&self, configuration: &NodeConfiguration) -> Vec<Setting> {
+        let all = configuration.findings.settings.iter().cloned();
+        let shared = all.filter(|setting| !setting.key.starts_with("apps."));
+        shared.map(|setting| Setting { value: self.redact(setting.value), ..setting }).collect()
     }
 
     fn for_secrets(known: &[Secret]) -> Self {
@@ -49,7 +60,7 @@ impl Redactor {
     }
 
     /// Replaces the known secrets, and the credentials and parameters of every URL.
-    pub(super) fn redact(&self, mut text: String) -> String {
+    pub fn redact(&self, mut text: String) -> String {
         for secret in &self.secrets {
             if text.contains(secret.expose()) {
                 text = text.replace(secret.expose(), REDACTED);
