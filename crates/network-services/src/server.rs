@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use axum::{Extension, Router};
 use quorate_identity::UnixTime;
-use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
+use quorate_identity::rpc_tls::{RpcIdentity, RpcTlsError, rpc_server_config};
 use quorate_runtime::listener::{Listener, client};
 use quorate_runtime::operations::{FAILURE_KEY, Health, Readiness, ReadinessReport};
+use quorate_runtime::reload::WatchedFiles;
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Metrics, Tasks, http, in_use};
 use tokio::io::AsyncWriteExt as _;
@@ -62,10 +63,16 @@ pub async fn start(
     let configuration = registry.configuration();
     let tls = match &configuration.tls_files {
         Some(files) => {
-            let identity = RpcIdentity::load_files(files, "")?;
+            let watched = WatchedFiles::new(files.clone());
+            let files = files.clone();
+            let load = move || RpcIdentity::load_files(&files, "")?.credentials();
+            let credentials = load()?;
             let clock = registry.clock().clone();
             let clock = Arc::new(move || UnixTime(clock.now_seconds()));
-            Some(rpc_server_config(&identity, &[b"http/1.1"], clock)?.into())
+            let config = rpc_server_config(&credentials, &[b"http/1.1"], clock.clone());
+            let reload = move || Ok::<_, RpcTlsError>(credentials.replace(&load()?, clock())?);
+            watched.watch(tasks, "the HTTPS certificate", reload);
+            Some(config.into())
         }
         None => None,
     };

@@ -308,7 +308,7 @@ impl Reader {
                 .tls
                 .credentials
                 .as_ref()
-                .map(|credentials| *SecureHash::sha256(credentials.certificate()).as_bytes()),
+                .map(|credentials| *SecureHash::sha256(&credentials.certificate()).as_bytes()),
             ..SeekRequest::new(&channel.name, SeekTarget::Number(start), SeekTarget::Number(stop))
         };
         let nonce: [u8; NONCE_BYTES] = channel.entropy.bytes();

@@ -314,7 +314,7 @@ impl DeliverClient {
             fail_if_not_ready: !request.wait,
             best_effort: request.best_effort,
             tls_certificate_hash: credentials.map(|client_credentials| {
-                *SecureHash::sha256(client_credentials.certificate()).as_bytes()
+                *SecureHash::sha256(&client_credentials.certificate()).as_bytes()
             }),
             ..SeekRequest::new(channel, position, position)
         };

@@ -41,7 +41,7 @@ use quorate_blockstore::{BlockStore, Ledgers, StoreError};
 use quorate_consensus::{GroupId, RecoveredGroup, Wal, WalError};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::msp::Signer;
-use quorate_identity::mutual_tls::{CertificateSummary, public_key};
+use quorate_identity::mutual_tls::{CertificateSummary, Credentials, public_key};
 use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -110,6 +110,8 @@ pub(crate) struct RegistrarContext {
     /// The cluster listener's certificate, if it uses TLS. Its public key identifies this orderer
     /// among a channel's consenters.
     pub own_certificate: Option<CertificateSummary>,
+    /// The source of `own_certificate`, which has its expiry time after a renewal.
+    pub own_credentials: Option<Credentials>,
     /// The orderer's settings for validating Broadcast messages, such as identity expiry checks.
     pub rules: ValidationRules,
     /// The value of `General.Cluster.ReplicationBackgroundRefreshInterval`: the maximum interval
@@ -135,7 +137,7 @@ impl RegistrarContext {
     fn presents_certificates_of(&self, own: &Member) -> bool {
         let client = self.puller.tls.as_ref();
         let client =
-            client.and_then(|tls| public_key(tls.credentials.as_ref()?.certificate()).ok());
+            client.and_then(|tls| public_key(&tls.credentials.as_ref()?.certificate()).ok());
         client.is_some()
             && client == public_key(&own.client_cert).ok()
             && self.is_own_certificate(&own.server_cert)

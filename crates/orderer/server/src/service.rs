@@ -10,6 +10,7 @@
 //!
 //! [`preflight()`] and [`export()`] reuse stages of the startup for a migration from or to Fabric.
 
+mod expiries;
 mod export;
 mod identity;
 mod preflight;
@@ -42,6 +43,7 @@ use tonic::server::NamedService as _;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
+use self::expiries::Expiries;
 pub use self::export::{ExportError, ExportedChannel, export};
 pub use self::identity::HsmKeyError;
 use self::identity::LocalIdentity;
@@ -55,7 +57,7 @@ use crate::api::participation;
 use crate::api::{throttle, trace};
 use crate::channel::Ack;
 use crate::channel::checks::ValidationRules;
-use crate::cluster::{StepService, Transport, TransportOptions, track_expiry};
+use crate::cluster::{StepService, Transport, TransportOptions};
 use crate::config::{self, MetricsProvider, Options, OptionsError};
 use crate::console::{self, ConsolePages, OrdererView, OverviewState};
 use crate::metrics::OrdererMetrics;
@@ -128,6 +130,15 @@ pub enum OrdererError {
         section: &'static str,
         /// The reason why the file is invalid.
         source: MutualTlsError,
+    },
+    /// A certificate by which other orderers know this one was replaced by one with another key.
+    #[error(
+        "{section}: the certificate has a new key, which identifies another consenter; run `quorate \
+         channel consenter rotate` for each channel, and then restart this orderer"
+    )]
+    ConsenterKeyChanged {
+        /// The configuration section that refers to the files.
+        section: &'static str,
     },
     /// The local MSP directory cannot be loaded.
     #[error("General.LocalMSPDir: failed to get local MSP identity")]
@@ -246,10 +257,7 @@ impl Orderer {
         let tls = TlsConfigs::load(options, clock)?;
         let mut certificates = vec![("enrollment", local.expires_at)];
         certificates.extend(local.ca_expires_at.map(|expiry| ("enrollment CA", expiry)));
-        certificates.extend(tls.certificate_expiries());
-        for (role, not_after) in &certificates {
-            track_expiry(role, *not_after, clock, tasks);
-        }
+        let mut expiries = Expiries::track(certificates, &tls, clock, tasks);
 
         // Bind the ports before changing anything on disk, so that a second process with the same
         // configuration fails here.
@@ -265,7 +273,7 @@ impl Orderer {
         // steps, which may be slow.
         let state = Arc::new(ArcSwap::from_pointee(OverviewState {
             registrar: None,
-            certificates: certificates.clone(),
+            certificates: expiries.all(),
         }));
         let (health, readiness) = context.serve_operations(operations_port, &tls, state.clone());
         local.monitor(&health, clock, tasks);
@@ -288,11 +296,7 @@ impl Orderer {
             never = ports.reject_connections(clock) => match never {},
         };
         // The trusted roots now include the TLS CAs from the channel configurations.
-        if let Some(expiry) = tls.earliest_ca_expiry(UnixTime(clock.now_seconds())) {
-            track_expiry("TLS CA", expiry, clock, tasks);
-            certificates.push(("TLS CA", expiry));
-        }
-        maintenance::set_certificate_metrics(&certificates, &metrics.maintenance);
+        expiries.add_tls_ca(&tls);
 
         let channels = Arc::new(registrar.clone());
         let mut routes = Routes::new(context.client_service(&channels, checker));
@@ -310,12 +314,16 @@ impl Orderer {
             let api = &options.channel_participation;
             let entropy = context.entropy.clone();
             let router = participation::router(api, channels.clone(), entropy);
-            https::serve(port, tasks, tls.admin, router);
+            https::serve(port, tasks, tls.admin.clone(), router);
         }
         if options.metrics.provider == MetricsProvider::Statsd {
             statsd::start(tasks, &options.metrics.statsd, metrics.clone());
         }
-        state.store(Arc::new(OverviewState { registrar: Some(registrar.clone()), certificates }));
+        let (running, metrics) = (registrar.clone(), metrics.maintenance.clone());
+        expiries.follow_renewals(tls, move |certificates| {
+            maintenance::set_certificate_metrics(&certificates, &metrics);
+            state.store(Arc::new(OverviewState { registrar: Some(running.clone()), certificates }));
+        });
         readiness.set_reporter(move || readiness_report(&channels));
         info!(target: LOG_TARGET, "Beginning to serve requests");
         Ok(Self { registrar, ledgers, addresses, clock: context.clock })
@@ -442,6 +450,7 @@ impl OrdererContext {
             signer,
             checker,
             own_certificate: tls.own_certificate.clone(),
+            own_credentials: tls.own_credentials.clone(),
             rules,
             refresh_interval: general.cluster.replication_background_refresh_interval,
             clock: clock.clone(),

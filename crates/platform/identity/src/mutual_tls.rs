@@ -22,12 +22,15 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::server::NoServerSessionStorage;
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
-use rustls::{AlertDescription, CertificateError, ClientConfig, DistinguishedName, ServerConfig};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::{CertifiedKey, SigningKey};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, DistinguishedName, ServerConfig,
+    SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime as TlsTime};
 use zeroize::Zeroizing;
 
@@ -61,6 +64,11 @@ pub enum MutualTlsError {
          certificate"
     )]
     KeyMismatch,
+    /// A replacement for a certificate is outside its validity period.
+    #[error(
+        "the new certificate has expired or is not yet valid; check it and this machine's clock"
+    )]
+    NotCurrent,
 }
 
 fn unreadable(expected: &'static str, reason: impl fmt::Display) -> MutualTlsError {
@@ -68,10 +76,11 @@ fn unreadable(expected: &'static str, reason: impl fmt::Display) -> MutualTlsErr
     MutualTlsError::Unreadable { expected, reason }
 }
 
-/// A certificate chain and its private key.
+/// A replaceable certificate chain and its private key. Clones share them, and a replacement applies
+/// to all later handshakes.
 #[derive(Clone)]
 pub struct Credentials {
-    certified: Arc<CertifiedKey>,
+    certified: Arc<RwLock<Arc<CertifiedKey>>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -95,18 +104,62 @@ impl Credentials {
         if key.public_key().as_deref() != Some(leaf.public_key().spki_der()) {
             return Err(MutualTlsError::KeyMismatch);
         }
-        let certified = CertifiedKey::new(chain, key);
-        Ok(Self { certified: Arc::new(certified) })
+        Ok(Self::new(CertifiedKey::new(chain, key)))
+    }
+
+    pub(crate) fn new(certified: CertifiedKey) -> Self {
+        Self { certified: Arc::new(RwLock::new(Arc::new(certified))) }
+    }
+
+    /// Presents the certificate of `renewed` from now on. Open connections are not affected.
+    ///
+    /// # Errors
+    /// Returns [`MutualTlsError::NotCurrent`], and changes nothing, if it is not valid at `now`.
+    pub fn replace(&self, renewed: &Self, now: UnixTime) -> Result<(), MutualTlsError> {
+        if let Ok(leaf) = Certificate::from_der(&renewed.certificate())
+            && (now < leaf.not_before() || now > leaf.not_after())
+        {
+            return Err(MutualTlsError::NotCurrent);
+        }
+        let renewed = renewed.current();
+        *self.certified.write().unwrap_or_else(PoisonError::into_inner) = renewed;
+        Ok(())
     }
 
     /// Returns the DER encoding of the leaf certificate.
     #[must_use]
-    pub fn certificate(&self) -> &[u8] {
-        self.certified.cert.first().map_or(&[], |der| der.as_ref())
+    pub fn certificate(&self) -> Vec<u8> {
+        self.current().cert.first().map_or_else(Vec::new, |der| der.to_vec())
     }
 
-    fn resolver(&self) -> Arc<SingleCertAndKey> {
-        Arc::new(SingleCertAndKey::from(Arc::clone(&self.certified)))
+    /// Returns the last second at which the leaf certificate is valid, if Go could parse it.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<UnixTime> {
+        Certificate::from_der(&self.certificate()).ok().map(|leaf| leaf.not_after())
+    }
+
+    fn current(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.certified.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn resolver(&self) -> Arc<Self> {
+        Arc::new(self.clone())
+    }
+}
+
+impl ResolvesServerCert for Credentials {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+}
+
+impl ResolvesClientCert for Credentials {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
     }
 }
 

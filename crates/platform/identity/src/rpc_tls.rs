@@ -20,7 +20,7 @@ use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::CertifiedKey;
 use rustls::{CertificateError as TlsCertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{
@@ -34,6 +34,7 @@ use crate::certificate::UnixTime;
 use crate::handshake::{impl_handshake_signature_checks, provider};
 use crate::key_file::{self, KeyFileError};
 use crate::key_store::{Entry, KeyStore, KeyStoreError};
+use crate::mutual_tls::{Credentials, MutualTlsError};
 use crate::pem;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, client_builder, server_builder};
 
@@ -93,6 +94,9 @@ pub enum RpcTlsError {
     /// The RPC server's PKCS#12 or PEM files cannot be used.
     #[error("cannot load the RPC certificate and key")]
     KeyFile(#[from] KeyFileError),
+    /// A running server cannot switch to a new certificate.
+    #[error(transparent)]
+    Replacement(#[from] MutualTlsError),
     /// The RPC server's files contain only certificates.
     #[error(
         "the RPC certificate has no private key; add the key to the file, or set \
@@ -209,15 +213,19 @@ impl RpcIdentity {
     /// Returns [`RpcTlsError::Key`] if the key is unsupported or does not match the certificate.
     pub fn client_config(&self, config: &ClientConfig) -> Result<Arc<ClientConfig>, RpcTlsError> {
         let mut config = config.clone();
-        config.client_auth_cert_resolver = Arc::new(self.resolver()?);
+        config.client_auth_cert_resolver = self.credentials()?.resolver();
         Ok(Arc::new(config))
     }
 
-    fn resolver(&self) -> Result<SingleCertAndKey, RpcTlsError> {
+    /// Returns this identity in the form in which a listener presents it.
+    ///
+    /// # Errors
+    /// Returns [`RpcTlsError::Key`] if the key is unsupported or does not match the certificate.
+    pub fn credentials(&self) -> Result<Credentials, RpcTlsError> {
         let key = any_supported_type(&self.key).map_err(RpcTlsError::Key)?;
         let certified = CertifiedKey::new(self.certificates.clone(), key);
         certified.keys_match().map_err(RpcTlsError::Key)?;
-        Ok(certified.into())
+        Ok(Credentials::new(certified))
     }
 
     /// Encodes the server's certificates as PEM, for use in a client's trust file.
@@ -237,25 +245,22 @@ impl std::fmt::Debug for RpcIdentity {
 }
 
 /// Builds the TLS configuration of an RPC listener. `protocols` are ALPN names, such as `h2`.
-///
-/// # Errors
-/// Returns [`RpcTlsError::Key`] if the private key is unsupported or does not match the
-/// certificate.
+#[must_use]
 pub fn rpc_server_config(
-    identity: &RpcIdentity,
+    credentials: &Credentials,
     protocols: &[&[u8]],
     clock: Clock,
-) -> Result<Arc<ServerConfig>, RpcTlsError> {
-    server_config(identity, WebPkiClientVerifier::no_client_auth(), protocols, clock)
+) -> Arc<ServerConfig> {
+    server_config(credentials, WebPkiClientVerifier::no_client_auth(), protocols, clock)
 }
 
 /// Builds the TLS configuration of an RPC listener that validates client certificates against the
 /// PEM file `client_ca`. Unless `is_required`, a client may also present none.
 ///
 /// # Errors
-/// As for [`rpc_server_config`], and [`RpcTlsError::ClientCa`] if the file is unusable.
+/// Returns [`RpcTlsError::ClientCa`] if the file is unusable.
 pub fn mutual_rpc_server_config(
-    identity: &RpcIdentity,
+    credentials: &Credentials,
     client_ca: &Path,
     is_required: bool,
     clock: Clock,
@@ -268,21 +273,21 @@ pub fn mutual_rpc_server_config(
     if !is_required {
         verifier = verifier.allow_unauthenticated();
     }
-    server_config(identity, verifier.build().map_err(RpcTlsError::Verifier)?, &[], clock)
+    Ok(server_config(credentials, verifier.build().map_err(RpcTlsError::Verifier)?, &[], clock))
 }
 
 fn server_config(
-    identity: &RpcIdentity,
+    credentials: &Credentials,
     clients: Arc<dyn ClientCertVerifier>,
     protocols: &[&[u8]],
     clock: Clock,
-) -> Result<Arc<ServerConfig>, RpcTlsError> {
+) -> Arc<ServerConfig> {
     let mut config = server_builder(PROTOCOL_VERSIONS, clock)
         .with_client_cert_verifier(clients)
-        .with_cert_resolver(Arc::new(identity.resolver()?));
+        .with_cert_resolver(credentials.resolver());
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    Ok(Arc::new(config))
+    Arc::new(config)
 }
 
 /// Builds the TLS configuration of an RPC client. `trust_pem` contains the server's own certificate

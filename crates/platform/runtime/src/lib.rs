@@ -16,6 +16,7 @@
 //! * [`go_json`]: JSON responses that match Fabric's byte for byte.
 //! * [`traces`]: export of OpenTelemetry spans.
 //! * [`simulation`]: the interface through which a simulator replaces the operating system.
+//! * [`reload`]: following files that another program replaces.
 //! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
@@ -42,6 +43,7 @@ pub mod metrics;
 pub mod net;
 pub mod operations;
 pub mod proxy;
+pub mod reload;
 pub mod simulation;
 pub mod tasks;
 pub mod telemetry;

@@ -93,7 +93,7 @@ async fn tls_throughput() -> Result<f64> {
     let now = Clock::system().now_seconds();
     let clock: quorate_identity::Clock = Arc::new(move || UnixTime(now));
     let identity = RpcIdentity::self_signed(&["localhost".to_owned()], UnixTime(now))?;
-    let server = rpc_server_config(&identity, &[], Arc::clone(&clock))?;
+    let server = rpc_server_config(&identity.credentials()?, &[], Arc::clone(&clock));
     let client = rpc_client_config(identity.certificates_pem().as_bytes(), &[], clock)?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;

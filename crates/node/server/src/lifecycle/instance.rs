@@ -32,9 +32,9 @@ use super::databases::connections::follow_promotions;
 use super::notary::SharedNotaryDatabase;
 use super::placement::reach::ReachMonitor;
 use super::prepared::{
-    LEASE_RESOURCE, PreparedNode, ServingOperations, certificate_clock, load_rpc_tls,
-    unrecorded_identities,
+    LEASE_RESOURCE, PreparedNode, ServingOperations, certificate_clock, unrecorded_identities,
 };
+use super::rpc_tls::RpcServerTls;
 use super::warnings::Warnings;
 use crate::api::queries::InstanceInfo;
 use crate::cordapps::AppLoader;
@@ -133,7 +133,7 @@ impl Node {
         let started_at = Timestamp::from_micros(clock.now_micros());
         let app_loader = AppLoader::new(&configuration, &options.apps)?;
         configuration.check_app_settings(&options.apps)?;
-        let (configuration, keys, deposit_key, bridge_link, (rpc_tls, rpc_tls_expiry), map) = {
+        let (configuration, keys, deposit_key, bridge_link, rpc_tls, map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
                 // In development mode, new keys would take the place of those yet to be restored.
@@ -147,7 +147,7 @@ impl Node {
                 let bridge = configuration.external_bridge.as_ref();
                 let link = bridge.and_then(|bridge| bridge.link.as_ref());
                 let link = link.map(|files| files.load(now)).transpose()?;
-                let rpc_tls = load_rpc_tls(&configuration, &clock)?;
+                let rpc_tls = RpcServerTls::load(&configuration.rpc, certificate_clock(&clock))?;
                 // With a service, the parameters come from the database.
                 let map = match configuration.network_services {
                     Some(_) => None,
@@ -261,7 +261,6 @@ impl Node {
                 bridge_link,
                 broker,
                 rpc_tls,
-                rpc_tls_expiry,
                 applications,
                 app_loader,
                 store,

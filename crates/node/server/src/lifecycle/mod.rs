@@ -36,6 +36,7 @@ mod overview;
 mod placement;
 mod prepared;
 mod roles;
+mod rpc_tls;
 mod warnings;
 
 pub use active::rpc_servers::ListenAddresses;

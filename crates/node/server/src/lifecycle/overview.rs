@@ -79,6 +79,9 @@ impl Overview {
         for (purpose, expires) in assessor.expiry_times() {
             prepared.metrics.set_certificate_expiry(purpose, expires.0);
         }
+        if let Some(tls) = &prepared.rpc_tls {
+            tls.follow_files(&prepared.metrics, tasks);
+        }
         super::checks::retired_notaries::monitor(prepared, &warnings, tasks);
         activity::start_sampler(prepared, control.clone(), tasks);
         let overview = Arc::new(Self {

@@ -6,13 +6,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use quorate_flow::Owner;
-use quorate_identity::rpc_tls::{RpcIdentity, mutual_rpc_server_config, rpc_server_config};
-use quorate_identity::{
-    DepositKey, FreshKeys, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name, x509,
-};
+use quorate_identity::{DepositKey, FreshKeys, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_node_api::{Caller, ConsoleHost, KnownLogins, NodeOperations, Oidc};
-use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
+use quorate_node_config::{NodeConfiguration, OrderingConfiguration};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_flow_runner::deposits::DepositFailures;
@@ -33,6 +30,7 @@ use tokio::sync::watch;
 
 use super::notary::SharedNotaryDatabase;
 use super::placement::reach::ReachMonitor;
+use super::rpc_tls::RpcServerTls;
 use super::warnings::Warnings;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::cordapps::AppLoader;
@@ -55,9 +53,7 @@ pub struct PreparedNode {
     pub(crate) broker: Option<quorate_messaging::Broker>,
     /// The TLS configuration of the gRPC and HTTP servers. A standby loads it too, so that an
     /// unusable key store is reported before a failover.
-    pub(crate) rpc_tls: Option<Arc<rustls::ServerConfig>>,
-    /// When the certificate in `rpc_tls` expires.
-    pub(crate) rpc_tls_expiry: Option<UnixTime>,
+    pub(crate) rpc_tls: Option<RpcServerTls>,
     /// Replaced together with `store`, and only between lease terms.
     pub applications: Arc<Applications>,
     pub(crate) app_loader: Arc<AppLoader>,
@@ -268,31 +264,6 @@ impl PreparedNode {
             usize::try_from(max_message_size).unwrap_or(usize::MAX).min(options.max_message_bytes);
         Ok(options)
     }
-}
-
-/// Loads the TLS configuration of the gRPC and HTTP servers, and the expiry time of its
-/// certificate. Both are `None` if TLS is off.
-pub(crate) fn load_rpc_tls(
-    configuration: &NodeConfiguration,
-    clock: &Clock,
-) -> Result<(Option<Arc<rustls::ServerConfig>>, Option<UnixTime>), NodeError> {
-    let Some(tls) = &configuration.rpc.tls else {
-        return Ok((None, None));
-    };
-    let identity = match tls.clone() {
-        RpcTls::KeyStore { path, password } => RpcIdentity::load(&path, password.expose())?,
-        RpcTls::Pem { certificate, key } => RpcIdentity::load_files(&[certificate, key], "")?,
-    };
-    let clock = certificate_clock(clock);
-    let config = match &configuration.rpc.client_ca {
-        Some(path) => {
-            let is_required = configuration.rpc.requires_client_certificate;
-            mutual_rpc_server_config(&identity, path, is_required, clock)?
-        }
-        None => rpc_server_config(&identity, &[b"h2"], clock)?,
-    };
-    let leaf = x509::Certificate::from_pem(identity.certificates_pem().as_bytes());
-    Ok((Some(config), leaf.ok().map(|leaf| leaf.not_after())))
 }
 
 /// The key of the database setting that records which legal identity owns the database.

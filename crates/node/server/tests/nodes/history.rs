@@ -57,7 +57,7 @@ async fn flows_without_client_ids_outlast_a_restart_on_both_sides() {
 async fn configuration_has_no_secret() {
     let secrets = r#"keyStorePassword = hush-1, trustStorePassword = hush-2
         rpcUsers += { user = ops, password = hush-3, permissions = [ "InvokeRpc.*" ] }
-        apps.test.apiKey = hush-4"#;
+        apps.later.apiKey = hush-4"#;
     let world = TestNetwork::new(vec![node_spec("PartyA").with(secrets)]).await;
     let node = world.start("PartyA").await;
     let configuration = node.client().await.node_configuration().await.unwrap();

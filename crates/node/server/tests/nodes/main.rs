@@ -76,6 +76,7 @@ mod role_changes;
 mod rollback;
 mod routing;
 mod rpc;
+mod rpc_certificate;
 mod schedules;
 mod selection;
 mod stand_in;

@@ -25,6 +25,11 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Durat
 /// handshake.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
+/// The interval at which an open connection looks for renewed certificates.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+/// How many days before its expiry a server's certificate is looked at again. No warning is earlier.
+const RENEWAL_DAYS: i64 = 31;
+
 pub(crate) const LOG: &str = "orderer.common.cluster";
 
 enum State {
@@ -189,6 +194,7 @@ impl Shared {
     async fn run(&self) -> Arc<str> {
         let destination = &self.destination;
         let dialler = &self.dialler;
+        let own_certificate = self.own_certificate();
         let dialling = dial(destination, dialler.tls.as_ref(), &dialler.tasks);
         let (link, mut driver) = match timeout(dialler.dial_timeout, dialling).await {
             Ok(Ok(connected)) => connected,
@@ -197,17 +203,53 @@ impl Shared {
         };
         tracing::debug!(target: LOG, "Connected to {destination}");
         let _up = GaugeGuard::new(dialler.up.clone());
+        let renewal = Box::pin(self.wait_for_renewal(own_certificate, link.server.clone()));
         self.set(State::Up(link));
         let result = tokio::select! {
             result = &mut driver => result,
             () = tokio::time::sleep(STABLE_AFTER) => {
                 *lock(&self.failures) = 0;
-                (&mut driver).await
+                tokio::select! {
+                    result = &mut driver => result,
+                    () = renewal => return "reconnecting, because a certificate was renewed".into(),
+                }
             }
         };
         match result {
             Ok(()) => "the connection was closed by the peer".into(),
             Err(ConnectError(reason)) => reason,
+        }
+    }
+
+    fn own_certificate(&self) -> Option<Vec<u8>> {
+        Some(self.dialler.tls.as_ref()?.credentials.as_ref()?.certificate())
+    }
+
+    /// Resolves when either end has replaced the certificate of an open connection. Only a handshake
+    /// shows a certificate, so the other end would otherwise report the old one as expired.
+    async fn wait_for_renewal(
+        &self,
+        own: Option<Vec<u8>>,
+        server: Option<Arc<CertificateSummary>>,
+    ) {
+        let dialler = &self.dialler;
+        let (Some(tls), Some(server)) = (&dialler.tls, server) else {
+            return std::future::pending().await;
+        };
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            if self.own_certificate() != own {
+                return;
+            }
+            if (tls.clock)().plus_days(RENEWAL_DAYS) < server.not_after {
+                continue;
+            }
+            let probe = dial(&self.destination, Some(tls), &dialler.tasks);
+            if let Ok(Ok((link, _))) = timeout(dialler.dial_timeout, probe).await
+                && link.server.is_some_and(|current| current.not_after != server.not_after)
+            {
+                return;
+            }
         }
     }
 

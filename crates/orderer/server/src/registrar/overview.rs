@@ -86,8 +86,7 @@ impl Registrar {
                     let rotated = self.context.transport.rotated(channel);
                     let certificate_expiry = |id| {
                         if id == raft_status.status.id {
-                            let own = self.context.own_certificate.as_ref();
-                            return own.map(|own| own.not_after);
+                            return self.context.own_credentials.as_ref()?.expires_at();
                         }
                         self.context.transport.peer_certificate_expiry(channel, id)
                     };

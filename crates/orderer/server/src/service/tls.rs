@@ -1,4 +1,5 @@
-//! Loads the TLS files that the configuration names, and reports when their certificates expire.
+//! Loads the TLS files that the configuration names, reloads renewed certificates, and reports when
+//! they expire.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,10 +9,13 @@ use std::time::Duration;
 use quorate_fabric::config::ChannelConfig;
 use quorate_identity::mutual_tls::{
     CertificateSummary, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
+    public_key,
 };
 use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Pool};
 use quorate_identity::{UnixTime, pem};
-use quorate_runtime::Clock;
+use quorate_runtime::reload::WatchedFiles;
+use quorate_runtime::{Clock, Tasks};
+use tokio::sync::Notify;
 use tracing::warn;
 
 use super::{LOG_TARGET, OrdererError};
@@ -33,6 +37,46 @@ pub(super) struct TlsConfigs {
     pub(super) cluster_roots: Vec<Certificate>,
     /// The parsed server certificate that this orderer presents to other orderers.
     pub(super) own_certificate: Option<CertificateSummary>,
+    /// The source of `own_certificate`. A renewal changes it, but keeps its key.
+    pub(super) own_credentials: Option<Credentials>,
+    files: Vec<KeyPairFiles>,
+}
+
+/// Whether a certificate can get another key while the orderer runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyChange {
+    Allowed,
+    /// The key identifies this orderer among the consenters of its channels.
+    NeedsRestart,
+}
+
+/// A loaded certificate and key, and their files.
+#[derive(Clone)]
+struct KeyPairFiles {
+    section: &'static str,
+    certificate: PathBuf,
+    key: PathBuf,
+    key_change: KeyChange,
+    watched: WatchedFiles,
+    credentials: Credentials,
+}
+
+impl KeyPairFiles {
+    fn reload(&self, clock: &Clock) -> Result<(), OrdererError> {
+        let renewed = read_credentials(self.section, &self.certificate, &self.key)?;
+        let key = |credentials: &Credentials| public_key(&credentials.certificate()).ok();
+        if self.key_change == KeyChange::NeedsRestart && key(&renewed) != key(&self.credentials) {
+            return Err(OrdererError::ConsenterKeyChanged { section: self.section });
+        }
+        let now = UnixTime(clock.now_seconds());
+        self.credentials.replace(&renewed, now).map_err(tls_error(self.section))
+    }
+}
+
+/// Loads certificates, and remembers their files.
+struct Loader<'a> {
+    clock: &'a Clock,
+    files: Vec<KeyPairFiles>,
 }
 
 impl TlsConfigs {
@@ -47,6 +91,7 @@ impl TlsConfigs {
 
     pub(super) fn load(options: &Options, clock: &Clock) -> Result<Self, OrdererError> {
         let general = &options.general;
+        let mut loader = Loader { clock, files: Vec::new() };
         let mut client_roots = Vec::new();
         let mut cluster_roots = read_cas("General.Cluster.RootCAs", &general.cluster.root_cas)?;
         // Like Fabric, read only the files that are used. The others often do not exist.
@@ -78,21 +123,25 @@ impl TlsConfigs {
         } else {
             ClientAuth::Requested
         };
-        let general_tls = server_tls(
-            "General.TLS",
-            &general.tls,
-            client_auth,
-            trust.clients(),
-            clock,
-            &[ALPN_HTTP2],
-        )?;
+        let key_change = match cluster_listener {
+            Some(_) => KeyChange::Allowed,
+            None => KeyChange::NeedsRestart,
+        };
+        let clients = (client_auth, trust.clients());
+        let general_tls =
+            loader.server_tls("General.TLS", &general.tls, clients, key_change, &[ALPN_HTTP2])?;
         let cluster = match cluster_listener {
             None => None,
             Some(listener) => {
                 let certificate = &listener.certificate;
                 let key = &listener.private_key;
                 let tls = ServerTls {
-                    credentials: credentials("General.Cluster", certificate, key)?,
+                    credentials: loader.credentials(
+                        "General.Cluster",
+                        certificate,
+                        key,
+                        KeyChange::NeedsRestart,
+                    )?,
                     roots: trust.cluster(),
                     client_auth: ClientAuth::Required,
                     clock: wall_clock(clock),
@@ -107,13 +156,18 @@ impl TlsConfigs {
             .map(|(_, tls)| &tls.credentials)
             .or(general_tls.as_ref().map(|tls| &tls.credentials));
         let own_certificate = presented
-            .map(|credentials| CertificateSummary::parse(credentials.certificate()))
+            .map(|credentials| CertificateSummary::parse(&credentials.certificate()))
             .transpose()
             .map_err(tls_error("General.TLS"))?;
         let client = if presented.is_some() {
             let (certificate, key) = options.cluster_client_cert_and_key()?;
             Some(ClientTls {
-                credentials: Some(credentials("General.Cluster", &certificate, &key)?),
+                credentials: Some(loader.credentials(
+                    "General.Cluster",
+                    &certificate,
+                    &key,
+                    KeyChange::NeedsRestart,
+                )?),
                 roots: trust.cluster(),
                 clock: wall_clock(clock),
                 grace: cluster_grace,
@@ -123,15 +177,28 @@ impl TlsConfigs {
             None
         };
         Ok(Self {
+            own_credentials: presented.cloned(),
             general: general_tls,
             cluster,
             client,
-            admin: endpoint_tls("Admin.TLS", &options.admin.tls, clock)?,
-            operations: endpoint_tls("Operations.TLS", &options.operations.tls, clock)?,
+            admin: loader.endpoint_tls("Admin.TLS", &options.admin.tls)?,
+            operations: loader.endpoint_tls("Operations.TLS", &options.operations.tls)?,
             trust,
             cluster_roots,
             own_certificate,
+            files: loader.files,
         })
+    }
+
+    /// Replaces each certificate whenever its files change, and then notifies `renewed`.
+    pub(super) fn follow_files(&self, renewed: &Arc<Notify>, clock: &Clock, tasks: &Tasks) {
+        for files in self.files.clone() {
+            let subject = format!("the certificate of {}", files.section);
+            let (renewed, clock) = (Arc::clone(renewed), clock.clone());
+            let watched = files.watched.clone();
+            watched
+                .watch(tasks, subject, move || files.reload(&clock).map(|()| renewed.notify_one()));
+        }
     }
 
     /// Returns this orderer's TLS certificates, each with its role.
@@ -145,7 +212,7 @@ impl TlsConfigs {
             ("client TLS", client.and_then(|tls| tls.credentials.as_ref())),
         ];
         presented.into_iter().filter_map(|(role, credentials)| {
-            let certificate = Certificate::from_der(credentials?.certificate()).ok()?;
+            let certificate = Certificate::from_der(&credentials?.certificate()).ok()?;
             Some((role, certificate))
         })
     }
@@ -189,53 +256,76 @@ fn wall_clock(clock: &Clock) -> quorate_identity::Clock {
     Arc::new(move || UnixTime(clock.now_seconds()))
 }
 
-fn endpoint_tls(
-    section: &'static str,
-    tls: &Tls,
-    clock: &Clock,
-) -> Result<Option<ServerTls>, OrdererError> {
-    if !tls.enabled {
-        return Ok(None);
+impl Loader<'_> {
+    fn endpoint_tls(
+        &mut self,
+        section: &'static str,
+        tls: &Tls,
+    ) -> Result<Option<ServerTls>, OrdererError> {
+        if !tls.enabled {
+            return Ok(None);
+        }
+        let pems = read_cas(section, &tls.client_root_cas)?;
+        let roots = Roots::from_pem(pems.iter().map(Vec::as_slice)).map_err(tls_error(section))?;
+        let client_auth = if tls.client_auth_required {
+            ClientAuth::Required
+        } else if tls.client_root_cas.is_empty() {
+            ClientAuth::None
+        } else {
+            ClientAuth::Optional
+        };
+        // Like Fabric's REST listeners, do not use ALPN. With ALPN, rustls would reject clients that
+        // offer only other protocols, such as HTTP/1.0.
+        self.server_tls(section, tls, (client_auth, roots), KeyChange::Allowed, &[])
     }
-    let pems = read_cas(section, &tls.client_root_cas)?;
-    let roots = Roots::from_pem(pems.iter().map(Vec::as_slice)).map_err(tls_error(section))?;
-    let client_auth = if tls.client_auth_required {
-        ClientAuth::Required
-    } else if tls.client_root_cas.is_empty() {
-        ClientAuth::None
-    } else {
-        ClientAuth::Optional
-    };
-    // Like Fabric's REST listeners, do not use ALPN. With ALPN, rustls would reject clients that
-    // offer only other protocols, such as HTTP/1.0.
-    server_tls(section, tls, client_auth, roots, clock, &[])
+
+    fn server_tls(
+        &mut self,
+        section: &'static str,
+        tls: &Tls,
+        (client_auth, roots): (ClientAuth, Roots),
+        key_change: KeyChange,
+        protocols: &[&[u8]],
+    ) -> Result<Option<ServerTls>, OrdererError> {
+        if !tls.enabled {
+            return Ok(None);
+        }
+        let missing = || OrdererError::MissingTlsFiles { key: section };
+        let certificate = tls.certificate.as_deref().ok_or_else(missing)?;
+        let key = tls.private_key.as_deref().ok_or_else(missing)?;
+        Ok(Some(ServerTls {
+            credentials: self.credentials(section, certificate, key, key_change)?,
+            roots,
+            client_auth,
+            clock: wall_clock(self.clock),
+            grace: tls.handshake_time_shift,
+            alpn: protocols.iter().map(|protocol| protocol.to_vec()).collect(),
+        }))
+    }
+
+    fn credentials(
+        &mut self,
+        section: &'static str,
+        certificate: &Path,
+        key: &Path,
+        key_change: KeyChange,
+    ) -> Result<Credentials, OrdererError> {
+        let (certificate, key) = (certificate.to_owned(), key.to_owned());
+        let watched = WatchedFiles::new([certificate.clone(), key.clone()]);
+        let credentials = read_credentials(section, &certificate, &key)?;
+        self.files.push(KeyPairFiles {
+            section,
+            certificate,
+            key,
+            key_change,
+            watched,
+            credentials: credentials.clone(),
+        });
+        Ok(credentials)
+    }
 }
 
-fn server_tls(
-    section: &'static str,
-    tls: &Tls,
-    client_auth: ClientAuth,
-    roots: Roots,
-    clock: &Clock,
-    protocols: &[&[u8]],
-) -> Result<Option<ServerTls>, OrdererError> {
-    if !tls.enabled {
-        return Ok(None);
-    }
-    let missing = || OrdererError::MissingTlsFiles { key: section };
-    let certificate = tls.certificate.as_deref().ok_or_else(missing)?;
-    let key = tls.private_key.as_deref().ok_or_else(missing)?;
-    Ok(Some(ServerTls {
-        credentials: credentials(section, certificate, key)?,
-        roots,
-        client_auth,
-        clock: wall_clock(clock),
-        grace: tls.handshake_time_shift,
-        alpn: protocols.iter().map(|protocol| protocol.to_vec()).collect(),
-    }))
-}
-
-fn credentials(
+fn read_credentials(
     section: &'static str,
     certificate: &Path,
     key: &Path,

@@ -257,7 +257,7 @@ fn a_server_must_have_the_name_and_the_pinned_key() {
         assert!(outcome.client_error().ends_with(reason), "{outcome:?}");
         assert_eq!(outcome.server_error(), "remote error: tls: bad certificate");
     }
-    let key = |credentials: Credentials| public_key(credentials.certificate()).unwrap();
+    let key = |credentials: Credentials| public_key(&credentials.certificate()).unwrap();
     let renewed = key(load_credentials("special/orderer1-tls-renewed-same-key"));
     assert!(handshake(&left, &right, "localhost", Some(&renewed)).succeeded());
     let outcome = handshake(&left, &right, "localhost", Some(&key(orderer(2))));
@@ -377,7 +377,7 @@ fn paths_over_intermediates_follow_the_rules() {
 #[test]
 fn every_certificate_of_the_pool_is_an_anchor() {
     let (_, intermediate, credentials) = path(&Variation::default());
-    let leaf = pem::encode("CERTIFICATE", credentials.certificate());
+    let leaf = pem::encode("CERTIFICATE", &credentials.certificate());
     let left = client(Some(credentials));
     let mut right = server(orderer(1), ClientAuth::Required);
     assert!(!handshake(&left, &right, "localhost", None).succeeded());
@@ -456,9 +456,9 @@ fn certificate_info_is_read_from_pem_and_der() {
     let pem = file("special/orderer1-tls-renewed-same-key/server.crt");
     let der = load_credentials("special/orderer1-tls-renewed-same-key");
     let info = CertificateSummary::parse(&pem).unwrap();
-    assert_eq!(info, CertificateSummary::parse(der.certificate()).unwrap());
+    assert_eq!(info, CertificateSummary::parse(&der.certificate()).unwrap());
     assert_eq!(info.common_name, "orderer1.orderer.test");
-    assert_eq!(info.public_key, public_key(orderer(1).certificate()).unwrap());
+    assert_eq!(info.public_key, public_key(&orderer(1).certificate()).unwrap());
     assert!(CertificateSummary::parse(b"neither").is_err());
 }
 

@@ -274,7 +274,7 @@ fn rpc_client_trusts_pinned_certificate_while_valid() {
         handshake(
             rpc_client_config(trust.certificates_pem().as_bytes(), &[b"h2"], clock(now))
                 .expect("a client"),
-            rpc_server_config(&server, &[b"h2"], clock(NOW)).expect("a server"),
+            rpc_server_config(&server.credentials().expect("a server"), &[b"h2"], clock(NOW)),
             ServerName::try_from(host.to_owned()).expect("a host name"),
         )
     };
@@ -301,7 +301,7 @@ fn rpc_client_trusts_pinned_certificate_while_valid() {
     assert!(RpcIdentity::load(&path, "wrong").is_err());
     let loaded = RpcIdentity::load(&path, "secret").expect("loaded");
     assert_eq!(loaded.certificates_pem(), server.certificates_pem());
-    assert!(rpc_server_config(&loaded, &[], clock(NOW)).is_ok());
+    assert!(loaded.credentials().is_ok());
 }
 
 /// Returns a client configuration that trusts any server, so that tests reach the server's checks.

@@ -38,7 +38,7 @@ pub(crate) async fn start_rpc_servers(
     // Both servers carry the same passwords, so both use the same TLS configuration.
     let listen = |address: String| ListenOptions {
         trusted_proxies: configuration.rpc.trusted_proxies.clone(),
-        ..ListenOptions::new(address, prepared.rpc_tls.clone())
+        ..ListenOptions::new(address, prepared.rpc_tls.as_ref().map(|tls| tls.config.clone()))
     };
     let mut rpc = None;
     if let Some(address) = &configuration.rpc.address {
@@ -80,7 +80,12 @@ pub(crate) fn connect_console(
         entropy: prepared.entropy.clone(),
     };
     let dispatcher = Arc::new(RpcDispatcher::new(operations, options));
-    console.connect(logins, prepared.rpc_tls.as_deref(), dispatcher, tasks.shutdown().clone());
+    console.connect(
+        logins,
+        prepared.rpc_tls.as_ref().map(|tls| &*tls.config),
+        dispatcher,
+        tasks.shutdown().clone(),
+    );
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_flow::PartitionSet;
+use quorate_identity::mutual_tls::Credentials;
 use quorate_identity::{Identity, UnixTime};
 use quorate_ledger::Timestamp;
 use quorate_node_config::Mode;
@@ -14,17 +15,19 @@ use quorate_rpc::api::{
 
 use crate::lifecycle::databases::quarantine::Database;
 use crate::lifecycle::prepared::PreparedNode;
+use crate::lifecycle::rpc_tls;
 
 const RENEW: &str = "Run `quorate node renew-certificates`, copy `certificates/` to the other \
     instances, restart them one at a time, and distribute the new node info.";
 const REQUEST_FROM_CA: &str =
     "Request new certificates for the same keys from the network's CA. The node cannot renew them.";
-const REPLACE_RPC: &str = "Replace the RPC key store, for example with `quorate node \
-    generate-rpc-ssl-settings`, give clients the new certificate, and restart the instance.";
+const REPLACE_RPC: &str = "Get a new RPC certificate, make the clients trust it, and then replace the \
+    files of `rpcSettings.ssl`. The instance reloads them, with the password that it has.";
 const REPLACE_LINK: &str =
     "Generate new keys for the link, install them on the node and its bridges, and restart them.";
 
 /// A certificate path that this instance has loaded.
+#[derive(Clone, Copy)]
 struct Certificate {
     purpose: &'static str,
     expires: UnixTime,
@@ -34,6 +37,8 @@ struct Certificate {
 /// The facts about an instance that do not change while it runs.
 pub(super) struct Assessor {
     certificates: Vec<Certificate>,
+    /// The one certificate that can be replaced meanwhile.
+    rpc_certificate: Option<Credentials>,
     /// How to end the quarantine of the node's database, and of the notary workers' shared one.
     quarantine_remedies: [&'static str; 2],
     map_service: Option<MapService>,
@@ -52,7 +57,6 @@ impl Assessor {
             ("legal identity", renewable(keys.legal_identity()), RENEW),
             ("P2P TLS", renewable(keys.tls()), RENEW),
             ("notary service", keys.notary_service().map(expiry), REQUEST_FROM_CA),
-            ("RPC TLS", prepared.rpc_tls_expiry, REPLACE_RPC),
             ("firewall link", link.map(|it| expiry(it.identity())), REPLACE_LINK),
         ];
         let certificates = certificates.into_iter().filter_map(|(purpose, expires, remedy)| {
@@ -61,6 +65,7 @@ impl Assessor {
         let databases = [Database::Own, Database::SharedNotary];
         Self {
             certificates: certificates.collect(),
+            rpc_certificate: prepared.rpc_tls.as_ref().map(|tls| tls.credentials.clone()),
             quarantine_remedies: databases.map(|it| prepared.quarantine_remedy(it)),
             map_service: prepared.map_service.clone(),
         }
@@ -68,7 +73,17 @@ impl Assessor {
 
     /// Returns the purpose and the expiry time of each certificate.
     pub(super) fn expiry_times(&self) -> impl Iterator<Item = (&'static str, UnixTime)> {
-        self.certificates.iter().map(|it| (it.purpose, it.expires))
+        self.certificates().map(|it| (it.purpose, it.expires))
+    }
+
+    fn certificates(&self) -> impl Iterator<Item = Certificate> {
+        let rpc = self.rpc_certificate.as_ref().and_then(Credentials::expires_at);
+        let rpc = rpc.map(|expires| Certificate {
+            purpose: rpc_tls::PURPOSE,
+            expires,
+            remedy: REPLACE_RPC,
+        });
+        self.certificates.iter().copied().chain(rpc)
     }
 
     /// Sets the health, summary and warnings. `failure` is from this instance's readiness report.
@@ -101,7 +116,7 @@ impl Assessor {
             let remedy = "Run `quorate explain` with the error code, and check the instance's log.";
             warnings.push(warning("instance-failure", true, message, remedy));
         }
-        warnings.extend(self.certificates.iter().filter_map(|it| expiry_warning(it, now)));
+        warnings.extend(self.certificates().filter_map(|it| expiry_warning(&it, now)));
         warnings.extend(release_warning(overview));
         if let Some(status) = self.map_service.as_ref().map(MapService::status) {
             if status.unaccepted.is_some() {

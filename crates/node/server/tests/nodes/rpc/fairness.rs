@@ -145,7 +145,12 @@ async fn client_certificates_are_validated_and_have_their_own_limits() {
     let ca = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(ca.path(), trusted.certificates_pem()).unwrap();
     let [required, optional] = [true, false].map(|is_required| {
-        let tls = mutual_rpc_server_config(&server, ca.path(), is_required, Arc::new(|| NOW));
+        let tls = mutual_rpc_server_config(
+            &server.credentials().unwrap(),
+            ca.path(),
+            is_required,
+            Arc::new(|| NOW),
+        );
         Instance::start_at(&FakeDatabase::new(), "127.0.0.1:0", Some(tls.unwrap()))
     });
     let client = |instance: &Instance, identity: Option<&RpcIdentity>, password: &str| {

@@ -381,7 +381,7 @@ impl Puller {
                 nanos: i32::try_from(now.rem_euclid(1_000_000) * 1_000).unwrap_or(0),
             }),
             tls_cert_hash: certificate.map_or_else(Vec::new, |credentials| {
-                let hash = SecureHash::sha256(credentials.certificate());
+                let hash = SecureHash::sha256(&credentials.certificate());
                 hash.as_bytes().to_vec()
             }),
             ..ChannelHeader::default()

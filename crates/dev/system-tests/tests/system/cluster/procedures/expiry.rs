@@ -189,6 +189,65 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     check_load(&network, &ALL, load).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewed_tls_certificate_is_presented_without_a_restart() {
+    let mut crypto = PathBuf::new();
+    let network = Network::start_with(1, 1, &SETTINGS, |directory| {
+        renew_tls(directory, 0..1, VALIDITY_DAYS);
+        crypto = directory.to_owned();
+    })
+    .await;
+    let orderer = &network.orderers[0];
+    let days_left = async || {
+        let (_, metrics) = orderer.get("/metrics").await.unwrap();
+        let metric = "quorate_certificate_expiration_timestamp{role=\"server TLS\"} ";
+        let end = metrics.lines().find_map(|line| line.strip_prefix(metric)).unwrap();
+        (end.parse::<i64>().unwrap() - quorate_runtime::Clock::system().now_seconds()) / 86_400
+    };
+    assert!(days_left().await <= 30);
+    renew_tls(&crypto, 0..1, 90);
+    until("the certificate is replaced", async || days_left().await >= 89).await;
+    let load = Load::start(&network, &[0], 1, 52);
+    load.wait_for_progress(5).await;
+    check_load(&network, &[0], load).await;
+
+    // Another key would make the orderer a stranger in its channels.
+    let own = crypto.join(ORDERERS).join("orderers/orderer0.orderer.test/tls");
+    let other = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
+    fs::copy(other.join("client.crt"), own.join("server.crt")).unwrap();
+    fs::copy(other.join("client.key"), own.join("server.key")).unwrap();
+    until("the new key is refused", async || orderer.log().contains("has a new key")).await;
+    assert!((89..=90).contains(&days_left().await));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: waits until the orderers look for renewed certificates"]
+async fn other_orderers_see_a_renewal_under_load() {
+    let mut crypto = PathBuf::new();
+    let network = Network::start_with(3, 3, &SETTINGS, |directory| {
+        renew_tls(directory, 0..3, 3);
+        crypto = directory.to_owned();
+    })
+    .await;
+    let load = Load::start(&network, &ALL, 2, 53);
+    load.wait_for_progress(20).await;
+    let leader = network.leader(&ALL).await;
+    let operator = Operator::new(&network, leader);
+    let warnings =
+        async || status(&operator, &network.orderers[leader]).await.matches("EXPIRES SOON").count();
+    assert!(warnings().await >= 3);
+    renew_tls(&crypto, 0..3, 90);
+    for number in ALL {
+        let has_reconnected =
+            async || network.orderers[number].log().contains("a certificate was renewed");
+        until("it reconnects", has_reconnected).await;
+    }
+    until("no expiry is reported", async || warnings().await == 0).await;
+    load.wait_for_progress(20).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
+}
+
 /// A separate cluster listener has its own time shift setting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: a variant of `single_orderer_recovers_from_expired_certificates`"]
