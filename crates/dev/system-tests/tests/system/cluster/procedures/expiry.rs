@@ -211,7 +211,7 @@ async fn renewed_tls_certificate_is_presented_without_a_restart() {
     load.wait_for_progress(5).await;
     check_load(&network, &[0], load).await;
 
-    // Another key would make the orderer a stranger in its channels.
+    // Another key would make the orderer a non-member of its channels.
     let own = crypto.join(ORDERERS).join("orderers/orderer0.orderer.test/tls");
     let other = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
     fs::copy(other.join("client.crt"), own.join("server.crt")).unwrap();
