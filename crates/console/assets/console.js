@@ -82,7 +82,8 @@
     ctx.save();
     ctx.lineWidth = devicePixelRatio;
     ctx.setLineDash([4 * devicePixelRatio, 3 * devicePixelRatio]);
-    for (const { time, tone } of marks) {
+    // In a long range, a planned switch would cover the failover that precedes it.
+    for (const { time, tone } of [...marks].sort((a, b) => (a.tone === "bad") - (b.tone === "bad"))) {
       const x = Math.round(Math.min(valToPos(time, "x", true), bbox.left + bbox.width - 1));
       ctx.strokeStyle = colour(`--${tone}`)();
       ctx.beginPath();
