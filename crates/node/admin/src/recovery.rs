@@ -106,7 +106,7 @@ pub struct RecoveryReport {
     pub held: BTreeMap<TxId, String>,
     /// What was signed in the node's name, and the database lacked.
     pub signed: OwnSignatureReport,
-    /// The states of fresh keys whose secret the key store lacks. They are marked as consumed, and
+    /// The states of fresh keys whose secret the key store lacks. They count as consumed, and are
     /// reported until the operator acknowledges that.
     pub lost_with_key: StateTotals,
     /// What came from the node's deposits.
@@ -491,6 +491,7 @@ async fn fetch(
     deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
     deposits.report.unrepaired.extend(findings.unrepaired.iter().cloned());
     held.retain(|id, _| !deposited.contains(id));
+    Box::pin(lost_keys::restore_states(ledger, on_progress)).await?;
     let notaries = notaries::compare(ledger, findings, on_progress).await?;
     // This comes last, so that the comparison does not report the same states.
     Box::pin(lost_keys::remove_states(ledger, on_progress)).await?;

@@ -64,7 +64,10 @@ impl Topic {
             Self::Vault => {
                 !unit.recordings.is_empty()
                     || !unit.consumed_elsewhere.is_empty()
-                    || matches!(unit.operation, Some(Operation::MarkForged { .. }))
+                    || matches!(
+                        unit.operation,
+                        Some(Operation::MarkForged { .. } | Operation::MarkKeyLost { .. })
+                    )
                     || unit.steps.iter().any(|step| step.outcome.is_some())
             }
             Self::FlowChanges => !unit.flow_changes.is_empty(),

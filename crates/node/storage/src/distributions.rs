@@ -13,7 +13,6 @@ use crate::error::Error;
 use crate::feed::POSITIONS_PER_COMMIT;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, batch, values};
-use crate::unit::LOST_KEY;
 
 const OPERATION: &str = "reading distribution records";
 
@@ -226,15 +225,14 @@ impl Store {
         // The caller filters, so that no single query has to scan the whole vault.
         let sql = "SELECT v.tx_id, v.idx, COALESCE(
                        (SELECT t.status FROM transactions t WHERE t.tx_id = v.consumed_by),
-                       (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by),
-                       (SELECT 1 WHERE v.consumed_by = $4), 0),
+                       (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by), 0),
                        COALESCE(v.consumed_seq, 0)
                    FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status = 1
                        AND v.state IS NOT NULL ORDER BY v.tx_id, v.idx LIMIT $3";
         let (tx, index) = state_values(after);
         let decode =
             |row: &Row| Ok((row.state_ref(0)?, (row.int(2)? < 1).then_some(Cursor(row.count(3)?))));
-        let parameters = values![tx, index, limit.min(MAX_ROWS), &LOST_KEY];
+        let parameters = values![tx, index, limit.min(MAX_ROWS)];
         self.fetch_all("reading consumed states", sql, parameters, decode).await
     }
 

@@ -20,9 +20,6 @@ use crate::backfill::BackfillPage;
 use crate::error::Error;
 use crate::spends::{NotaryResult, ReplicaCommit};
 
-/// Stands for the consumer of a state whose key is lost. No transaction has this ID.
-pub(crate) const LOST_KEY: TxId = TxId::new(SecureHash::ZERO);
-
 /// Identifies one incarnation of a sender's message stream. Sequence numbers are comparable only
 /// within one epoch.
 pub type Epoch = [u8; 16];
@@ -157,6 +154,17 @@ pub enum Operation {
         /// Whether to set the mark, instead of clearing it.
         is_forged: bool,
     },
+    /// Marks or unmarks vault states for which the node cannot sign. The mark has the same effects as
+    /// that of [a forgery](Self::MarkForged).
+    MarkKeyLost {
+        /// The states that change.
+        states: Vec<StateRef>,
+        /// Whether to set the mark, instead of clearing it.
+        is_lost: bool,
+    },
+    /// Lets the unit's recordings of these final transactions add the relevant outputs that the vault
+    /// lacks, because the node did not recognise their keys when it first recorded them.
+    ReviewOutputs(Vec<TxId>),
     /// Stores packages, by hash.
     StorePackages(Vec<(SecureHash, Vec<u8>)>),
     /// Stores or replaces a fetched contract module, by code hash.
@@ -213,11 +221,6 @@ impl UnitOfWork {
     /// Creates a unit of work that marks vault states as consumed, each by the given transaction.
     pub fn consumed_elsewhere(states: Vec<(StateRef, TxId)>) -> Self {
         Self { consumed_elsewhere: states, ..Self::default() }
-    }
-
-    /// Creates a unit of work that marks vault states as consumed, because nobody can sign for them.
-    pub fn lost_with_key(states: Vec<StateRef>) -> Self {
-        Self::consumed_elsewhere(states.into_iter().map(|state| (state, LOST_KEY)).collect())
     }
 
     /// Creates a unit of work that runs `operation` in a database transaction of its own.

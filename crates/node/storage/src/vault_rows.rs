@@ -6,7 +6,6 @@ use crate::Store;
 use crate::error::Error;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, values};
-use crate::unit::LOST_KEY;
 
 const OPERATION: &str = "reading the vault for its verification";
 
@@ -24,12 +23,10 @@ pub struct VaultRow {
 /// Whether a vault state is consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowStatus {
-    /// It is unconsumed. It may be known as a forgery.
+    /// It is unconsumed. It may be a forgery, or its key may be lost.
     Unconsumed,
     /// It is consumed. The row should name the transaction, which the node may lack.
     Consumed(Option<TxId>),
-    /// It counts as consumed, because the node cannot sign for it.
-    KeyLost,
 }
 
 impl Store {
@@ -63,7 +60,6 @@ impl Store {
 
 fn decode(row: &Row) -> Result<VaultRow, Error> {
     let status = match (row.int(3)?, row.tx_id(4).ok()) {
-        (1, Some(consumer)) if consumer == LOST_KEY => RowStatus::KeyLost,
         (1, consumer) => RowStatus::Consumed(consumer),
         _ => RowStatus::Unconsumed,
     };

@@ -19,7 +19,8 @@ use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_runtime::tasks::lock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
-    DatabaseUrl, Error, Holding, Options, Store, StoredTransaction, UnitOfWork, Writer, migrate,
+    DatabaseUrl, Error, Holding, Operation, Options, Store, StoredTransaction, UnitOfWork, Writer,
+    migrate,
 };
 use serde::{Deserialize, Serialize};
 
@@ -186,12 +187,28 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// Marks states whose keys are lost as consumed, and adds them to the report in the same commit.
+    /// Marks states whose keys are lost, and adds them to the report in the same commit.
     pub(super) async fn commit_lost(&self, states: Vec<StateAndRef>) -> Result<(), RecoveryError> {
-        let mut unit = UnitOfWork::lost_with_key(states.iter().map(|it| it.reference).collect());
+        let references = states.iter().map(|it| it.reference).collect();
+        let mut unit = UnitOfWork::of(Operation::MarkKeyLost { states: references, is_lost: true });
         {
             let mut report = lock(&self.unacknowledged);
             states.iter().for_each(|it| report.lost_with_key.add_as_own(self.node, &it.state));
+            report.add_to(&mut unit);
+        }
+        self.writer.commit(unit).await?;
+        Ok(())
+    }
+
+    /// Replaces the states with lost keys in the report, unless the operator has acknowledged them.
+    pub(super) async fn correct_lost(&self, remaining: StateTotals) -> Result<(), RecoveryError> {
+        let mut unit = UnitOfWork::new();
+        {
+            let mut report = lock(&self.unacknowledged);
+            if report.lost_with_key.is_empty() {
+                return Ok(());
+            }
+            report.lost_with_key = remaining;
             report.add_to(&mut unit);
         }
         self.writer.commit(unit).await?;

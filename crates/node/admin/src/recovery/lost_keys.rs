@@ -1,17 +1,103 @@
 //! Finds the vault states whose fresh keys the node can no longer sign with (decision 0069).
 //!
 //! That happens if a member loses its key store after a key succession, and starts again from an older one.
+//! The states return if it finds that key store again.
 
+use quorate_flow::{Finality, Recording, StatesToRecord};
+use quorate_ledger::TxId;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_node::OfflineNode;
 use quorate_node::restore::{self, RecoveryError};
+use quorate_storage::{Operation, UnitOfWork};
 
-use super::OnProgress;
 use super::ledger::Ledger;
+use super::{OnProgress, StateTotals};
 
 const STATES_PER_PAGE: u32 = 500;
 
-/// Marks these states as consumed, because every payment that selected one would fail.
+/// The number of marked states that are loaded at once. Each may have several megabytes.
+const MARKED_PER_PAGE: u32 = 32;
+
+const IDS_PER_PAGE: u32 = 1_000;
+
+/// Returns the states of keys that the node has found again to the vault.
+pub(super) async fn restore_states(
+    ledger: &Ledger<'_>,
+    on_progress: OnProgress<'_>,
+) -> Result<(), RecoveryError> {
+    clear_marks(ledger).await?;
+    // A found key store lacks the key that had replaced it, so other members need no scan.
+    if has_lost_key(ledger.node) {
+        add_missing_outputs(ledger, on_progress).await?;
+    }
+    Ok(())
+}
+
+async fn clear_marks(ledger: &Ledger<'_>) -> Result<(), RecoveryError> {
+    let node = ledger.node;
+    let store = &node.prepared.store;
+    let relevance = restore::relevance(node);
+    let mut remaining = StateTotals::default();
+    let mut after = None;
+    loop {
+        let page = store.states_with_lost_keys(after, MARKED_PER_PAGE).await?;
+        let Some(last) = page.last() else { return ledger.correct_lost(remaining).await };
+        after = Some(*last);
+        let mut states = Vec::new();
+        for (reference, state) in store.states(&page).await? {
+            match relevance.is_relevant(&state.participants) {
+                true => states.push(reference),
+                false => remaining.add_as_own(node, &state),
+            }
+        }
+        if !states.is_empty() {
+            let clearing = Operation::MarkKeyLost { states, is_lost: false };
+            ledger.writer.commit(UnitOfWork::of(clearing)).await?;
+        }
+    }
+}
+
+/// Adds the node's outputs of the transactions that it has recorded while it lacked their keys.
+async fn add_missing_outputs(
+    ledger: &Ledger<'_>,
+    on_progress: OnProgress<'_>,
+) -> Result<(), RecoveryError> {
+    let store = &ledger.node.prepared.store;
+    let mut after = None;
+    let mut done = 0;
+    loop {
+        on_progress("Checking transactions for found keys", done, 0);
+        let page = store.transactions_to_deposit(after, IDS_PER_PAGE).await?;
+        let Some(last) = page.last() else { return Ok(()) };
+        after = Some(last.id);
+        done += page.len() as u64;
+        for listed in page {
+            if !listed.is_in_flight && listed.states == StatesToRecord::OnlyRelevant {
+                add_missing_outputs_of(ledger, listed.id).await?;
+            }
+        }
+    }
+}
+
+async fn add_missing_outputs_of(ledger: &Ledger<'_>, id: TxId) -> Result<(), RecoveryError> {
+    let store = &ledger.node.prepared.store;
+    let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { return Ok(()) };
+    let relevance = restore::relevance(ledger.node);
+    let in_vault = store.vault_indexes(&id).await?;
+    let is_missing = (0..).zip(stored.transaction.wire().outputs()).any(|(index, state)| {
+        in_vault.binary_search(&index).is_err() && relevance.is_relevant(&state.participants)
+    });
+    // The vault lacks the outputs of an archived transaction for another reason.
+    if is_missing && store.tombstones(&[id]).await?.is_empty() {
+        let mut unit = UnitOfWork::of(Operation::ReviewOutputs(vec![id]));
+        let states = StatesToRecord::OnlyRelevant;
+        unit.recordings.push(Recording::of_stored(stored.transaction, states, Finality::Final));
+        ledger.writer.commit(unit).await?;
+    }
+    Ok(())
+}
+
+/// Marks the states of lost keys as unusable, because every payment that selected one would fail.
 pub(super) async fn remove_states(
     ledger: &Ledger<'_>,
     on_progress: OnProgress<'_>,

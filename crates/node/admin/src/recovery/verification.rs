@@ -216,10 +216,8 @@ impl Verification<'_> {
                 return Ok(());
             }
         }
-        if row.status != RowStatus::KeyLost {
-            let is_consumed = row.status != RowStatus::Unconsumed;
-            questions.entry(output.state.notary).or_default().push((reference, is_consumed));
-        }
+        let is_consumed = row.status != RowStatus::Unconsumed;
+        questions.entry(output.state.notary).or_default().push((reference, is_consumed));
         Ok(())
     }
 

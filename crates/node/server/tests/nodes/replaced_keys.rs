@@ -42,7 +42,7 @@ fn replace_identity(world: &TestNetwork, old: &NodeKeys, known: &KeySuccessions)
     let ca = CertificateAuthority::development();
     let now = Timestamp::from_micros(Clock::system().now_micros());
     let new = NodeKeys::generate(&ca, old.name(), SignatureScheme::Ed25519, now.into()).unwrap();
-    let new = new.with_replaced(vec![ReplacedIdentity { path, secret }]);
+    let new = new.with_replaced([old.replaced(), &[ReplacedIdentity { path, secret }]].concat());
     let certificates = directory.join("certificates");
     new.save(&certificates, DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD)
         .unwrap();
@@ -224,6 +224,45 @@ async fn member_that_loses_its_new_key_store_loses_only_its_new_fresh_keys() {
     pay_with(&a.client().await, "20", "PartyA", json!({ "fromFreshKeys": true })).await;
     wait_for_pence(&a.client().await, 7_700).await;
     until("the issuance is deposited again", is_deposited).await;
+    stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let directory = world.directory("PartyA");
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "100").await;
+    stop_all([a, notary]).await;
+    let first = keys_in(&directory);
+    let known = replace_identity(&world, &first, &KeySuccessions::default());
+    let mislaid = keys_in(&directory);
+    distribute_node_info(&world);
+    let notary = world.start("Notary").await;
+    assert!(recover(&world, "PartyA", RecoveryOptions::default()).await.is_complete());
+    let a = world.start("PartyA").await;
+    for amount in ["30", "20"] {
+        pay_with(&a.client().await, amount, "PartyA", json!({ "toFreshKey": true })).await;
+    }
+    stop_all([a, notary]).await;
+
+    // A recovery without the key store keeps no such output of a transaction that it fetches.
+    edit_database(&world, "PartyA", "DELETE FROM vault_states WHERE quantity = 2000").await;
+    let known = replace_identity(&world, &first, &known);
+    distribute_node_info(&world);
+    let notary = world.start("Notary").await;
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_contains(&report.lost_with_key, "1 state(s) of type cash.Cash.State: 30.00 GBP");
+    notary.stop().await;
+
+    replace_identity(&world, &mislaid, &known);
+    distribute_node_info(&world);
+    let notary = world.start("Notary").await;
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.lost_with_key.is_empty(), "{}", report.lost_with_key);
+    let a = world.start("PartyA").await;
+    pay_with(&a.client().await, "50", "PartyA", json!({ "fromFreshKeys": true })).await;
+    wait_for_pence(&a.client().await, 10_000).await;
     stop_all([a, notary]).await;
 }
 

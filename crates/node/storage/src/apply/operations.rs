@@ -75,6 +75,10 @@ async fn dispatch(
         Operation::MarkForged { transactions, is_forged } => {
             recordings::mark_forged(control, transactions, *is_forged).await?;
         }
+        Operation::MarkKeyLost { states, is_lost } => {
+            recordings::mark_key_lost(control, states, *is_lost).await?;
+        }
+        Operation::ReviewOutputs(ids) => recordings::review_outputs(control, ids).await?,
         Operation::StorePackages(packages) => {
             for (hash, package) in packages {
                 store_package(control, STORE_PACKAGE, hash, package).await?;

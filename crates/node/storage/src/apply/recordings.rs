@@ -55,8 +55,15 @@ batch!(LOCK_TRANSACTIONS, 0, [tx: Bytes, old: Int],
      FROM {rows} WHERE tx_id = {key d.tx} AND version = d.old");
 
 batch!(MARK_FORGED, 0, [tx: Bytes, forged: Int],
-    "UPDATE vault_states SET status = CASE WHEN d.forged > 0 THEN 2 ELSE 0 END
+    "UPDATE vault_states SET status = (status & 4) + 2 * d.forged
      FROM {rows} WHERE tx_id = {key d.tx} AND status <> 1");
+batch!(MARK_KEY_LOST, 0, [tx: Bytes, number: Int, lost: Int],
+    "UPDATE vault_states SET status = (status & 2) + 4 * d.lost
+     FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND status <> 1");
+// The new version invalidates what a writer remembers of the row.
+batch!(REVIEW_OUTPUTS, 0, [tx: Bytes],
+    "UPDATE transactions SET visibility = 0, version = -1
+     FROM {rows} WHERE tx_id = {key d.tx} AND visibility = 1");
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes, old: Int],
     delete "transactions", ["tx_id"], "tx_id = {key d.tx} AND version = d.old");
@@ -215,6 +222,22 @@ pub(super) async fn mark_forged(
     control.write("marking forged states", &MARK_FORGED, &[], rows).await.map(drop)
 }
 
+/// Sets or clears the mark of states whose keys are lost.
+pub(super) async fn mark_key_lost(
+    control: &mut Control<'_>,
+    states: &[StateRef],
+    is_lost: bool,
+) -> Result<(), Error> {
+    let rows = Vec::from_iter(states.iter().flat_map(|it| values![&it.tx, it.index, is_lost]));
+    control.write("marking states whose keys are lost", &MARK_KEY_LOST, &[], rows).await.map(drop)
+}
+
+/// Makes the next recording of each transaction produce its relevant outputs. The vault ignores those
+/// that it already has.
+pub(super) async fn review_outputs(control: &mut Control<'_>, ids: &[TxId]) -> Result<(), Error> {
+    control.write(RECORDING, &REVIEW_OUTPUTS, &[], id_rows(ids)).await.map(drop)
+}
+
 fn write_transactions(
     batch: &mut Batch<'_>,
     stored: BTreeMap<TxId, TransactionRow>,
@@ -367,5 +390,7 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &WRITE_VOID,
         &ABANDON,
         &MARK_FORGED,
+        &MARK_KEY_LOST,
+        &REVIEW_OUTPUTS,
     ]
 }

@@ -314,7 +314,8 @@ CREATE TABLE archived_transactions (
 
 -- A row without produced_seq has no content. It records that a state which the vault does not hold
 -- is consumed, because the transaction that produced it may be recorded later.
--- status: 0 unconsumed, 1 consumed, 2 unconsumed but forged with a retired notary's key.
+-- status: 0 unconsumed, 1 consumed. An unconsumed state is unusable if it has one of these bits:
+--     2 forged with a retired notary's key, 4 its key is lost.
 -- participants: the hashes of the participants' keys, 32 bytes each.
 -- account_1, account_2: the accounts among them; see the module `participants`.
 -- fresh_owners: the node's own fresh keys among them, each with its owner, or NULL.

@@ -303,8 +303,14 @@ pub async fn unasked_members(
     let acknowledged = Departures::acknowledged(store).await?;
     let current = Departures::current(&node.prepared);
     let former = current.names.difference(&acknowledged.names);
-    let mut unasked =
-        Vec::from_iter(former.map(|name| format!("{name}, which has left the network map")));
+    let network = std::sync::Arc::clone(&node.prepared.network.borrow());
+    let successions = network.key_successions().as_slice();
+    let describe =
+        |name: &X500Name| match successions.iter().any(|it| it.content().party.name == *name) {
+            true => format!("{name}, which is not in the network map with its new identity key"),
+            false => format!("{name}, which has left the network map"),
+        };
+    let mut unasked = Vec::from_iter(former.map(describe));
     if current.revoked_certificates > acknowledged.revoked_certificates {
         unasked.push("any members whose certificates are revoked".to_owned());
     }
