@@ -169,7 +169,7 @@ enum Command {
         /// What to acknowledge
         subject: acknowledge::Subject,
     },
-    /// Move the old history that no live state needs from a stopped node's database to a file
+    /// Move the old history that no live state needs from the database to files, while the node serves
     Archive(archive::Arguments),
     /// Collect the configuration, health, metrics and recent logs in one archive, without secrets
     SupportBundle(backup::BundleArguments),
@@ -253,7 +253,7 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         Command::Stop { timeout } => control::stop(location, timeout).await,
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
         Command::Verify => recover::with_node_options(load()?, apps, verify::run).await,
-        Command::Archive(arguments) => Box::pin(archive::run(arguments, load, apps)).await,
+        Command::Archive(arguments) => Box::pin(archive::run(arguments, load)).await,
         Command::Acknowledge { subject } => {
             let run = async |node| acknowledge::run(subject, node).await;
             recover::with_node_options(load()?, apps, run).await

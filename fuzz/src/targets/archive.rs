@@ -6,7 +6,7 @@ use std::fs;
 use quorate_flow::StatesToRecord;
 use quorate_identity::SecureHash;
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
-use quorate_node_admin::{archive, fuzzing};
+use quorate_node_archive::{fuzzing, verify};
 use quorate_storage::{ArchivedAttachment, ArchivedState, ArchivedTransaction};
 
 use crate::support::{block_on, input, parts, scratch_directory, signed_transaction};
@@ -19,7 +19,7 @@ pub(crate) fn run(bytes: &[u8]) -> Option<()> {
     };
     let path = scratch_directory().join("archive");
     fs::write(&path, &file).unwrap();
-    let verified = block_on(archive::verify(&path, &|_, _, _| {}));
+    let verified = block_on(verify(&path, |_, _| async {}));
     assert_eq!(
         verified.map_err(|error| error.to_string()).ok()?.checksum,
         SecureHash::sha256(&file)

@@ -1,28 +1,29 @@
 //! `quorate node archive`, and its subcommands `verify` and `import`.
 
-use std::path::PathBuf;
+use std::path::{PathBuf, absolute};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
-use quorate_flow::App;
 use quorate_ledger::Timestamp;
-use quorate_node_admin::archive::{self, ArchiveSummary, VerifiedArchive};
+use quorate_node_archive::{Job, JobState, Task, VerifiedArchive};
 use quorate_node_config::NodeConfiguration;
-use quorate_node_maintenance::Period;
-use quorate_runtime::Clock;
+use quorate_node_maintenance::{Period, ScheduledArchive};
+use quorate_storage::{DatabaseUrl, Store, migrate};
 
-use super::recover::with_node_options;
 use crate::progress::Progress;
 
-/// The period whose history is kept unless `--keep` or `--keep-from` is given.
-const DEFAULT_KEEP: Period = Period::Days(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The number of polls after which the command explains why nothing happens.
+const POLLS_UNTIL_NOTICE: u32 = 25;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Existing directory in which to create the archive file
+    /// Existing directory for the archive files, on the instance that writes them. Without this or
+    /// another option, the command follows the current job, or shows the last one
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
     /// Keep all history of this period, such as 30d, 6m or 1y. Members can recover from a backup
@@ -32,9 +33,12 @@ pub(super) struct Arguments {
     /// Keep all history from this time on, such as 2027-01-01T00:00:00Z, instead of a period
     #[arg(long, value_name = "TIME", conflicts_with = "keep")]
     keep_from: Option<Timestamp>,
-    /// Count what would be archived, and write nothing. The node may be running
+    /// Count what would be archived, and write nothing
     #[arg(long)]
     dry_run: bool,
+    /// Stop the current job. What it has archived or imported until then remains so
+    #[arg(long, conflicts_with_all = ["to", "keep", "keep_from", "dry_run"])]
+    cancel: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -47,7 +51,7 @@ enum Command {
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
-    /// Put archived history back into the stopped node that pruned it
+    /// Put archived history back into the node that pruned it
     Import {
         /// The archive files, in any order
         #[arg(required = true, value_name = "FILE")]
@@ -60,98 +64,155 @@ enum Command {
 pub(super) async fn run(
     arguments: Arguments,
     load: impl FnOnce() -> Result<NodeConfiguration>,
-    apps: Vec<Arc<dyn App>>,
 ) -> Result<ExitCode> {
     let has_cutoff = arguments.keep.is_some() || arguments.keep_from.is_some();
-    match &arguments.command {
-        None => archive_history(&arguments, load()?, apps).await?,
-        Some(_) if arguments.dry_run || arguments.to.is_some() || has_cutoff => {
-            bail!(
-                "--dry-run, --to, --keep and --keep-from cannot be used with `verify` or `import`"
-            )
-        }
-        Some(Command::Verify { files }) => drop(verify(files).await?),
-        Some(Command::Import { files }) => {
-            let configuration = load()?;
-            let archives = verify(files).await?;
-            let imported = with_node_options(configuration, apps, async |node| {
-                let progress = Progress::new();
-                let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
-                archive::import(node, &archives, &on_progress).await
-            });
-            let imported = imported.await?;
-            show!("Imported {imported} transaction(s).");
-        }
+    let has_task = arguments.dry_run || arguments.to.is_some();
+    if arguments.command.is_some() && (has_task || has_cutoff || arguments.cancel) {
+        bail!(
+            "--dry-run, --to, --keep, --keep-from and --cancel cannot be used with `verify` or `import`"
+        )
     }
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn archive_history(
-    arguments: &Arguments,
-    configuration: NodeConfiguration,
-    apps: Vec<Arc<dyn App>>,
-) -> Result<()> {
-    let now = Timestamp::from_micros(Clock::system().now_micros());
-    let keep = arguments.keep.unwrap_or(DEFAULT_KEEP);
-    let cutoff = arguments.keep_from.unwrap_or(keep.before(now));
-    let progress = Progress::new();
-    let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
-    if arguments.dry_run {
-        let (summary, unfinished) = archive::dry_run(&configuration, cutoff, &on_progress).await?;
-        drop(progress);
-        print_summary("Can be pruned", &summary, cutoff);
-        if unfinished > 0 {
-            show!(
-                "At least {unfinished} flow(s) are unfinished. They must end before you archive."
-            );
-        }
-        show!("This was a dry run, so nothing was written.");
-        return Ok(());
-    }
-    let Some(directory) = &arguments.to else {
+    if has_cutoff && !has_task {
         bail!("name the directory for the archive with --to, or pass --dry-run");
-    };
-    let archived = with_node_options(configuration, apps, async |node| {
-        archive::archive(node, cutoff, directory, &on_progress).await
-    });
-    let (summary, file) = archived.await?;
-    drop(progress);
-    print_summary("Pruned", &summary, cutoff);
-    match file {
-        None => show!("There is nothing to archive, so no file was written."),
-        Some(file) => {
-            print_file(&file);
-            show!("Later backups lack this history. Copy the file to another site, and keep it.");
+    }
+    if let Some(Command::Verify { files }) = &arguments.command {
+        verify(files).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let options = load()?.database.store_options();
+    if let DatabaseUrl::Sqlite { path } = &options.url {
+        // Connecting would create the file.
+        std::fs::metadata(path).with_context(|| format!("cannot use {}", path.display()))?;
+    }
+    let store = Store::connect(options, Vec::new()).await?;
+    let result = Box::pin(run_with(&store, arguments)).await;
+    store.close().await;
+    result.map(|()| ExitCode::SUCCESS)
+}
+
+async fn run_with(store: &Store, arguments: Arguments) -> Result<()> {
+    migrate::check_current(store).await?;
+    let keep = arguments.keep.unwrap_or(ScheduledArchive::DEFAULT_KEEP);
+    let cutoff = arguments.keep_from.unwrap_or(keep.before(store.now().await?));
+    let job = if arguments.dry_run {
+        return dry_run(store, cutoff).await;
+    } else if arguments.cancel {
+        match Job::cancel(store).await? {
+            true => show!("The job is cancelled."),
+            false => show!("No job is unfinished."),
         }
-    }
-    Ok(())
+        return Ok(());
+    } else if let Some(Command::Import { files }) = arguments.command {
+        let files = files.iter().map(absolute).collect::<Result<_, _>>()?;
+        Job::submit(store, Task::Import { files }).await?
+    } else if let Some(directory) = arguments.to {
+        Job::submit(store, Task::Archive { directory: absolute(directory)?, cutoff }).await?
+    } else {
+        let hint = "this node has never archived; name a directory with --to, or pass --dry-run";
+        Job::load(store).await?.context(hint)?
+    };
+    report(store, &follow(store, job).await?).await
 }
 
-async fn verify(files: &[PathBuf]) -> Result<Vec<VerifiedArchive>> {
-    let mut archives = Vec::new();
-    for file in files {
-        let progress = Progress::new();
-        let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
-        let verified = archive::verify(file, &on_progress).await?;
-        drop(progress);
-        print_file(&verified);
-        archives.push(verified);
-    }
-    Ok(archives)
-}
-
-fn print_summary(label: &str, summary: &ArchiveSummary, cutoff: Timestamp) {
+async fn dry_run(store: &Store, cutoff: Timestamp) -> Result<()> {
+    let progress = Progress::new();
+    let on_progress = |stage, done, total| {
+        progress.update(stage, done, total);
+        std::future::ready(())
+    };
+    let summary = store.plan_archive(cutoff, on_progress).await?.summary();
+    drop(progress);
     show!(
-        "{label}: {} transaction(s) ({}), {} consumed state(s), {} attachment(s) ({})",
+        "Can be pruned: {} transaction(s) ({}), {} consumed state(s), {} attachment(s) ({})",
         summary.transactions,
         HumanBytes(summary.transaction_bytes),
         summary.states,
         summary.attachments,
         HumanBytes(summary.attachment_bytes)
     );
+    print_kept(summary.kept, cutoff);
+    show!("This was a dry run, so nothing was written.");
+    Ok(())
+}
+
+/// Shows the progress of `job`, and returns it once it has finished.
+async fn follow(store: &Store, mut job: Job) -> Result<Job> {
+    let progress = Progress::new();
+    let mut unchanged_polls = 0;
+    while !job.is_finished() {
+        if let JobState::Running(current) = &job.state {
+            progress.update(&current.stage, current.done, current.total);
+        }
+        unchanged_polls += 1;
+        if unchanged_polls == POLLS_UNTIL_NOTICE {
+            progress.print(
+                "Waiting for an active instance to work on the job. If you interrupt this command, \
+                 the job continues.",
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let stored = match Job::load(store).await {
+            // The job survives a failover of the database.
+            Err(error) if error.is_transient() => continue,
+            result => result?,
+        };
+        let stored = stored.filter(|it| it.submitted_at == job.submitted_at);
+        let stored = stored.context("another job has replaced this one; see the node's log")?;
+        if stored != job && unchanged_polls < POLLS_UNTIL_NOTICE {
+            unchanged_polls = 0;
+        }
+        job = stored;
+    }
+    Ok(job)
+}
+
+async fn report(store: &Store, job: &Job) -> Result<()> {
+    show!("The job was submitted at {}.", job.submitted_at);
+    if let Task::Archive { cutoff, .. } = job.task {
+        let files = job.files(store).await?;
+        show!("Pruned: {} transaction(s)", files.iter().map(|it| it.pruned).sum::<u64>());
+        if let JobState::Archived { kept } = job.state {
+            print_kept(kept, cutoff);
+        }
+        for file in &files {
+            show!("Wrote {} on instance {}", file.path, file.instance);
+            show!("  SHA-256 {}", file.checksum);
+        }
+        if !files.is_empty() {
+            show!("Later backups lack this history. Copy each file to another site, and keep it.");
+        }
+    }
+    match &job.state {
+        JobState::Imported { transactions, forgeries } => {
+            show!("Imported {transactions} transaction(s).");
+            if *forgeries > 0 {
+                show!("Left out {forgeries} that contradict the history of a retired notary.");
+            }
+            Ok(())
+        }
+        JobState::Failed(error) => bail!("{error}"),
+        JobState::Cancelled => bail!("the job was cancelled"),
+        _ => Ok(()),
+    }
+}
+
+async fn verify(files: &[PathBuf]) -> Result<()> {
+    for file in files {
+        let progress = Progress::bytes();
+        let on_progress = |done, total| {
+            progress.update("Verifying", done, total);
+            std::future::ready(())
+        };
+        let verified = quorate_node_archive::verify(file, on_progress).await?;
+        drop(progress);
+        print_file(&verified);
+    }
+    Ok(())
+}
+
+fn print_kept(kept: u64, cutoff: Timestamp) {
     show!(
-        "Kept: {} transaction(s) that are needed by live states or by history since {cutoff}",
-        summary.kept
+        "Kept: {kept} transaction(s) that are needed by live states or by history since {cutoff}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! The operator's commands that back up, archive and recover a node or a notary.
+//! The operator's commands that back up and recover a node or a notary.
 //!
 //! They run in the command's own process, and work on the node's files and databases. Arguments and
 //! output are left to `quorate-cli`. The steps that all recoveries share, such as taking the lease and
@@ -7,7 +7,6 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`archive`] | Writes, verifies and imports archive files, and prunes under the exclusive lease |
 //! | [`backup`] | Backs up and restores a node |
 //! | [`recovery`] | Fetches lost transactions from members, and compares the vault with the notaries; verifies a ledger |
 //! | [`notary`] | Initialises, recovers, resumes, migrates and snapshots a notary |
@@ -15,7 +14,6 @@
 //!
 //! Start reading at the module of a command.
 
-pub mod archive;
 pub mod backup;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_node_flow_runner::system::NotaryHealthCheck;
 use quorate_node_maintenance::{
-    FlowHistory, MaintenanceMode, Period, ProcessedMessageCleanup, Schedule,
+    FlowHistory, MaintenanceMode, Period, ProcessedMessageCleanup, Schedule, ScheduledArchive,
 };
 use quorate_runtime::config::Section;
 
@@ -143,13 +143,31 @@ pub(crate) fn decode_mode(enterprise: &Section<'_>) -> Option<MaintenanceMode> {
         "rpcAuditDataRetentionPeriod",
         "set it to how long RPC audit records are kept, such as \"100d\"",
     );
+    let archive = scheduled_archive(section.section("archive"));
     section.finish();
     Some(MaintenanceMode {
+        archive,
         schedule: schedule?,
         duration,
         rpc_audit_retention: rpc_audit_retention?,
         processed_messages,
     })
+}
+
+fn scheduled_archive(section: Section<'_>) -> Option<ScheduledArchive> {
+    if !section.is_present() {
+        return None;
+    }
+    let directory = section.required::<String>(
+        "directory",
+        "set it to the absolute path of a directory that exists on every instance",
+    );
+    if directory.as_ref().is_some_and(|it| !it.starts_with('/')) {
+        section.report_problem("directory", "must be an absolute path");
+    }
+    let keep = section.parsed_or("keep", ScheduledArchive::DEFAULT_KEEP);
+    section.finish();
+    Some(ScheduledArchive { directory: directory?.into(), keep })
 }
 
 fn processed_messages(section: Section<'_>) -> Option<ProcessedMessageCleanup> {

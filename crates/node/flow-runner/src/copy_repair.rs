@@ -65,8 +65,11 @@ enum Phase {
 impl State {
     /// An unknown value counts as absent, which starts a repair.
     async fn load(store: &Store) -> Result<Self, quorate_storage::Error> {
-        let text = store.setting(SETTING).await?;
-        Ok(text.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default())
+        Ok(Self::decode(store.setting(SETTING).await?.as_deref()))
+    }
+
+    fn decode(text: Option<&str>) -> Self {
+        text.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default()
     }
 
     fn workers_hash(&self) -> SecureHash {
@@ -198,7 +201,8 @@ impl CopyRepair {
         let Some(notary) = OwnNotary::find(&self.network.borrow()) else {
             return Ok(POLL_INTERVAL);
         };
-        let stored = State::load(&self.store).await?;
+        let setting = self.store.setting(SETTING).await?;
+        let stored = State::decode(setting.as_deref());
         if notary.has_never_had_others(&stored) {
             return Ok(POLL_INTERVAL);
         }
@@ -259,6 +263,8 @@ impl CopyRepair {
         if state == stored {
             return Ok(POLL_INTERVAL);
         }
+        // An import of archived history restarts the repair.
+        unit.expected_settings.push((SETTING.to_owned(), setting));
         unit.settings.push((SETTING.to_owned(), serde_json::to_string(&state).ok()));
         self.writer.commit(unit).await?;
         Ok(PAGE_PAUSE)

@@ -104,6 +104,8 @@ struct CommitResult {
     result: Result<Committed, CommitError>,
     /// The current token, if the commit was rejected because of an earlier one.
     token: Option<RecoveryToken>,
+    /// Whether the commit was rejected because history was archived after the step had found it.
+    is_lookup_outdated: bool,
 }
 
 /// The parts of a flow step that the driver needs again after the step is committed.
@@ -111,6 +113,7 @@ struct CommitResult {
 struct StepSummary {
     outcome: Option<FlowOutcome>,
     recorded: Vec<Recording>,
+    found: quorate_flow::Found,
     /// The flow's trace span, if the flow finishes with this step.
     span: Option<Box<Span>>,
 }
@@ -721,6 +724,7 @@ impl FlowDriver {
         let summary = StepSummary {
             outcome: step.outcome.clone(),
             recorded: step.recordings.clone(),
+            found: step.found.clone(),
             span: self.final_span(&step).map(Box::new),
         };
         let change = self.context.shares_changes.then(|| {
@@ -759,7 +763,8 @@ impl FlowDriver {
             None => self.context.machine.partitions(),
         };
         self.releases.work_started(partitions);
-        let forgeries = self.context.host.forgeries();
+        let host = Arc::clone(&self.context.host);
+        let forgeries = host.forgeries();
         let now = self.now();
         let shutdown = self.context.tasks.shutdown().clone();
         self.commits.push(Box::pin(async move {
@@ -777,7 +782,10 @@ impl FlowDriver {
                 // If this read fails, the repeated step is rejected again.
                 token = Box::pin(store.recovery_token(notary)).await.ok();
             }
-            Some(CommitResult { flow, partitions, summary, result, token })
+            let is_lookup_outdated = matches!(&result, Err(CommitError::Rejected(reason))
+                if matches!(**reason, RejectionError::Archived))
+                && Box::pin(host.forget_archived(&summary.found, &summary.recorded)).await;
+            Some(CommitResult { flow, partitions, summary, result, token, is_lookup_outdated })
         }));
     }
 
@@ -809,6 +817,10 @@ impl FlowDriver {
                 });
                 self.resume_after_commit(flow, committed.locked);
                 self.channel.flows.changes.push(flow, final_record);
+            }
+            (Some(flow), Err(_)) if completed.is_lookup_outdated => {
+                tracing::info!(%flow, "repeating a flow step that has used archived history");
+                self.handle_event(Event::LookupOutdated { flow });
             }
             (Some(flow), Err(CommitError::Rejected(reason)))
                 if matches!(*reason, RejectionError::ClientIdTaken(_)) =>

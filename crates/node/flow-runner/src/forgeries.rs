@@ -110,6 +110,21 @@ impl Forgeries {
         state.contains(id).await
     }
 
+    /// Returns whether a transaction contradicts a former notary's history, or has a stored forgery as a
+    /// parent. It need not be stored itself.
+    pub async fn is_forgery(&self, transaction: &SignedTransaction) -> Result<bool> {
+        if !self.has_former_notaries() {
+            return Ok(false);
+        }
+        for parent in dependencies_of(transaction) {
+            if self.contains(parent).await? {
+                return Ok(true);
+            }
+        }
+        let network = Arc::clone(&self.network.borrow());
+        contradicts_history(&network, transaction, &mut None).boxed().await
+    }
+
     /// Returns the stored forgeries, or 10,000 of them if there are more.
     pub async fn list(&self) -> Result<BTreeSet<TxId>> {
         if !self.has_former_notaries() {

@@ -250,6 +250,27 @@ impl FlowHost {
         self.transactions.cache(recorded.map(|it| (&it.transaction, it.is_hidden)));
     }
 
+    /// Handles a step that the store has rejected, because it relies on archived history. Returns whether
+    /// a repetition would behave differently, because a lookup or the cache was outdated.
+    pub(crate) async fn forget_archived(
+        &self,
+        found: &quorate_flow::Found,
+        recorded: &[Recording],
+    ) -> bool {
+        let mut used = found.clone();
+        for Recording { transaction, .. } in recorded {
+            used.transactions.extend(quorate_flow::standard::dependencies_of(transaction));
+            used.attachments.extend(transaction.wire().attachments());
+        }
+        // If this read fails, the repeated step is rejected again.
+        let Ok(pruned) = self.store.pruned_among(&used).await else { return true };
+        // If nothing is pruned any more, an import or another flow has stored it again.
+        self.transactions.forget(&pruned.transactions)
+            || !pruned.transactions.is_disjoint(&found.transactions)
+            || !pruned.attachments.is_disjoint(&found.attachments)
+            || pruned.is_empty()
+    }
+
     /// Returns whether a request may wait for other flows, a peer, an audit or a long read. A node that is
     /// stopping abandons it.
     pub(crate) fn may_wait(request: &HostRequest) -> bool {

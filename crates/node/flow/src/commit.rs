@@ -381,6 +381,22 @@ pub struct RecoveryToken {
     pub value: Option<String>,
 }
 
+/// The stored transactions and attachments that a flow has looked up and may rely on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Found {
+    /// The final transactions.
+    pub transactions: BTreeSet<TxId>,
+    /// The attachments.
+    pub attachments: BTreeSet<quorate_ledger::AttachmentId>,
+}
+
+impl Found {
+    /// Returns whether there is neither a transaction nor an attachment.
+    pub fn is_empty(&self) -> bool {
+        self.transactions.is_empty() && self.attachments.is_empty()
+    }
+}
+
 /// All changes that a flow made since its last checkpoint. The store commits them atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StepCommit {
@@ -418,6 +434,10 @@ pub struct StepCommit {
     /// transaction is already final, it rejects the step: see
     /// [`Event::StepOutdated`](crate::Event::StepOutdated).
     pub locked: BTreeMap<StateRef, u32>,
+    /// What the flow has found in the store in this step. The store keeps it until the flow finishes. If
+    /// it has been archived since, the store rejects the step: see
+    /// [`Event::LookupOutdated`](crate::Event::LookupOutdated).
+    pub found: Found,
     /// The exchanges of transactions with peers that the flow completed in this step.
     pub distributions: Vec<Distribution>,
     /// The deliveries that the node owes from now on, unless their transactions become void.

@@ -112,8 +112,8 @@ pub use {
     attachment::{AttachmentDigest, AttachmentHandle, ContentId, DraftPiece, PIECE_BYTES, pieces},
     commit::{
         Audience, Checkpoint, Delivery, Deposit, Direction, Distribution, FlowOutcome, FlowStart,
-        FlowStatus, InboxId, Origin, Recording, RecoveryToken, ScheduledAttempt, ScheduledRetry,
-        StepCommit, TimelineEvent, TimelineKind,
+        FlowStatus, Found, InboxId, Origin, Recording, RecoveryToken, ScheduledAttempt,
+        ScheduledRetry, StepCommit, TimelineEvent, TimelineKind,
     },
     context::{Offer, supervisor::Supervisor},
     header::{API_VERSION, pinned_package},

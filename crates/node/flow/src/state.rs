@@ -9,7 +9,7 @@
 mod scope;
 mod uncommitted;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -188,6 +188,31 @@ struct StepOutput {
     entropy: Vec<SecureHash>,
     /// See [`StepCommit::locked`].
     locked: BTreeMap<StateRef, u32>,
+    found: crate::Found,
+}
+
+impl StepOutput {
+    /// Notes the stored items that `reply` shows.
+    fn note_found(&mut self, request: &HostRequest, reply: &Reply) {
+        let found = &mut self.found;
+        match (request, reply) {
+            (HostRequest::MissingTransactions { ids, .. }, Reply::TxIds(missing)) => {
+                let missing = BTreeSet::from_iter(missing);
+                found.transactions.extend(ids.iter().filter(|id| !missing.contains(id)));
+            }
+            (HostRequest::MissingAttachments { ids }, Reply::Attachments(missing)) => {
+                let missing = BTreeSet::from_iter(missing);
+                found.attachments.extend(ids.iter().filter(|id| !missing.contains(id)));
+            }
+            (HostRequest::Attachment { id }, Reply::Attachment(_)) => {
+                found.attachments.insert(*id);
+            }
+            (HostRequest::StoreAttachment { data }, Reply::Done) => {
+                found.attachments.insert(AttachmentId::of(data));
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The resource use and status of a flow that runs as WebAssembly.
@@ -590,6 +615,7 @@ impl FlowState {
         step.staged = output.staged;
         step.progress = output.progress;
         step.locked = output.locked;
+        step.found = output.found;
         step.consumed = self.sessions.mailboxes().begin_commit();
         step.recovery_tokens = self.sessions.take_recovery_tokens();
         step.outgoing = self.sessions.take_outgoing();
@@ -688,6 +714,9 @@ impl FlowState {
             (Some(pending), Some(reply)) if pending.sequence == sequence => {
                 let kind = pending.kind;
                 let tag = pending.tag;
+                if let WaitCondition::Host(request) = &pending.condition {
+                    self.output.note_found(request, &reply);
+                }
                 self.add_entry(sequence, kind, tag, &reply);
                 self.pending = None;
                 Poll::Ready(reply)

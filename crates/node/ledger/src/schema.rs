@@ -590,6 +590,8 @@ const NODE_COLUMNS: [&str; 2] = ["tx_id", "idx"];
 pub const NODE_RELATIONS: &[&str] = &[
     "activity_samples",
     "app_packages",
+    "archive_runs",
+    "archived_attachments",
     "archived_transactions",
     "archives",
     "attachment_drafts",
@@ -642,6 +644,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "ownership_events",
     "ownership_events_number",
     "partitions",
+    "pins",
     "quorate_migrations",
     "recovered_client_tags",
     "revoked_logins",

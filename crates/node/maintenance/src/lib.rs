@@ -68,6 +68,22 @@ pub struct MaintenanceMode {
     pub rpc_audit_retention: Period,
     /// If set, maintenance also deletes old message deduplication records.
     pub processed_messages: Option<ProcessedMessageCleanup>,
+    /// If set, each window also asks the node to archive old history.
+    pub archive: Option<ScheduledArchive>,
+}
+
+/// The `maintenanceMode.archive` section.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScheduledArchive {
+    /// The absolute path of the existing directory for the files.
+    pub directory: std::path::PathBuf,
+    /// The period whose history stays in the database.
+    pub keep: Period,
+}
+
+impl ScheduledArchive {
+    /// The period that is kept unless the operator names another.
+    pub const DEFAULT_KEEP: Period = Period::Days(90);
 }
 
 /// The `processedMessageCleanup` section, which sets how long message deduplication records are
@@ -220,11 +236,13 @@ pub struct MaintenanceScheduler {
 
 impl MaintenanceScheduler {
     /// Runs maintenance windows until the node stops. `tasks` is called at the start of each window
-    /// to get the tasks to run.
-    pub async fn run(self, cleaner: TableCleaner, tasks: impl Fn() -> Vec<MaintenanceTask> + Send) {
-        let this = &self;
-        let cleaner = &cleaner;
-        this.run_windows(|| this.perform_all(cleaner, tasks())).await;
+    /// and returns the tasks to run.
+    pub async fn run<F: Future<Output = Vec<MaintenanceTask>>>(
+        self,
+        cleaner: TableCleaner,
+        tasks: impl Fn() -> F,
+    ) {
+        self.run_windows(|| async { self.perform_all(&cleaner, tasks().await).await }).await;
     }
 
     /// Runs every maintenance task once. A failed task does not prevent the others from running.

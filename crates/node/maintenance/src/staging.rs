@@ -1,4 +1,4 @@
-//! Deletes the staged data of finished backchain transfers, and outdated drafts of attachments. A flow's
+//! Deletes the staged data of finished backchain transfers, and outdated pins and drafts of attachments. A flow's
 //! last commit does not delete them, because a long backchain would occupy the writer and hold the feeds back for seconds.
 
 use std::time::Duration;
@@ -28,7 +28,10 @@ impl TableCleaner {
 
     async fn delete_staged(&self) -> Result<(), TaskError> {
         loop {
-            let outdated = self.store.outdated_staging().await?;
+            let mut outdated = self.store.outdated_staging().await?;
+            if outdated.is_empty() {
+                outdated = self.store.outdated_pins().await?;
+            }
             if outdated.is_empty() {
                 return delete_outdated_drafts(&self.store, &self.writer).await;
             }

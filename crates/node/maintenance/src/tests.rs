@@ -13,6 +13,7 @@ const START: &str = "2026-11-20T14:00:00Z";
 
 fn mode(schedule: &str, seconds: u64) -> MaintenanceMode {
     MaintenanceMode {
+        archive: None,
         schedule: schedule.parse().unwrap(),
         duration: Duration::from_secs(seconds),
         rpc_audit_retention: Period::Days(100),

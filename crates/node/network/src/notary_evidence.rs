@@ -194,11 +194,10 @@ pub async fn read_page(
 ) -> Result<EvidencePage, quorate_storage::Error> {
     let from = query.from.to_be_bytes();
     let limit = MAX_PAGE_TRANSACTIONS as u32 + 1;
-    let mut listed = store.transactions_from(&from, limit).await?;
-    listed.extend(store.tombstones_from(&from, limit).await?);
+    let mut listed = store.spend_records_from(&from, limit).await?;
     let void = store.void_transactions_from(&query.notary.name, &from, limit).await?;
     listed.extend(void.iter().map(|id| (*id, 0)));
-    // The sort is stable, so an archived transaction that is stored again keeps its stored size.
+    // The sort is stable, so a void transaction that is stored again keeps its stored size.
     listed.sort_by_key(|(id, _)| *id);
     listed.dedup_by_key(|(id, _)| *id);
     let mut ids = Vec::new();
@@ -216,16 +215,18 @@ pub async fn read_page(
         next: listed.get(ids.len()).map(|(id, _)| cursor(id)),
     };
     let mut page_bytes = canonical::encode(&page).len();
-    let stored = store.transactions(&ids).await?;
-    let archived = store.archived_evidence(&ids).await?;
+    let records = store.spend_records(&ids).await?;
     for id in &ids {
-        let item = match archived.get(id) {
-            Some(bytes) => Some(decode_evidence(id, bytes)?),
+        let item = match records.get(id) {
+            Some(quorate_storage::SpendRecord::Archived(bytes)) => {
+                Some(decode_evidence(id, bytes)?)
+            }
             // A peer's forgery in an in-flight transaction must not invalidate the page.
-            None => stored.get(id).and_then(|it| {
-                evidence(&it.transaction)
-                    .filter(|(_, signature)| it.is_final || signature.verify(id).is_ok())
-            }),
+            Some(quorate_storage::SpendRecord::Stored { transaction, is_final }) => {
+                evidence(transaction)
+                    .filter(|(_, signature)| *is_final || signature.verify(id).is_ok())
+            }
+            None => None,
         };
         let item = item.filter(|(tear_off, _)| tear_off.notary() == Some(&query.notary));
         page_bytes += match &item {

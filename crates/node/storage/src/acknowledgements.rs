@@ -1,4 +1,4 @@
-//! Stores an operator's acknowledgements, whether or not the node is running.
+//! Stores an operator's acknowledgements and requests, whether or not the node is running.
 
 use std::time::Duration;
 
@@ -32,5 +32,26 @@ impl Store {
         connection.commit().await.context(operation)?;
         connection.close().await;
         Ok(())
+    }
+
+    /// Sets a setting if it has the value `expected`, and returns whether it had. Otherwise this is like
+    /// [`Self::acknowledge`].
+    pub async fn replace_setting(
+        &self,
+        name: &str,
+        expected: Option<String>,
+        value: String,
+    ) -> Result<bool, Error> {
+        self.verify().await?;
+        let operation = "storing a request to the node";
+        let mut connection = begin(self, LOCK_TIMEOUT).await?;
+        RowLock::Settings.acquire(&mut connection).await?;
+        let sql = "INSERT INTO settings (name, value) SELECT $1, $3
+                   WHERE (SELECT value FROM settings WHERE name = $1) IS NOT DISTINCT FROM $2
+                   ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+        let changed = connection.execute(operation, sql, values![name, expected, value]).await?;
+        connection.commit().await.context(operation)?;
+        connection.close().await;
+        Ok(changed > 0)
     }
 }

@@ -54,9 +54,28 @@ pub struct ArchivedAttachment {
     pub content: Vec<u8>,
 }
 
+/// The random ID of one attempt to archive or to import. A database has at most one open run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunId(pub [u8; 16]);
+
+/// A file into which history was pruned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ArchiveFile {
+    /// The path to which it was written.
+    pub path: String,
+    /// The instance that has written it.
+    pub instance: String,
+    /// Its SHA-256 checksum.
+    pub checksum: SecureHash,
+    /// The number of its transactions that have left the database.
+    pub pruned: u64,
+}
+
 /// One batch of history to delete, after it has been written to an archive file.
 #[derive(Debug)]
 pub struct Pruning {
+    /// The run that has planned the batch. It must have been open since before the planning.
+    pub run: RunId,
     /// The SHA-256 checksum of the archive file.
     pub checksum: SecureHash,
     /// The path of the archive file, for the operator.
@@ -68,8 +87,10 @@ pub struct Pruning {
 }
 
 /// One batch of archived history to put back.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Import {
+    /// The open run.
+    pub run: RunId,
     /// The transactions with their vault rows. Their attachments must be stored first.
     pub transactions: Vec<ArchivedTransaction>,
 }

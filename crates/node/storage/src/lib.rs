@@ -120,8 +120,12 @@ use quorate_ledger::schema::MappedSchema;
 
 pub use activity::{ACTIVITY_INTERVAL, ACTIVITY_RETENTION, Activity, ActivityStep};
 pub use adhoc_query::AdHocQueryError;
-pub use archive::{ArchiveBatch, ArchivePlan, ArchiveSummary};
-pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning};
+pub use archive::{
+    ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS, SpendRecord,
+};
+pub use archived::{
+    ArchiveFile, ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning, RunId,
+};
 pub use audit::{
     MAX_CLEANUP_ROWS, MAX_HISTORY_CLEANUPS, OutdatedHistory, RpcAuditFilter, RpcAuditRecord,
 };

@@ -94,6 +94,7 @@ pub(crate) struct PreparedStep {
     pub(crate) staged: Option<quorate_flow::StagedWrites>,
     /// See [`StepCommit::locked`](quorate_flow::StepCommit::locked).
     pub(crate) locked: BTreeMap<StateRef, u32>,
+    pub(crate) found: quorate_flow::Found,
     pub(crate) outcome: Option<FlowOutcome>,
 }
 
@@ -286,6 +287,7 @@ impl PreparedUnit {
             recordings,
             client_tag,
             locked,
+            found,
             distributions,
             deliveries,
             attachments,
@@ -319,6 +321,7 @@ impl PreparedUnit {
             entries,
             staged,
             locked,
+            found,
             outcome,
         });
         recordings
@@ -350,6 +353,15 @@ impl PreparedUnit {
 }
 
 impl PreparedRecording {
+    /// Returns whether the vault gets one of the outputs.
+    pub(crate) fn keeps_outputs(&self) -> bool {
+        match self.states {
+            StatesToRecord::None => false,
+            StatesToRecord::OnlyRelevant => self.outputs.iter().any(|output| output.relevant),
+            StatesToRecord::AllVisible => !self.outputs.is_empty(),
+        }
+    }
+
     pub(crate) fn new(recording: Recording, relevance: &Relevance, schemas: &Schemas) -> Self {
         let states = recording.states;
         let finality = recording.finality;

@@ -254,8 +254,8 @@ macro_rules! batch {
                 $crate::sql::BatchStatement::deletion($table, &$key, $condition, $scalars, &columns)
             });
     };
-    ($name:ident, $scalars:expr, [$($column:ident : $kind:ident),* $(,)?], $sql:expr) => {
-        static $name: std::sync::LazyLock<$crate::sql::BatchStatement> =
+    ($vis:vis $name:ident, $scalars:expr, [$($column:ident : $kind:ident),* $(,)?], $sql:expr) => {
+        $vis static $name: std::sync::LazyLock<$crate::sql::BatchStatement> =
             std::sync::LazyLock::new(|| {
                 let columns = [$((stringify!($column), $crate::sql::Kind::$kind)),*];
                 $crate::sql::BatchStatement::new($sql, $scalars, &columns)

@@ -15,7 +15,7 @@ use quorate_ledger::fresh_key::FreshOwners;
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{StateAndRef, StateRef, Timestamp, TxId};
 
-use crate::archived::{Import, Pruning};
+use crate::archived::{Import, Pruning, RunId};
 use crate::backfill::BackfillPage;
 use crate::error::Error;
 use crate::spends::{NotaryResult, ReplicaCommit};
@@ -165,6 +165,16 @@ pub enum Operation {
     /// Lets the unit's recordings of these final transactions add the relevant outputs that the vault
     /// lacks, because the node did not recognise their keys when it first recorded them.
     ReviewOutputs(Vec<TxId>),
+    /// Opens a run of archiving in place of any other. From now on, each commit pins the history
+    /// from before `cutoff` that it uses.
+    OpenArchiveRun {
+        /// A new random value.
+        id: RunId,
+        /// The run prunes no history from this time on.
+        cutoff: Timestamp,
+    },
+    /// Closes a run of archiving, if it is still the open one.
+    CloseArchiveRun(RunId),
     /// Stores packages, by hash.
     StorePackages(Vec<(SecureHash, Vec<u8>)>),
     /// Stores or replaces a fetched contract module, by code hash.
@@ -362,6 +372,7 @@ impl Cleanup {
             | Outdated::Archived(_)
             | Outdated::Imported(_)
             | Outdated::Draft(_) => false,
+            Outdated::Pins(pins) => pins.is_empty(),
             Outdated::Staging(transfer) => transfer.is_none(),
             Outdated::FlowChanges(up_to) => up_to.is_none(),
         }
@@ -385,6 +396,8 @@ pub(crate) enum Outdated {
     Archived(Pruning),
     /// Archived history, which replaces its tombstones.
     Imported(Import),
+    /// Pins that no longer count, each with its item and its holder.
+    Pins(Vec<(Vec<u8>, Vec<u8>)>),
     /// A draft of an attachment.
     Draft(quorate_flow::ContentId),
     /// A finished backchain transfer, with the key before which its staged entries are deleted.
@@ -593,6 +606,18 @@ pub enum RejectionError {
          ask again"
     )]
     NotaryRecovered(X500Name),
+    /// A flow's step relies on a transaction or an attachment that is only in an archive.
+    #[error(
+        "it needs a transaction or an attachment that has been archived; import that with \
+         `quorate node archive import`, and retry the flow"
+    )]
+    Archived,
+    /// These transactions have come into use since their pruning was planned. Nothing was pruned.
+    #[error("{} of the transactions to archive are in use", .0.len())]
+    Pinned(Vec<TxId>),
+    /// The unit belongs to a run of archiving that is no longer open.
+    #[error("another instance has taken the archiving over")]
+    RunClosed,
     /// A member's parcels have reached [`UnitOfWork::deposit_quota`].
     #[error("the member's quota for deposits is used up")]
     QuotaUsedUp,

@@ -140,6 +140,17 @@ impl History {
                 check_dependencies(connection, transaction);
             }
         }
+        if is_honest && changes.iter().any(|it| matches!(it, Change::Pruned)) {
+            event!("pruning" => "by {node}");
+            let mut statement =
+                connection.prepare_cached("SELECT bytes FROM transactions").unwrap();
+            for bytes in statement.query_map([], |row| row.get::<_, Vec<u8>>(0)).unwrap() {
+                check_dependencies(
+                    connection,
+                    &SignedTransaction::decode(&bytes.unwrap()).unwrap(),
+                );
+            }
+        }
         let is_reset = writer.is_command || changes.iter().any(|it| matches!(it, Change::Reset));
         // A reset or a change of epoch can also use more inbox numbers than the sequence advances.
         if !is_reset && !changes.iter().any(|it| matches!(it, Change::EpochEnded)) {
@@ -183,7 +194,11 @@ impl Record {
     fn apply(&mut self, name: &'static str, number: u64, change: Change) {
         let node = self.nodes.get_mut(name).unwrap();
         match change {
-            Change::Reset | Change::Overcounted(_) | Change::EpochEnded | Change::Other => {}
+            Change::Reset
+            | Change::Overcounted(_)
+            | Change::EpochEnded
+            | Change::Other
+            | Change::Pruned => {}
             Change::Logged { commit, .. } => drop(node.numbers.insert(commit, number)),
             Change::Granted(partition) => drop(node.granted.insert(partition, number)),
             Change::Flow(row) => node.write_flow(name, row, number),

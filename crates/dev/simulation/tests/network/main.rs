@@ -18,6 +18,7 @@
 //! | `random`, `trace` | The run's randomness, clock and record of events |
 
 mod app;
+mod archiving;
 mod faults;
 mod history;
 mod hostile_app;
@@ -48,8 +49,11 @@ fn network_keeps_its_guarantees() {
     // The runs prove nothing unless flows completed and faults occurred.
     assert!(totals.get("result completed") > 4 * count, "{totals}");
     if count >= 100 {
-        for counter in
-            faults::COUNTERS.into_iter().chain(workload::COUNTERS).chain(key_succession::COUNTERS)
+        for counter in faults::COUNTERS
+            .into_iter()
+            .chain(workload::COUNTERS)
+            .chain(key_succession::COUNTERS)
+            .chain(archiving::COUNTERS)
         {
             assert!(totals.get(counter) > 0, "no run had a {counter}");
         }

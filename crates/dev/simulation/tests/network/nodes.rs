@@ -118,6 +118,8 @@ pub(crate) struct Node {
     pub(crate) is_recovering: Cell<bool>,
     /// Whether a kill, a rollback or a recovery may have ended any of its flows.
     pub(crate) has_lost_flows: Cell<bool>,
+    /// Whether its recovery waits for other members to import their archives.
+    pub(crate) lacks_archived_history: Cell<bool>,
     /// Whether the node has fetched its transactions from a validating notary after all attacks.
     pub(crate) has_fetched_withheld: Cell<bool>,
     /// No process starts before this time.
@@ -239,6 +241,7 @@ impl Node {
             is_stopped: false.into(),
             is_recovering: false.into(),
             has_lost_flows: false.into(),
+            lacks_archived_history: Cell::default(),
             has_fetched_withheld: false.into(),
             paused_until: Cell::default(),
             app: if is_hostile { Arc::new(HostileApp(honest)) } else { Arc::new(honest) },

@@ -55,8 +55,13 @@ async fn recover_member(node: &Node) {
             report.map(|report| without_hostile_offers(node, report))
         };
         match node.run_command(command).await {
-            Some(Ok(report)) if !report.can_fetch_more() => return,
+            Some(Ok(report)) if !report.can_fetch_more() => {
+                return node.lacks_archived_history.set(false);
+            }
             Some(Ok(report)) => {
+                if report.members.iter().any(|member| member.archived > 0) {
+                    node.lacks_archived_history.set(true);
+                }
                 event!("partial recovery" => "of {}", node.name);
                 tracing::info!("{report:?}");
                 options.fetch_only = true;

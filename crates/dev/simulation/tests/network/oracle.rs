@@ -121,7 +121,7 @@ fn state_ref(row: &Row<'_>) -> StateRef {
 }
 
 fn stored_transactions(node: &Node) -> BTreeMap<TxId, bool> {
-    let sql = "SELECT tx_id, status FROM transactions";
+    let sql = "SELECT tx_id, status FROM transactions UNION ALL SELECT tx_id, 1 FROM archived_transactions";
     node.database.query(sql, |row| (tx_id(row, 0), row.get_unwrap(1))).into_iter().collect()
 }
 
@@ -194,6 +194,8 @@ fn check_vault(
     let sql = "SELECT tx_id, idx, status FROM vault_states WHERE state IS NOT NULL";
     let vault = node.database.query(sql, |row| (state_ref(row), row.get_unwrap::<_, bool>(2)));
     let vault = BTreeMap::from_iter(vault);
+    let archived =
+        node.database.query("SELECT tx_id FROM archived_transactions", |row| tx_id(row, 0));
     let own_key = identity_key(name).public().clone();
     let hostile_key = world.hostile_member().map(|it| identity_key(it.name).public().clone());
     let mut exempt = BTreeSet::new();
@@ -211,7 +213,9 @@ fn check_vault(
         for output in wire.outputs_with_refs() {
             let state = output.reference;
             let is_own = *owner_of(&output.state.participants[0]).host() == own_key;
-            expect!(vault.contains_key(&state) || !is_own, "{name} lacks its state {state}");
+            let is_archived = archived.contains(id) && ledger.spent.contains_key(&state);
+            let is_kept = vault.contains_key(&state) || is_archived;
+            expect!(is_kept || !is_own, "{name} lacks its state {state}");
             let may_have = is_own || output.state.is::<Account>();
             assert!(!vault.contains_key(&state) || may_have, "{name} has another's state {state}");
         }

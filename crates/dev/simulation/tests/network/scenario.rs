@@ -16,7 +16,7 @@ use crate::oracle::{self, Pending};
 use crate::os::database::Snapshot;
 use crate::trace::{self, SIMULATED_MILLIS, event};
 use crate::workload::Workload;
-use crate::{key_succession, operator, random};
+use crate::{archiving, key_succession, operator, random};
 
 const FAULT_PERIOD: Duration = Duration::from_secs(8);
 
@@ -59,6 +59,9 @@ pub(crate) async fn run(templates: &Path, directory: &Path) {
     scenario
         .wait_until("the nodes have started", async || oracle::check_health(&world).await)
         .await;
+    for node in world.nodes.iter().filter(|node| !node.is_hostile && random::chance(400)) {
+        spawn_local(archiving::watch(world.clone(), node.clone()));
+    }
     let backups = Vec::from_iter(world.members().iter().map(|it| (it, it.database.snapshot())));
 
     scenario.workload.schedule(FAULT_PERIOD);

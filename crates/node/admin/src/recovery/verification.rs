@@ -126,6 +126,7 @@ impl Verification<'_> {
         let describe = |rejection| format!("transaction {id}: {}", error_chain(&rejection));
         match verify_stored(self.ledger, &stored.transaction).await? {
             Ok(()) => {}
+            Err(_) if self.is_archived(id).await? => return Ok(()),
             Err(rejection @ (Rejection::Unverified(_) | Rejection::MissingContract(_))) => {
                 self.report.unverified.add(describe(rejection))
             }
@@ -152,7 +153,7 @@ impl Verification<'_> {
             kept.map(|(index, _)| index).filter(|it| in_vault.binary_search(it).is_err()),
         );
         // The outputs of an archived transaction stay out of the vault if a peer sends it again.
-        if !missing.is_empty() && self.store.tombstones(&[id]).await?.is_empty() {
+        if !missing.is_empty() && !self.is_archived(id).await? {
             for index in missing {
                 self.add_fault(format!(
                     "state {} is missing from the vault",
@@ -199,6 +200,9 @@ impl Verification<'_> {
         let reference = row.reference;
         let producer = self.final_transaction(reference.tx).await?;
         let Some(output) = producer.and_then(|it| it.wire().output(reference.index)) else {
+            if self.is_archived(reference.tx).await? {
+                return Ok(());
+            }
             self.add_fault(format!("state {reference} is not an output of a final transaction"));
             return Ok(());
         };
@@ -212,7 +216,7 @@ impl Verification<'_> {
                 }
                 return Ok(());
             }
-            if !self.store.tombstones(&[consumer]).await?.is_empty() {
+            if self.is_archived(consumer).await? {
                 return Ok(());
             }
         }
@@ -283,11 +287,19 @@ impl Verification<'_> {
         let states = Vec::from_iter(spent.into_keys());
         let consumed = self.store.consumed_among(&states).await?;
         for state in states.into_iter().filter(|it| !consumed.contains(it)) {
+            if self.is_archived(state.tx).await? {
+                continue;
+            }
             self.add_fault(format!(
                 "state {state} is unconsumed, but its notary has recorded it as spent"
             ));
         }
         Ok(())
+    }
+
+    /// The running node may prune a transaction and its parents between two reads.
+    async fn is_archived(&self, id: TxId) -> Result<bool, Error> {
+        Ok(!self.store.tombstones(&[id]).await?.is_empty())
     }
 
     async fn final_transaction(&self, id: TxId) -> Result<Option<SignedTransaction>, Error> {

@@ -4,7 +4,7 @@
 //! large vault, most payments spend a state whose transaction is no longer cached. The query for the
 //! sizes therefore also caches small transactions, which saves the later queries for them.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Mutex;
 
 use quorate_ledger::{SignedTransaction, TxId};
@@ -70,6 +70,17 @@ impl FinalTransactions {
         for (transaction, is_hidden) in transactions {
             cache.insert(transaction, is_hidden);
         }
+    }
+
+    /// Empties the cache if it has one of `pruned`, and returns whether it had. It then probably has
+    /// further transactions that are no longer stored.
+    pub(super) fn forget(&self, pruned: &BTreeSet<TxId>) -> bool {
+        let mut cache = lock(&self.cache);
+        let is_outdated = pruned.iter().any(|id| cache.transactions.contains_key(id));
+        if is_outdated {
+            *cache = Cache::default();
+        }
+        is_outdated
     }
 
     /// Returns the cached transactions among `ids`, and the other IDs.

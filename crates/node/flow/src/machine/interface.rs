@@ -246,6 +246,13 @@ pub enum Event {
         /// The ID of the flow whose step the store rejected.
         flow: FlowId,
     },
+    /// Reports that the store rejected the flow's latest [`Action::Commit`], because something that the
+    /// step has [found](crate::StepCommit::found) has been archived since. The flow repeats the step, even
+    /// its first one, and then finds that item missing.
+    LookupOutdated {
+        /// The ID of the flow whose step the store rejected.
+        flow: FlowId,
+    },
     /// Fires the flow timers that are due: sleeps, receive timeouts and retries of failed requests.
     Tick,
     /// Kills a flow at an operator's request. If the flow has [`FlowView::commitments`], its outcome
@@ -277,6 +284,7 @@ impl Event {
             | Self::Committed { flow }
             | Self::CommitFailed { flow, .. }
             | Self::StepOutdated { flow }
+            | Self::LookupOutdated { flow }
             | Self::Kill { flow }
             | Self::Pause { flow }
             | Self::Retry { flow } => Some(*flow),

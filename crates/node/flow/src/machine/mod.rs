@@ -383,7 +383,10 @@ impl Machine {
             self.apply(event);
         } else if matches!(
             event,
-            Event::Committed { .. } | Event::CommitFailed { .. } | Event::StepOutdated { .. }
+            Event::Committed { .. }
+                | Event::CommitFailed { .. }
+                | Event::StepOutdated { .. }
+                | Event::LookupOutdated { .. }
         ) {
             // The flow is being released. The next owner repeats its remaining work, but would not
             // know of an operator's command that waited for this commit.
@@ -446,6 +449,7 @@ impl Machine {
                 let lifecycle = flows.update(flow, |instance| instance.on_step_outdated(env));
                 self.remove_if_ended(flow, lifecycle);
             }
+            Event::LookupOutdated { flow } => drop(flows.update(flow, |it| it.repeat_step(env))),
             Event::Tick => self.on_tick(),
             Event::Kill { flow } => self.on_command(flow, Command::Kill),
             Event::Pause { flow } => self.on_command(flow, Command::Pause),

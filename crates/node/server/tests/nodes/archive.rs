@@ -1,7 +1,7 @@
 //! Tests that archiving loses nothing that the node, its peers or the notary need.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_cash::cash::move_command;
 use quorate_flow::standard::dependencies_of;
@@ -11,11 +11,10 @@ use quorate_ledger::{
     AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TransactionBuilder,
     TransactionState,
 };
-use quorate_node::{NodeOptions, RecoveryError};
-use quorate_node_admin::archive::{self, ArchiveError, ArchiveSummary, VerifiedArchive};
-use quorate_node_admin::recovery::{OnProgress, RecoveryOptions};
-use quorate_storage::lease::{self, Candidate, Holder, Policy};
-use quorate_storage::{CommitError, Store, UnitOfWork};
+use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_archive::{ArchiveError, Job, JobState, Task};
+use quorate_storage::{ArchiveFile, Store, UnitOfWork};
+use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, hostile};
 use serde_json::json;
 
@@ -23,39 +22,51 @@ use crate::ledger_recovery::{
     delete_database, except_lost_deposits, lose_deposits, recover, rows, wait_until_delivered,
     wait_until_idle,
 };
-use crate::notary_recovery::{self, command, commit};
+use crate::notary_recovery::{self, commit};
 use crate::world::*;
 
-const QUIET: OnProgress<'static> = &|_, _, _| {};
-
-type Archived = Result<(ArchiveSummary, Option<VerifiedArchive>), ArchiveError>;
-
-async fn archive(world: &TestNetwork, progress: OnProgress<'_>) -> Archived {
-    archive_of(world, "PartyA", progress).await
+async fn wait_for_job(store: &Store) -> Job {
+    let load = async || Job::load(store).await.unwrap().unwrap();
+    until("the job has finished", async || load().await.is_finished()).await;
+    load().await
 }
 
-/// Archives all of a node's unneeded history into its base directory.
-pub(crate) async fn archive_of(
-    world: &TestNetwork,
-    organisation: &str,
-    progress: OnProgress<'_>,
-) -> Archived {
-    let directory = world.directory(organisation);
-    let run = async |mut node: NodeOptions| {
-        // Otherwise the command would take a running instance in this process for itself.
-        node.configuration.mutual_exclusion.machine_name = "command".to_owned();
-        archive::archive(node, Timestamp::MAX, &directory, progress).await
-    };
-    command(world, organisation, run).await
+/// Lets a running node perform `task`, and returns the result and the new files.
+async fn perform(world: &TestNetwork, node: &str, task: Task) -> (JobState, Vec<ArchiveFile>) {
+    let store = connect_store(&world.directory(node)).await;
+    Job::submit(&store, task).await.unwrap();
+    let job = wait_for_job(&store).await;
+    let files = job.files(&store).await.unwrap();
+    store.close().await;
+    (job.state, files)
 }
 
+fn everything_into(directory: PathBuf) -> Task {
+    Task::Archive { directory, cutoff: Timestamp::MAX }
+}
+
+/// Archives all of a running node's unneeded history into its base directory.
+pub(crate) async fn archive(world: &TestNetwork, node: &str) -> Vec<ArchiveFile> {
+    let (state, files) = perform(world, node, everything_into(world.directory(node))).await;
+    assert!(matches!(state, JobState::Archived { .. }), "{state:?}");
+    files
+}
+
+fn pruned(files: &[ArchiveFile]) -> u64 {
+    files.iter().map(|file| file.pruned).sum()
+}
+
+/// Returns the number of restored transactions, or the error.
 pub(crate) async fn import(
     world: &TestNetwork,
-    organisation: &str,
-    files: &[VerifiedArchive],
-) -> Result<u64, ArchiveError> {
-    let run = async |node| archive::import(node, files, QUIET).await;
-    command(world, organisation, run).await
+    node: &str,
+    files: &[ArchiveFile],
+) -> Result<u64, String> {
+    let files = files.iter().map(|file| PathBuf::from(&file.path)).collect();
+    match perform(world, node, Task::Import { files }).await.0 {
+        JobState::Imported { transactions, .. } => Ok(transactions),
+        other => Err(format!("{other:?}")),
+    }
 }
 
 /// Returns all rows of PartyA that archiving changes, except for the list of archives.
@@ -91,23 +102,16 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     pay(&client_a, "100", "PartyB").await.unwrap();
     issue(&client_a, "7").await;
     wait_until_idle([&client_a, &client_b]).await;
-    let configuration = world.node_options("PartyA").configuration;
-    let dry_run = archive::dry_run(&configuration, Timestamp::MAX, QUIET).await;
-    let (planned, _) = dry_run.unwrap();
-    let counts = (planned.transactions, planned.states, planned.kept);
-    assert_eq!(counts, (2, 1, 1));
-    stop_all([a, b]).await;
+    b.stop().await;
 
     let before = ledger(&world).await;
-    let (pruned, file) = archive(&world, QUIET).await.unwrap();
-    assert_eq!(pruned, planned);
-    let files = [file.unwrap()];
+    let files = archive(&world, "PartyA").await;
+    assert_eq!(pruned(&files), 2);
     let counts = Vec::from_iter(ledger(&world).await.iter().map(BTreeSet::len));
     assert_eq!(counts, [1, 1, 1, 0, 2]);
-    assert_eq!(archive(&world, QUIET).await.unwrap().1, None);
+    assert_eq!(archive(&world, "PartyA").await, []);
 
     // PartyB lacks nothing while it has the payment, and learns what it lacks afterwards.
-    let a = world.start("PartyA").await;
     let mut options = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     assert!(recover(&world, "PartyB", options.clone()).await.is_complete());
     delete_database(&world, "PartyB");
@@ -122,12 +126,14 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     let proven: u64 = report.members.iter().map(|it| it.transactions).sum();
     assert_eq!(proven, 1, "{report}");
 
-    a.stop().await;
-    let foreign = import(&world, "PartyB", &files).await;
-    assert!(matches!(foreign, Err(ArchiveError::UnknownArchive(_))));
+    let b = world.start("PartyB").await;
+    assert_contains(
+        &import(&world, "PartyB", &files).await.unwrap_err(),
+        "has pruned nothing into",
+    );
+    b.stop().await;
     assert_eq!(import(&world, "PartyA", &files).await.unwrap(), 2);
     assert_eq!(ledger(&world).await, before);
-    let a = world.start("PartyA").await;
     options.dry_run = false;
     options.fetch_only = true;
     let report = recover(&world, "PartyB", options.clone()).await;
@@ -135,8 +141,8 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     assert!(report.is_complete(), "{report:?}");
 
     // PartyA's own recovery does not fetch what it has archived.
+    assert_eq!(pruned(&archive(&world, "PartyA").await), 2);
     a.stop().await;
-    assert_eq!(archive(&world, QUIET).await.unwrap().0, planned);
     let b = world.start("PartyB").await;
     let report = recover(&world, "PartyA", options).await;
     assert!(report.is_complete(), "{report:?}");
@@ -171,20 +177,62 @@ async fn archived_payment_is_recovered_and_received_again_on_sqlite() {
     Box::pin(archived_payment_is_recovered_and_received_again(false)).await;
 }
 
+/// The payee still has the pruned parent in its cache, so it first requests no backchain.
 #[tokio::test(flavor = "multi_thread")]
-async fn running_busy_or_quarantined_node_is_refused() {
-    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+async fn coin_returns_to_a_running_node_that_has_archived_its_history() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client_a = a.client().await;
+    let client_b = b.client().await;
+    issue(&client_a, "100").await;
+    pay(&client_a, "100", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    start_flow(&client_a, "test.Nap", json!({ "millis": 600_000 })).await;
+    assert_eq!(pruned(&archive(&world, "PartyA").await), 2);
+
+    pay(&client_b, "40", "PartyA").await.unwrap();
+    until("the payee has the payment", async || balance(&client_a).await == 4_000).await;
+    assert_eq!(ledger(&world).await[0].len(), 3, "the backchain is stored again");
+    pay(&client_a, "40", "PartyB").await.unwrap();
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_waits_for_the_node_and_can_be_cancelled() {
+    let (world, store) = node_with_chain(false, 2).await;
+    let task = everything_into(world.directory("PartyA"));
+    Job::submit(&store, task.clone()).await.unwrap();
+    assert!(matches!(Job::submit(&store, task.clone()).await, Err(ArchiveError::Busy)));
+    assert!(Job::cancel(&store).await.unwrap());
+    Job::submit(&store, task.clone()).await.unwrap();
     let a = world.start("PartyA").await;
-    start_flow(&a.client().await, "test.Nap", json!({ "millis": 600_000 })).await;
-    let error = archive(&world, QUIET).await.unwrap_err();
-    let is_held = matches!(error, ArchiveError::Node(RecoveryError::LeaseHeld { .. }));
-    assert!(is_held, "{error:?}");
+    let files = wait_for_job(&store).await.files(&store).await.unwrap();
+    assert_eq!(import(&world, "PartyA", &files).await, Ok(2));
+    assert!(!Job::submit_scheduled(&store, task.clone()).await.unwrap(), "an import is protected");
     a.stop().await;
-    assert_contains(&archive(&world, QUIET).await.unwrap_err(), "test.Nap");
-    let store = connect_store(&world.directory("PartyA")).await;
+
     store.quarantine("rolled back").await.unwrap();
-    let error = archive(&world, QUIET).await.unwrap_err();
-    assert_contains(&format!("{error:?}"), "Quarantined");
+    assert_contains(&format!("{:?}", Job::submit(&store, task).await), "Quarantined");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn maintenance_window_archives() {
+    let (world, store) = node_with_chain(false, 2).await;
+    let directory = world.directory("PartyA");
+    let age = "UPDATE transactions SET recorded_at = 1; UPDATE vault_states SET consumed_at = 1";
+    crate::ledger_recovery::edit_database(&world, "PartyA", age).await;
+    let configuration = directory.join("node.conf");
+    let section = format!(
+        r#"
+        enterpriseConfiguration.maintenanceMode {{ schedule = "* * * * * *", duration = 1s,
+            rpcAuditDataRetentionPeriod = 1d, archive {{ directory = {directory:?}, keep = 1d }} }}"#
+    );
+    std::fs::write(&configuration, std::fs::read_to_string(&configuration).unwrap() + &section)
+        .unwrap();
+    let a = world.start("PartyA").await;
+    until("the history is archived", async || pruned(&store.archive_files(0).await.unwrap()) == 2)
+        .await;
+    a.stop().await;
 }
 
 /// Records a chain of `length` transactions that share an attachment. Each has a vault state that
@@ -238,55 +286,36 @@ async fn node_with_chain(on_postgres: bool, length: u32) -> (TestNetwork, Store)
     (world, store)
 }
 
-async fn verify_archives(directory: &Path) -> Vec<VerifiedArchive> {
-    let paths = std::fs::read_dir(directory).unwrap();
-    let paths = BTreeSet::from_iter(paths.map(|entry| entry.unwrap().path()));
-    let is_archive = |path: &&std::path::PathBuf| path.extension() == Some("archive".as_ref());
-    let mut archives = Vec::new();
-    for path in paths.iter().filter(is_archive) {
-        archives.push(archive::verify(path, QUIET).await.unwrap());
-    }
-    archives
-}
-
-/// An instance takes the lease after the first batch of 250 transactions has been pruned.
+/// The node stops after it has pruned some batches of 50 transactions, and continues when it starts.
 async fn interrupted_pruning_keeps_backchains(on_postgres: bool) {
-    let (world, store) = node_with_chain(on_postgres, 260).await;
+    let (world, store) = node_with_chain(on_postgres, 600).await;
     let before = ledger(&world).await;
-    let take_over = async || {
-        let holder = Holder::this_process("other", "other");
-        let mut candidate = Candidate::new(&store, lease::NODE_RESOURCE, holder, Policy::Always);
-        let fence = candidate.acquire().await.unwrap();
-        lease::release(&store, &fence).await.unwrap();
-    };
-    let runtime = tokio::runtime::Handle::current();
-    let progress = |stage: &str, done, _| {
-        if stage == "Pruning" && done > 0 {
-            tokio::task::block_in_place(|| runtime.block_on(take_over()));
-        }
-    };
-    let error = archive(&world, &progress).await.unwrap_err();
-    let ArchiveError::Node(RecoveryError::Commit(CommitError::Fenced(_))) = error else {
-        panic!("{error:?}");
-    };
+    let a = world.start("PartyA").await;
+    Job::submit(&store, everything_into(world.directory("PartyA"))).await.unwrap();
+    until("a batch is pruned", async || store.last_archive_number().await.unwrap() > 0).await;
+    a.stop().await;
     let listed = store.transactions_from(&[], 1_000).await.unwrap();
     let ids = Vec::from_iter(listed.into_iter().map(|(id, _)| id));
-    assert_eq!(ids.len(), 10);
     for stored in store.transactions(&ids).await.unwrap().into_values() {
         let parents = dependencies_of(&stored.transaction);
         assert!(parents.iter().all(|parent| ids.contains(parent)));
+        let attachments = stored.transaction.wire().attachments();
+        assert_eq!(store.missing_attachments(attachments).await.unwrap(), []);
     }
-    assert_eq!(ledger(&world).await[3], before[3]);
 
-    let (pruned, _) = archive(&world, QUIET).await.unwrap();
-    assert_eq!((pruned.transactions, pruned.attachments), (10, 1));
-    let counts = Vec::from_iter(ledger(&world).await.iter().map(BTreeSet::len));
-    assert_eq!(counts, [0, 0, 0, 0, 260]);
-    let files = verify_archives(&world.directory("PartyA")).await;
-    for expected in [260, 0] {
-        assert_eq!(import(&world, "PartyA", &files).await.unwrap(), expected);
+    let a = world.start("PartyA").await;
+    let files = wait_for_job(&store).await.files(&store).await.unwrap();
+    assert_eq!(pruned(&files), 600);
+    let counts = async || Vec::from_iter(ledger(&world).await.iter().map(BTreeSet::len));
+    // The sweep of a new term deletes the attachment's pieces.
+    a.stop().await;
+    let a = world.start("PartyA").await;
+    until("only tombstones are left", async || counts().await == [0, 0, 0, 0, 600]).await;
+    for expected in [600, 0] {
+        assert_eq!(import(&world, "PartyA", &files).await, Ok(expected));
         assert_eq!(ledger(&world).await, before);
     }
+    a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -300,56 +329,55 @@ async fn interrupted_pruning_keeps_backchains_on_postgres() {
     Box::pin(interrupted_pruning_keeps_backchains(true)).await;
 }
 
-/// The file is damaged between its writing and its verification.
+fn archive_files_in(directory: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    Vec::from_iter(paths.filter(|path| path.to_string_lossy().contains(".archive")))
+}
+
+/// A second thread keeps damaging the file, from its creation until its verification.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_pruned_into_a_damaged_file() {
-    let (world, _) = node_with_chain(false, 2).await;
+    let (world, store) = node_with_chain(false, 200).await;
     let before = ledger(&world).await;
     let directory = world.directory("PartyA");
-    let partial_files = || {
-        let paths = std::fs::read_dir(&directory).unwrap();
-        let paths = paths.map(|entry| entry.unwrap().path());
-        Vec::from_iter(paths.filter(|path| path.to_string_lossy().contains(".archive")))
-    };
-    let progress = |stage: &str, _, _| {
-        if stage == "Writing the archive" {
-            std::fs::write(&partial_files()[0], vec![0; 2_000_000]).unwrap();
+    let a = world.start("PartyA").await;
+    Job::submit(&store, everything_into(directory.clone())).await.unwrap();
+    let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    let damaged = directory.clone();
+    let damaging = std::thread::spawn(move || {
+        while stopped.try_recv().is_err_and(|it| it == std::sync::mpsc::TryRecvError::Empty) {
+            for path in archive_files_in(&damaged) {
+                if let Ok(file) = std::fs::File::options().write(true).open(path) {
+                    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 1_000).unwrap();
+                }
+            }
         }
-    };
-    let error = archive(&world, &progress).await.unwrap_err();
-    assert!(matches!(error, ArchiveError::File { .. }), "{error:?}");
-    assert_eq!((ledger(&world).await, partial_files()), (before, vec![]));
+    });
+    let state = wait_for_job(&store).await.state;
+    drop(stop);
+    damaging.join().unwrap();
+    assert_contains(&format!("{state:?}"), "it is damaged");
+    assert_eq!(ledger(&world).await, before);
+    assert_eq!(archive_files_in(&directory), [] as [PathBuf; 0]);
+    a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn import_needs_the_archives_with_the_backchain() {
-    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
-    world.start("PartyA").await.stop().await;
-    let store = connect_store(&world.directory("PartyA")).await;
     // The first transaction is the same in both chains, and the longer one is recorded last.
-    record_chain(&store, 2).await;
+    let (world, store) = node_with_chain(false, 2).await;
     let recorded = store.now().await.unwrap();
     while store.now().await.unwrap() <= recorded {}
     let cutoff = store.now().await.unwrap();
-    let directory = world.directory("PartyA");
     record_chain(&store, 3).await;
-    let run = async |node| archive::archive(node, cutoff, &directory, QUIET).await;
-    let (_, child) = command(&world, "PartyA", run).await.unwrap();
-    let (_, parent) = archive(&world, QUIET).await.unwrap();
-    let files = [child.unwrap(), parent.unwrap()];
+    let a = world.start("PartyA").await;
+    let directory = world.directory("PartyA");
+    let (_, child) = perform(&world, "PartyA", Task::Archive { directory, cutoff }).await;
+    let parent = archive(&world, "PartyA").await;
 
-    let error = import(&world, "PartyA", &files[..1]).await.unwrap_err();
-    assert_contains(&error, &files[1].path.display().to_string());
-
-    // Another valid archive has taken the place of the verified one.
-    let mut swapped = files[0].clone();
-    swapped.path.clone_from(&files[1].path);
-    let error = import(&world, "PartyA", &[swapped]).await.unwrap_err();
-    let ArchiveError::File { source, .. } = error else {
-        panic!("{error:?}");
-    };
-    assert_contains(&source, "changed since it was verified");
-    assert_eq!(import(&world, "PartyA", &files).await.unwrap(), 4);
+    assert_contains(&import(&world, "PartyA", &child).await.unwrap_err(), &parent[0].path);
+    assert_eq!(import(&world, "PartyA", &[child, parent].concat()).await, Ok(4));
+    a.stop().await;
 }
 
 /// Prints the time and memory for a chain of `LENGTH` transactions, and the size of a tombstone.
@@ -357,13 +385,19 @@ async fn import_needs_the_archives_with_the_backchain() {
 #[ignore = "measurement"]
 async fn measure_archiving() {
     let length = std::env::var("LENGTH").map_or(200_000, |text| text.parse().unwrap());
-    let (world, _) = node_with_chain(true, length).await;
+    let (world, store) = node_with_chain(true, length).await;
+    let a = world.start("PartyA").await;
     let memory = hostile::peak_resident_kib();
     let started = std::time::Instant::now();
-    let (summary, file) = archive(&world, QUIET).await.unwrap();
+    let job = Job::submit(&store, everything_into(world.directory("PartyA"))).await.unwrap();
+    while !Job::load(&store).await.unwrap().unwrap().is_finished() {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+    let files = job.files(&store).await.unwrap();
+    a.stop().await;
     let time = started.elapsed();
     let peak = hostile::peak_resident_kib();
-    println!("{summary:?} {file:?}\n{time:?}, peak memory from {memory} to {peak} KiB");
+    println!("{files:?}\n{time:?}, peak memory from {memory} to {peak} KiB");
     let sql = "SELECT MAX(LENGTH(evidence)) AS evidence_bytes FROM archived_transactions";
     println!("{:?}", rows(&world, "PartyA", sql).await);
 }

@@ -330,8 +330,8 @@ async fn import_of_an_archive_replaces_the_copies_that_were_lost_meanwhile() {
     let tx = pay(&client, "1", "PartyB").await.unwrap();
     until("the worker has the payment", async || has_transaction(&second, tx).await).await;
     crate::ledger_recovery::wait_until_idle([&client, &second.client().await]).await;
+    let files = crate::archive::archive(&world, "Second").await;
     stop_all([a, b, first, second]).await;
-    let (_, file) = crate::archive::archive_of(&world, "Second", &|_, _, _| {}).await.unwrap();
 
     let aside = tempfile::tempdir().unwrap();
     for node in ["Second", "Third"] {
@@ -346,10 +346,8 @@ async fn import_of_an_archive_replaces_the_copies_that_were_lost_meanwhile() {
     .await;
     store.close().await;
     assert!(!has_transaction(&third, tx).await);
-    second.stop().await;
 
-    crate::archive::import(&world, "Second", &[file.unwrap()]).await.unwrap();
-    let second = world.start("Second").await;
+    crate::archive::import(&world, "Second", &files).await.unwrap();
     until("the copy has arrived", async || has_transaction(&third, tx).await).await;
     stop_all([second, third]).await;
 }

@@ -3,15 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::{Finality, Recording, StatesToRecord};
+use quorate_ledger::Timestamp;
 
-use super::Control;
 use super::states::{self, StateChange};
-use crate::archived::{Import, Pruning};
+use super::{BatchError, Control};
+use crate::archive::COUNT_PINS;
+use crate::archived::{Import, Pruning, RunId};
 use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
 use crate::prepare::PreparedRecording;
-use crate::sql::{batch, int, values};
+use crate::sql::{Value, batch, int, values};
+use crate::unit::RejectionError;
 
+const PRUNING: &str = "pruning archived history";
+
+// `$1` is the cutoff.
+batch!(READ_IN_USE, 1, [item: Bytes],
+    &format!("SELECT d.item FROM {{rows}} WHERE {} > 0
+         OR (SELECT t.recorded_at FROM transactions t WHERE t.tx_id = d.item) >= $1",
+        COUNT_PINS.replace("{item}", "d.item")));
+batch!(WRITE_ATTACHMENT_TOMBSTONES, 1, [file: Bytes],
+    "INSERT INTO archived_attachments (id, archive) SELECT d.file, $1 FROM {rows} WHERE true
+     ON CONFLICT (id) DO UPDATE SET archive = excluded.archive");
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}
      WHERE v.state IS NOT NULL");
@@ -53,15 +66,61 @@ batch!(RESTORE_TIMES, 0, [tx: Bytes, number: Int, produced: Int, consumed: Int],
 batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
     "DELETE FROM archived_transactions WHERE tx_id {in d.tx}");
 
+pub(super) async fn open_run(
+    control: &mut Control<'_>,
+    id: RunId,
+    cutoff: Timestamp,
+) -> Result<(), Error> {
+    let sql = "INSERT INTO archive_runs (singleton, run, cutoff) VALUES (1, $1, $2)
+               ON CONFLICT (singleton) DO UPDATE SET run = excluded.run, cutoff = excluded.cutoff";
+    let parameters = values![&id.0, cutoff.as_micros()];
+    control.connection.execute("starting to archive", sql, parameters).await.map(drop)
+}
+
+pub(super) async fn close_run(control: &mut Control<'_>, id: RunId) -> Result<(), Error> {
+    let sql = "DELETE FROM archive_runs WHERE run = $1";
+    control.connection.execute("ending the archiving", sql, values![&id.0]).await.map(drop)
+}
+
+/// Returns the cutoff of a run, which must be the open one.
+async fn require_run(control: &mut Control<'_>, id: RunId) -> Result<i64, BatchError> {
+    let sql = "SELECT cutoff FROM archive_runs WHERE run = $1";
+    let row = control.connection.fetch_one("reading the run of archiving", sql, values![&id.0]);
+    Ok(row.await?.ok_or(BatchError::Unit(0, RejectionError::RunClosed))?.int(0)?)
+}
+
+/// Rejects the unit if one of its transactions is in use. Returns its attachments that are not.
+async fn check_use(control: &mut Control<'_>, pruning: &Pruning) -> Result<Vec<Value>, BatchError> {
+    let cutoff = values![require_run(control, pruning.run).await?];
+    let ids = id_rows(pruning.transactions.iter().map(|(tx, _)| tx));
+    let in_use = control.read(PRUNING, &READ_IN_USE, &cutoff, ids).await?;
+    if !in_use.is_empty() {
+        let ids = in_use.iter().map(|row| row.tx_id(0)).collect::<Result<_, _>>()?;
+        return Err(BatchError::Unit(0, RejectionError::Pinned(ids)));
+    }
+    let mut unused = BTreeSet::from_iter(pruning.attachments.iter().copied());
+    let ids = id_rows(unused.iter().map(|id| id.as_bytes()));
+    for row in control.read(PRUNING, &READ_IN_USE, &cutoff, ids).await? {
+        unused.remove(&row.attachment_id(0)?);
+    }
+    Ok(id_rows(unused.iter().map(|id| id.as_bytes())))
+}
+
 /// Replaces transactions with tombstones. Returns the number of transactions that were deleted.
-pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Result<u64, Error> {
-    let operation = "pruning archived history";
-    let sql = "INSERT INTO archives (id, checksum, created_at, file)
-               SELECT COALESCE(MAX(id), 0) + 1, $1, $2, $3 FROM archives WHERE true
-               ON CONFLICT (checksum) DO UPDATE SET file = excluded.file RETURNING id";
-    let checksum = pruning.checksum.as_bytes();
-    let file = pruning.file.as_str();
-    let parameters = values![checksum, control.now(), file];
+pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Result<u64, BatchError> {
+    let operation = PRUNING;
+    let attachments = check_use(control, pruning).await?;
+    let sql = "INSERT INTO archives (id, checksum, created_at, file, instance, pruned)
+               SELECT COALESCE(MAX(id), 0) + 1, $1, $2, $3, $4, $5 FROM archives WHERE true
+               ON CONFLICT (checksum) DO UPDATE SET pruned = archives.pruned + excluded.pruned
+               RETURNING id";
+    let parameters = values![
+        pruning.checksum.as_bytes(),
+        control.now(),
+        pruning.file.as_str(),
+        control.fence.instance(),
+        int(pruning.transactions.len() as u64)?,
+    ];
     let row = control.connection.fetch_one(operation, sql, parameters);
     let missing = || Error::corrupt("list of archives", "the new row is missing");
     let archive = values![row.await?.ok_or_else(missing)?.int(0)?];
@@ -81,16 +140,17 @@ pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Resul
         let deleted = control.write(operation, &mapped.remove, &[], states.clone());
         deleted.await?;
     }
-    let attachments = id_rows(pruning.attachments.iter().map(|id| id.as_bytes()));
+    control.write(operation, &WRITE_ATTACHMENT_TOMBSTONES, &archive, attachments.clone()).await?;
     control.write(operation, &DISCARD_CONTENT, &[], attachments.clone()).await?;
     for (statement, rows) in [(&DELETE_ATTACHMENTS, attachments), (&DELETE_STATES, ids.clone())] {
         control.write(operation, statement, &[], rows).await?;
     }
-    control.write(operation, &DELETE_TRANSACTIONS, &[], ids).await
+    Ok(control.write(operation, &DELETE_TRANSACTIONS, &[], ids).await?)
 }
 
 /// Restores pruned transactions. Returns the number of tombstones that were deleted.
-pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result<u64, Error> {
+pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result<u64, BatchError> {
+    require_run(control, import.run).await?;
     let operation = "importing archived history";
     let mut recordings = Vec::new();
     for archived in &import.transactions {
@@ -149,13 +209,15 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
     control.connection.run_steps(steps).await.map_err(|failure| failure.error)?;
     // Those steps have written the current time into the rows.
     control.write(operation, &RESTORE_TIMES, &[], times).await?;
-    control.write(operation, &DELETE_TOMBSTONES, &[], ids).await
+    Ok(control.write(operation, &DELETE_TOMBSTONES, &[], ids).await?)
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
+        &READ_IN_USE,
+        &WRITE_ATTACHMENT_TOMBSTONES,
         &READ_STATES,
         &WRITE_TOMBSTONES,
         &DELETE_STATES,

@@ -13,6 +13,8 @@ batch!(DELETE_FLOWS, 0, [flow: Bytes],
     "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id {in d.flow}");
 batch!(DELETE_FLOW_HISTORY, 0, [flow: Bytes],
     "DELETE FROM flow_history WHERE flow_id {in d.flow}");
+batch!(DELETE_PINS, 0, [item: Bytes, owner: Bytes],
+    delete "pins", ["id", "holder"], "id = {key d.item} AND holder = d.owner");
 batch!(DELETE_EPOCHS, 1, [whom: Text, part: Int, id: Bytes],
     delete "former_epochs", ["peer", "partition_id", "epoch"],
     "peer = {key d.whom} AND partition_id = d.part AND epoch = d.id AND ended_at < $1");
@@ -54,6 +56,10 @@ pub(super) async fn apply(control: &mut Control<'_>, rows: &Outdated) -> Result<
         }
         Outdated::Archived(pruning) => super::archive::prune(control, pruning).await?,
         Outdated::Imported(import) => super::archive::import(control, import).await?,
+        Outdated::Pins(pins) => {
+            let rows = pins.iter().flat_map(|(item, holder)| values![&item[..], &holder[..]]);
+            control.write("deleting outdated pins", &DELETE_PINS, &[], rows.collect()).await?
+        }
         Outdated::Draft(content) => super::attachments::delete_draft(control, *content).await?,
         Outdated::Staging(None) => 0,
         Outdated::Staging(Some((transfer, end))) => {
@@ -66,5 +72,5 @@ pub(super) async fn apply(control: &mut Control<'_>, rows: &Outdated) -> Result<
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DELETE_FLOW_HISTORY, &DELETE_EPOCHS]
+    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DELETE_FLOW_HISTORY, &DELETE_EPOCHS, &DELETE_PINS]
 }

@@ -16,12 +16,14 @@ const HEAD_START_MICROS: i64 = 100 * 365 * 86_400 * 1_000_000;
 
 batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text, head_start: Int],
     // Older transactions are due first, so that the recipient lacks little of each backchain. `$1`
-    // is the version of the rows that this commit writes.
+    // is the version of the rows that this commit writes. A transaction that has just been archived
+    // cannot be delivered.
     "INSERT INTO deliveries (tx_id, recipient, flow, failures, due_at)
      SELECT d.tx, d.party, d.responder, 0, COALESCE(
          (SELECT t.recorded_at FROM transactions t WHERE t.tx_id = d.tx AND t.version <> $1),
          {start} - d.head_start)
-     FROM {rows} WHERE true
+     FROM {rows} WHERE (SELECT t.status FROM transactions t WHERE t.tx_id = d.tx) IS NOT NULL
+         OR (SELECT a.archive FROM archived_transactions a WHERE a.tx_id = d.tx) IS NULL
      ON CONFLICT (tx_id, recipient) DO NOTHING");
 batch!(DELETE_VOID, 0, [tx: Bytes],
     "DELETE FROM deliveries WHERE tx_id {in d.tx}

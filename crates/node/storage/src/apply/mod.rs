@@ -30,6 +30,7 @@ mod notary;
 mod notary_repair;
 mod operations;
 mod partitions;
+mod pins;
 mod predictions;
 mod queues;
 mod recordings;
@@ -350,10 +351,11 @@ async fn plan_writes(
     queues::receive(batch, units, streams, committed).await?;
     queues::send(batch, units, &decisions.responses, committed).await?;
     queues::replace_and_settle(batch, units)?;
-    recordings::apply(batch, units, transactions).await?;
+    let added = recordings::apply(batch, units, transactions).await?;
     distributions::apply(batch, units);
     deliveries::apply(batch, units);
     attachments::apply(batch, units)?;
+    pins::apply(batch, units, &added);
     flows::apply(batch, units)?;
     flows::delete_results(batch, units, finished, committed).await?;
     locks::write_step_locks(batch, units);
@@ -475,6 +477,7 @@ mod tests {
             crate::instances::statements(),
             locks::statements(),
             notary::statements(),
+            pins::statements(),
             queues::statements(),
             recordings::statements(),
             schedules::statements(),

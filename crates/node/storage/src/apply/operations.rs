@@ -27,6 +27,7 @@ fn excludes_writers(operation: &Operation) -> bool {
     matches!(
         operation,
         Operation::PauseFlows
+            | Operation::OpenArchiveRun { .. }
             | Operation::Cleanup(Cleanup(Outdated::Archived(_) | Outdated::Imported(_)))
             | Operation::RecordRestore
             | Operation::LiftQuarantine
@@ -79,6 +80,10 @@ async fn dispatch(
             recordings::mark_key_lost(control, states, *is_lost).await?;
         }
         Operation::ReviewOutputs(ids) => recordings::review_outputs(control, ids).await?,
+        Operation::OpenArchiveRun { id, cutoff } => {
+            super::archive::open_run(control, *id, *cutoff).await?;
+        }
+        Operation::CloseArchiveRun(id) => super::archive::close_run(control, *id).await?,
         Operation::StorePackages(packages) => {
             for (hash, package) in packages {
                 store_package(control, STORE_PACKAGE, hash, package).await?;

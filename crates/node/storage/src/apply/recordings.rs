@@ -158,12 +158,13 @@ impl RecordingReads {
     }
 }
 
-/// Stores the ledger transactions of `units`, and applies them to the vault.
+/// Stores the ledger transactions of `units`, and applies them to the vault. Returns those that had no
+/// row before.
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
     reads: RecordingReads,
-) -> Result<(), BatchError> {
+) -> Result<BTreeSet<TxId>, BatchError> {
     let mut stored = reads.load(batch).await?;
     let mut effects = Vec::new();
     // The recordings that produce accepted outputs which only the stored row shows to be needed.
@@ -199,6 +200,9 @@ pub(super) async fn apply(
         let inputs = std::slice::from_ref(state);
         effects.push(VaultEffect { tx: *tx, inputs, outputs: Vec::new() });
     }
+    let is_added =
+        |row: &TransactionRow| matches!(row.stored, Stored::Absent { .. }) && row.status != ABSENT;
+    let added = stored.iter().filter(|(_, row)| is_added(row)).map(|(tx, _)| *tx).collect();
     write_transactions(batch, stored)?;
     batch.write(Step::batch(RECORDING, &WRITE_VOID, Vec::new(), void_rows));
     // The same step may record a transaction and abandon it.
@@ -209,7 +213,7 @@ pub(super) async fn apply(
     states::apply(batch, &effects)?;
     let recordings = units.iter().flat_map(|unit| &unit.recordings);
     schedules::pause_replacements(batch, recordings.chain(owed.values().map(|(_, it)| it)));
-    Ok(())
+    Ok(added)
 }
 
 /// Sets or clears the mark of forged states.

@@ -6,37 +6,49 @@
 //! peer sends it again, and holds the proof of its spends for a notary recovery. Distribution
 //! records stay too, so that a recovering member learns what it lacks.
 //!
-//! The caller owns the archive files. It must hold the exclusive lease from planning until pruning,
-//! while no flow is unfinished. Start reading at [`Store::plan_archive`].
+//! The caller owns the archive files. It must [open a run](crate::Operation::OpenArchiveRun) before it
+//! plans, so that other commits pin what they use meanwhile. Start reading at [`Store::plan_archive`].
 
 mod plan;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::{Audience, StatesToRecord};
+use quorate_flow::{Audience, Found, StatesToRecord};
 use quorate_identity::SecureHash;
-use quorate_ledger::TxId;
+use quorate_ledger::{SignedTransaction, TxId};
 
-pub use self::plan::{ArchiveBatch, ArchivePlan, ArchiveSummary};
+pub use self::plan::{ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS};
 use crate::Store;
-use crate::archived::{ArchivedState, ArchivedTransaction, Import, Pruning};
+use crate::archived::{ArchiveFile, ArchivedState, ArchivedTransaction, Import, Pruning, RunId};
+use crate::audit::MAX_CLEANUP_ROWS;
 use crate::columns::id_rows;
 use crate::error::Error;
-use crate::reads::MAX_ROWS;
+use crate::reads::{MAX_ROWS, decode_transaction};
 use crate::sql::{BatchStatement, Row, batch, values};
 use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
 batch!(READ_VISIBILITIES, 0, [tx: Bytes],
     "SELECT t.tx_id, t.visibility FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
+// A state that has entered the vault since the planning also keeps its transaction from being pruned.
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.produced_seq, v.recorded_at, v.consumed_seq, v.consumed_at,
             v.consumed_by
-     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx} WHERE v.state IS NOT NULL");
+     FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx} WHERE v.state IS NOT NULL
+         AND v.status = 1");
 batch!(READ_TOMBSTONES, 0, [tx: Bytes],
     "SELECT a.tx_id, a.visibility
      FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}");
-batch!(READ_EVIDENCE, 0, [tx: Bytes],
-    "SELECT a.tx_id, a.evidence FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}");
+batch!(READ_SPENDS, 0, [tx: Bytes],
+    "SELECT d.tx, a.evidence, t.bytes, t.status
+     FROM {rows} LEFT JOIN archived_transactions a ON a.tx_id = {key d.tx}
+     LEFT JOIN transactions t ON t.tx_id = {key d.tx}");
+batch!(pub(crate) READ_PRUNED, 0, [item: Bytes],
+    "SELECT d.item FROM {rows} WHERE CASE
+         WHEN (SELECT a.archive FROM archived_transactions a WHERE a.tx_id = d.item) IS NOT NULL
+         THEN COALESCE((SELECT t.status FROM transactions t WHERE t.tx_id = d.item), 0) < 1
+         WHEN (SELECT b.archive FROM archived_attachments b WHERE b.id = d.item) IS NOT NULL
+         THEN (SELECT f.size FROM attachments f WHERE f.id = d.item) IS NULL
+         ELSE false END");
 batch!(READ_UNAVAILABLE, 1, [tx: Bytes],
     "SELECT a.tx_id, a.archive FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}
      WHERE (SELECT r.sent FROM distributions r WHERE r.tx_id = a.tx_id AND r.peer = $1) IS NOT NULL
@@ -44,9 +56,29 @@ batch!(READ_UNAVAILABLE, 1, [tx: Bytes],
 
 const OPERATION: &str = "reading archived history";
 
+/// The SQL expression for the number of the pins of `{item}` that count.
+pub(crate) const COUNT_PINS: &str = "(SELECT COUNT(p.pinned_at) FROM pins p WHERE p.id = {item}
+    AND (p.holder = (SELECT o.run FROM archive_runs o WHERE o.singleton = 1)
+        OR (SELECT COALESCE(f.finished_at, 0) FROM flows f WHERE f.flow_id = p.holder) = 0))";
+
+/// What the database has to prove the spends of a transaction.
+#[derive(Debug)]
+pub enum SpendRecord {
+    /// The proof in its tombstone. See [`Pruning::transactions`].
+    Archived(Vec<u8>),
+    /// The transaction itself.
+    Stored {
+        /// The transaction with its signatures.
+        transaction: SignedTransaction,
+        /// Whether it is final, instead of in flight.
+        is_final: bool,
+    },
+}
+
 impl UnitOfWork {
     /// Creates a unit of work that replaces transactions with tombstones, and deletes their vault
-    /// states and application rows. Commit the batches of an [`ArchivePlan`] in ascending order.
+    /// states and application rows. Commit the batches of an [`ArchivePlan`] in ascending order. If the unit is
+    /// rejected with [`Pinned`](crate::RejectionError::Pinned), call [`ArchivePlan::keep`] and repeat the batch.
     pub fn prune(pruning: Pruning) -> Self {
         Self::cleanup(Cleanup(Outdated::Archived(pruning)))
     }
@@ -133,29 +165,94 @@ impl Store {
         rows.await?.iter().map(|row| row.tx_id(0)).collect()
     }
 
-    /// Like [`Store::transactions_from`], for pruned transactions. The sizes are those of the
-    /// proofs of their spends.
-    pub async fn tombstones_from(
+    /// Like [`Store::transactions_from`], but includes the pruned transactions, whose sizes are those
+    /// of the proofs of their spends. One statement reads both, so it misses none that is being pruned or imported.
+    pub async fn spend_records_from(
         &self,
         from: &[u8],
         limit: u32,
     ) -> Result<Vec<(TxId, u64)>, Error> {
-        let sql = "SELECT tx_id, CAST(COALESCE(LENGTH(evidence), 0) AS BIGINT)
-                   FROM archived_transactions WHERE tx_id >= $1 ORDER BY tx_id LIMIT $2";
+        let sql = "SELECT tx_id, MAX(size) FROM (
+                SELECT * FROM (SELECT tx_id, CAST(LENGTH(bytes) AS BIGINT) AS size
+                    FROM transactions WHERE tx_id >= $1 ORDER BY tx_id LIMIT $2) t
+                UNION ALL
+                SELECT * FROM (SELECT tx_id, CAST(COALESCE(LENGTH(evidence), 0) AS BIGINT)
+                    FROM archived_transactions WHERE tx_id >= $1 ORDER BY tx_id LIMIT $2) a
+            ) r GROUP BY tx_id ORDER BY tx_id LIMIT $2";
         let decode = |row: &Row| Ok((row.tx_id(0)?, row.count(1)?));
         let parameters = values![from, limit.min(MAX_ROWS)];
         self.fetch_all(OPERATION, sql, parameters, decode).await
     }
 
-    /// Returns the proofs of spends in the tombstones of `ids`. See [`Pruning::transactions`].
-    pub async fn archived_evidence(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, Vec<u8>>, Error> {
+    /// Returns the records of those of `ids` that are stored, or were pruned and have inputs.
+    pub async fn spend_records(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, SpendRecord>, Error> {
         let mut found = BTreeMap::new();
-        for row in self.rows_by_id(&READ_EVIDENCE, ids).await? {
+        for row in self.rows_by_id(&READ_SPENDS, ids).await? {
+            let tx = row.tx_id(0)?;
             if let Some(evidence) = row.opt_bytes(1)? {
-                found.insert(row.tx_id(0)?, evidence);
+                found.insert(tx, SpendRecord::Archived(evidence));
+            } else if let Some(bytes) = row.opt_bytes(2)? {
+                let transaction = decode_transaction(tx, &bytes)?;
+                found.insert(tx, SpendRecord::Stored { transaction, is_final: row.int(3)? > 0 });
             }
         }
         Ok(found)
+    }
+
+    /// Returns those of `items` that are only in an archive.
+    pub async fn pruned_among(&self, items: &Found) -> Result<Found, Error> {
+        let mut rows = id_rows(&items.transactions);
+        rows.extend(id_rows(items.attachments.iter().map(|id| id.as_bytes())));
+        let mut reader = self.reader().await?;
+        let rows = reader.fetch_batch(OPERATION, &READ_PRUNED, &[], rows).await?;
+        let ids = rows.iter().map(|row| row.bytes(0)).collect::<Result<BTreeSet<_>, _>>()?;
+        let mut pruned = items.clone();
+        pruned.transactions.retain(|id| ids.contains(&id.as_bytes()[..]));
+        pruned.attachments.retain(|id| ids.contains(&id.as_bytes()[..]));
+        Ok(pruned)
+    }
+
+    /// Returns the open run of archiving.
+    pub async fn open_archive_run(&self) -> Result<Option<RunId>, Error> {
+        let decode = |row: &Row| Ok(RunId(row.array(0, "run of archiving")?));
+        Ok(self
+            .fetch_all(OPERATION, "SELECT run FROM archive_runs", values![], decode)
+            .await?
+            .pop())
+    }
+
+    /// Returns the number of the latest archive file, or 0.
+    pub async fn last_archive_number(&self) -> Result<u64, Error> {
+        let sql = "SELECT COALESCE(MAX(id), 0) FROM archives";
+        let mut numbers = self.fetch_all(OPERATION, sql, values![], |row| row.count(0)).await?;
+        Ok(numbers.pop().unwrap_or_default())
+    }
+
+    /// Returns the first [`MAX_ROWS`] archive files with a number above `after`, oldest first.
+    pub async fn archive_files(&self, after: u64) -> Result<Vec<ArchiveFile>, Error> {
+        let sql = "SELECT file, instance, checksum, pruned FROM archives WHERE id > $1
+                   ORDER BY id LIMIT $2";
+        let decode = |row: &Row| {
+            Ok(ArchiveFile {
+                path: row.text(0)?,
+                instance: row.text(1)?,
+                checksum: SecureHash::from_bytes(row.array(2, "checksum of an archive")?),
+                pruned: row.count(3)?,
+            })
+        };
+        self.fetch_all(OPERATION, sql, values![crate::sql::int(after)?, MAX_ROWS], decode).await
+    }
+
+    /// Returns a request to delete up to [`MAX_CLEANUP_ROWS`] pins of finished flows and closed runs. It is
+    /// empty while a run is open, whose many pins would make the search slow.
+    pub async fn outdated_pins(&self) -> Result<Cleanup, Error> {
+        let sql = "SELECT p.id, p.holder FROM pins p WHERE NOT EXISTS (SELECT 1 FROM archive_runs)
+                   AND COALESCE(
+                       (SELECT COALESCE(f.finished_at, 0) FROM flows f WHERE f.flow_id = p.holder),
+                       1) > 0 LIMIT $1";
+        let decode = |row: &Row| Ok((row.bytes(0)?, row.bytes(1)?));
+        let pins = self.fetch_all(OPERATION, sql, values![MAX_CLEANUP_ROWS], decode).await?;
+        Ok(Cleanup(Outdated::Pins(pins)))
     }
 
     async fn visibilities(
@@ -182,5 +279,12 @@ impl Store {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(crate) fn statements() -> Vec<&'static BatchStatement> {
-    vec![&READ_VISIBILITIES, &READ_STATES, &READ_TOMBSTONES, &READ_EVIDENCE, &READ_UNAVAILABLE]
+    vec![
+        &READ_VISIBILITIES,
+        &READ_STATES,
+        &READ_TOMBSTONES,
+        &READ_SPENDS,
+        &READ_PRUNED,
+        &READ_UNAVAILABLE,
+    ]
 }

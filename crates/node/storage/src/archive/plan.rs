@@ -13,12 +13,18 @@ use quorate_flow::standard::dependencies_of;
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
 
 use crate::Store;
+use crate::columns::id_rows;
 use crate::error::{Error, ErrorContext};
 use crate::sql::{Connection, Row, Value, batch, int, values};
 
-/// A batch ends once it has this many transactions and attachments, or this many bytes of
-/// transactions.
-const MAX_BATCH_ITEMS: u32 = 500;
+/// A batch ends once it has this many transactions and attachments. All writers of the node wait while
+/// one batch is pruned or imported.
+pub const MAX_ARCHIVE_BATCH_ITEMS: u32 = 100;
+
+/// The number of transactions that the planning reads or sorts in one step.
+const PAGE_SIZE: u32 = 500;
+
+/// A batch or a read also ends once its transactions have this many bytes.
 const MAX_BATCH_BYTES: u64 = 4 * 1024 * 1024;
 
 const READING: &str = "reading the history to archive";
@@ -32,24 +38,38 @@ const PLANNING: &str = "planning the archive in a temporary file (set TMPDIR to 
 /// * `edges` has the parents of the transactions that are not pinned.
 /// * `uses` has the attachments that each transaction names.
 /// * `planned` has the result, children first.
+/// * `written` has the attachments in the current file, and `kept` is used by [`ArchivePlan::keep`].
 const SCHEMA: &str = "
     PRAGMA cache_size = -32768;
     CREATE TABLE nodes (id BLOB PRIMARY KEY, blockers BIGINT, size BIGINT, items BIGINT,
         states BIGINT) WITHOUT ROWID;
     CREATE INDEX ready ON nodes (id) WHERE blockers = 0 AND size IS NOT NULL;
     CREATE TABLE edges (child BLOB, parent BLOB, PRIMARY KEY (child, parent)) WITHOUT ROWID;
-    CREATE TABLE uses (attachment BLOB, tx BLOB);
+    CREATE TABLE uses (attachment BLOB, tx BLOB, PRIMARY KEY (tx, attachment)) WITHOUT ROWID;
+    CREATE TABLE written (id BLOB PRIMARY KEY) WITHOUT ROWID;
+    CREATE TABLE kept (id BLOB PRIMARY KEY) WITHOUT ROWID;
     CREATE TABLE planned (position INTEGER PRIMARY KEY, batch BIGINT, id BLOB UNIQUE);
     CREATE INDEX planned_batch ON planned (batch);";
 
 /// Assigns each attachment to the last batch that names it. `needed` counts the transactions that
 /// name it and stay in the database.
 const PLAN_ATTACHMENTS: &str = "
-    CREATE TABLE files (batch BIGINT, id BLOB, needed BIGINT, PRIMARY KEY (batch, id));
+    CREATE TABLE files (batch BIGINT, id BLOB UNIQUE, needed BIGINT, PRIMARY KEY (batch, id));
     INSERT INTO files SELECT MAX(p.batch), u.attachment, COUNT(*) - COUNT(p.batch)
     FROM uses u LEFT JOIN planned p ON p.id = u.tx
     GROUP BY u.attachment HAVING COUNT(p.batch) > 0;";
 
+/// Removes the transactions in `kept` and their ancestors from the plan, and keeps their attachments.
+const KEEP_ANCESTORS: &str = "
+    WITH RECURSIVE chain (id) AS (
+        SELECT id FROM kept
+        UNION SELECT e.parent FROM chain CROSS JOIN edges e CROSS JOIN planned p
+        WHERE e.child = chain.id AND p.id = e.parent)
+    INSERT OR IGNORE INTO kept SELECT id FROM chain;
+    UPDATE files SET needed = 1
+    WHERE id IN (SELECT u.attachment FROM kept k CROSS JOIN uses u WHERE u.tx = k.id);";
+
+batch!(ADD_KEPT, 0, [id: Bytes], "INSERT OR IGNORE INTO kept SELECT d.id FROM {rows}");
 batch!(ADD_NODES, 0, [id: Bytes, pinned: Int, size: Int, items: Int, states: Int],
     "INSERT INTO nodes SELECT d.id, d.pinned, d.size, d.items, d.states FROM {rows} WHERE true
      ON CONFLICT (id) DO UPDATE SET blockers = blockers + excluded.blockers, size = excluded.size,
@@ -90,10 +110,8 @@ pub struct ArchiveSummary {
 pub struct ArchiveBatch {
     /// The transactions, parents first. Their children are in this batch or in earlier ones.
     pub transactions: Vec<TxId>,
-    /// The attachments that these transactions name, and that no later batch names.
-    pub attachments: Vec<AttachmentId>,
-    /// Those of the attachments that can be pruned, with their sizes in bytes. They are old, no
-    /// remaining transaction names them, and no RPC user uploaded them.
+    /// Their attachments that can be pruned, with their sizes in bytes. They are old, no remaining
+    /// transaction names them, and no RPC user uploaded them.
     pub prunable: Vec<(AttachmentId, u64)>,
 }
 
@@ -122,13 +140,15 @@ impl Store {
     /// * Those that were recorded, or first exchanged with some peer, at or after `cutoff`.
     /// * Those with a vault state that is unconsumed, was consumed at or after `cutoff`, or was
     ///   consumed by a transaction that this node has never had.
+    /// * Those that an unfinished flow has pinned.
     ///
-    /// The result is exact only if nothing writes meanwhile. `progress` receives the name of a
-    /// stage, the number of its finished items, and their total or 0.
-    pub async fn plan_archive(
+    /// Later commits may need some of the result, so pruning checks each batch again. Between its steps,
+    /// the planning awaits `progress` with the name of a stage, the number of its finished items, and
+    /// their total or 0.
+    pub async fn plan_archive<F: Future<Output = ()>>(
         &self,
         cutoff: Timestamp,
-        progress: impl Fn(&str, u64, u64),
+        progress: impl Fn(&'static str, u64, u64) -> F,
     ) -> Result<ArchivePlan, Error> {
         let mut plan = ArchivePlan {
             store: self.clone(),
@@ -170,16 +190,12 @@ impl ArchivePlan {
         let transactions = rows.iter().map(|row| row.tx_id(0));
         let mut batch = ArchiveBatch {
             transactions: transactions.collect::<Result<_, _>>()?,
-            attachments: Vec::new(),
             prunable: Vec::new(),
         };
-        let sql = "SELECT id, needed FROM files WHERE batch = $1";
+        let sql = "SELECT id FROM files WHERE batch = $1 AND needed = 0";
         let mut unneeded = Vec::new();
         for row in self.graph.fetch(PLANNING, sql, values![number]).await? {
-            batch.attachments.push(row.attachment_id(0)?);
-            if row.int(1)? == 0 {
-                unneeded.push(Value::from(row.bytes(0)?));
-            }
+            unneeded.push(Value::from(row.bytes(0)?));
         }
         if !unneeded.is_empty() {
             let mut reader = self.store.reader().await?;
@@ -192,8 +208,37 @@ impl ArchivePlan {
         Ok(batch)
     }
 
+    /// Starts a new file, which has no attachments yet.
+    pub async fn begin_file(&mut self) -> Result<(), Error> {
+        self.graph.execute(PLANNING, "DELETE FROM written", values![]).await.map(drop)
+    }
+
+    /// Returns the attachments of a batch that no earlier call has returned for the current file.
+    pub async fn unwritten_attachments(&mut self, number: u32) -> Result<Vec<AttachmentId>, Error> {
+        let sql =
+            "INSERT OR IGNORE INTO written SELECT u.attachment FROM planned p CROSS JOIN uses u
+                   WHERE p.batch = $1 AND u.tx = p.id RETURNING id";
+        let rows = self.graph.fetch(PLANNING, sql, values![number]).await?;
+        rows.iter().map(|row| row.attachment_id(0)).collect()
+    }
+
+    /// Removes `ids`, their ancestors and the attachments of both from all batches. In the
+    /// [summary](Self::summary), only the numbers of transactions change.
+    pub async fn keep(&mut self, ids: &[TxId]) -> Result<(), Error> {
+        self.graph.execute_batch(PLANNING, &ADD_KEPT, &[], id_rows(ids)).await?;
+        self.graph.script(KEEP_ANCESTORS).await.context(PLANNING)?;
+        let sql = "DELETE FROM planned WHERE id IN (SELECT id FROM kept)";
+        let removed = self.graph.execute(PLANNING, sql, values![]).await?;
+        self.summary.transactions -= removed;
+        self.summary.kept += removed;
+        self.graph.execute(PLANNING, "DELETE FROM kept", values![]).await.map(drop)
+    }
+
     /// Copies the graph of all stored transactions into the temporary database.
-    async fn read_graph(&mut self, progress: &impl Fn(&str, u64, u64)) -> Result<(), Error> {
+    async fn read_graph<F: Future<Output = ()>>(
+        &mut self,
+        progress: &impl Fn(&'static str, u64, u64) -> F,
+    ) -> Result<(), Error> {
         let mut after = Vec::new();
         loop {
             let listed = self.list(after).await?;
@@ -217,7 +262,7 @@ impl ArchivePlan {
             // Counting the rows could time out.
             let prefix = u16::from_be_bytes([after[0], after[1]]);
             let total = (self.summary.kept << 16) / (u64::from(prefix) + 1);
-            progress("Reading transactions", self.summary.kept, total);
+            progress("Reading transactions", self.summary.kept, total).await;
         }
     }
 
@@ -235,21 +280,23 @@ impl ArchivePlan {
                      0) > 0),
                 t.status, t.recorded_at,
                 (SELECT MAX(r.exchanged_at) FROM distributions r WHERE r.tx_id = t.tx_id),
-                (SELECT COUNT(*) FROM deliveries o WHERE o.tx_id = t.tx_id)
+                (SELECT COUNT(*) FROM deliveries o WHERE o.tx_id = t.tx_id) + (
+                    SELECT COUNT(*) FROM pins p JOIN flows f ON f.flow_id = p.holder
+                    WHERE p.id = t.tx_id AND f.finished_at IS NULL)
             FROM transactions t WHERE t.tx_id > $1 ORDER BY t.tx_id LIMIT $2";
         let cutoff = self.cutoff.as_micros();
-        let parameters = values![after, MAX_BATCH_ITEMS, cutoff];
+        let parameters = values![after, PAGE_SIZE, cutoff];
         let decode = |row: &Row| {
             let states = row.int(2)?;
             let archivable_states = row.int(3)?;
             let exchanged_at = row.opt_int(6)?;
             let is_recent = row.int(5)? >= cutoff || exchanged_at >= Some(cutoff);
-            let is_owed = row.int(7)? > 0;
+            let is_in_use = row.int(7)? > 0;
             Ok(ListedTransaction {
                 id: row.tx_id(0)?,
                 size: row.count(1)?,
                 states,
-                is_pinned: row.int(4)? == 0 || is_owed || is_recent || archivable_states < states,
+                is_pinned: row.int(4)? == 0 || is_in_use || is_recent || archivable_states < states,
             })
         };
         let rows = self.store.fetch_rows(READING, sql, parameters).await?;
@@ -262,7 +309,7 @@ impl ArchivePlan {
         let stored = self.store.transactions(&ids).await?;
         let [mut nodes, mut parents, mut edges, mut uses] = [const { Vec::<Value>::new() }; 4];
         for listed in listed {
-            // During a dry run, the node may have discarded an in-flight transaction.
+            // The node may have discarded an in-flight transaction.
             let Some(stored) = stored.get(&listed.id) else {
                 continue;
             };
@@ -294,7 +341,10 @@ impl ArchivePlan {
     }
 
     /// Moves transactions without blockers to `planned` until none is left.
-    async fn sort(&mut self, progress: &impl Fn(&str, u64, u64)) -> Result<(), Error> {
+    async fn sort<F: Future<Output = ()>>(
+        &mut self,
+        progress: &impl Fn(&'static str, u64, u64) -> F,
+    ) -> Result<(), Error> {
         let take = "DELETE FROM nodes WHERE id IN (SELECT id FROM nodes INDEXED BY ready
                         WHERE blockers = 0 AND size IS NOT NULL LIMIT $1)
                     RETURNING id, size, items, states";
@@ -307,8 +357,8 @@ impl ArchivePlan {
         let mut items = 0;
         let mut bytes = 0;
         loop {
-            progress("Finding unneeded history", summary.transactions, 0);
-            let ready = graph.fetch(PLANNING, take, values![MAX_BATCH_ITEMS]);
+            progress("Finding unneeded history", summary.transactions, 0).await;
+            let ready = graph.fetch(PLANNING, take, values![PAGE_SIZE]);
             let ready = ready.await?;
             let first = int(summary.transactions)?;
             if ready.is_empty() {
@@ -317,7 +367,8 @@ impl ArchivePlan {
             }
             let mut planned = Vec::new();
             for (row, position) in ready.into_iter().zip(first..) {
-                let is_full = items >= u64::from(MAX_BATCH_ITEMS) || bytes >= MAX_BATCH_BYTES;
+                let is_full =
+                    items >= u64::from(MAX_ARCHIVE_BATCH_ITEMS) || bytes >= MAX_BATCH_BYTES;
                 if is_full || self.batches == 0 {
                     items = 0;
                     bytes = 0;

@@ -292,12 +292,15 @@ CREATE TABLE backchain_staging (
     PRIMARY KEY (transfer_id, name)
 ) {uncompressed};
 
--- The files into which history was pruned. checksum: the file's SHA-256 hash.
+-- The files into which history was pruned. checksum: the file's SHA-256 hash. instance: the one that
+-- has written it. pruned: the number of transactions that have left the database.
 CREATE TABLE archives (
     id BIGINT NOT NULL PRIMARY KEY,
     checksum {bytes} NOT NULL UNIQUE,
     created_at BIGINT NOT NULL,
-    file {text} NOT NULL
+    file {text} NOT NULL,
+    instance {text} NOT NULL,
+    pruned BIGINT NOT NULL
 );
 
 -- The tombstones of pruned transactions. archive: an id in archives.
@@ -308,6 +311,28 @@ CREATE TABLE archived_transactions (
     archive BIGINT NOT NULL,
     visibility BIGINT NOT NULL,
     evidence {bytes}
+);
+
+-- The attachments that were ever pruned. archive: an id in archives.
+CREATE TABLE archived_attachments (
+    id {bytes} NOT NULL PRIMARY KEY,
+    archive BIGINT NOT NULL
+);
+
+-- The open run of archiving, if there is one. It prunes only history from before cutoff.
+CREATE TABLE archive_runs (
+    singleton BIGINT NOT NULL PRIMARY KEY,
+    run {bytes} NOT NULL,
+    cutoff BIGINT NOT NULL
+);
+
+-- The transactions and attachments that must not be archived; see decision 0072.
+-- holder: a flow or a run. A pin counts while that flow is unfinished, or that run is open.
+CREATE TABLE pins (
+    id {bytes} NOT NULL,
+    holder {bytes} NOT NULL,
+    pinned_at BIGINT NOT NULL,
+    PRIMARY KEY (id, holder)
 );
 
 -- The vault.

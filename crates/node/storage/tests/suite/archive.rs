@@ -9,7 +9,10 @@ use quorate_ledger::{
     AttachmentId, Command, SignedTransaction, StateRef, Timestamp, TransactionBuilder, TxId,
 };
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{ArchivePlan, Engine, Import, Pruning, Store, UnitOfWork};
+use quorate_storage::{
+    ArchivePlan, CommitError, Engine, Import, Operation, Pruning, RejectionError, RunId, Store,
+    UnitOfWork,
+};
 use rstest::rstest;
 
 use crate::support::*;
@@ -53,23 +56,121 @@ pub(crate) async fn cutoff(store: &Store) -> Timestamp {
     store.now().await.unwrap()
 }
 
-pub(crate) async fn plan(store: &Store, cutoff: Timestamp) -> ArchivePlan {
-    store.plan_archive(cutoff, |_, _, _| {}).await.unwrap()
+async fn open_run(node: &Node) -> RunId {
+    node.store.open_archive_run().await.unwrap().unwrap_or(RunId([0; 16]))
+}
+
+/// Opens a run, and plans it.
+pub(crate) async fn plan(node: &Node, cutoff: Timestamp) -> ArchivePlan {
+    let id = RunId(quorate_runtime::Entropy::system().bytes());
+    node.commit(UnitOfWork::of(Operation::OpenArchiveRun { id, cutoff })).await;
+    node.store.plan_archive(cutoff, |_, _, _| async {}).await.unwrap()
+}
+
+async fn first_batch(node: &Node, plan: &mut ArchivePlan) -> UnitOfWork {
+    let batch = plan.batch(0).await.unwrap();
+    UnitOfWork::prune(Pruning {
+        run: open_run(node).await,
+        checksum: SecureHash::ZERO,
+        file: "file".to_owned(),
+        transactions: batch.transactions.iter().map(|id| (*id, None)).collect(),
+        attachments: batch.prunable.iter().map(|(id, _)| *id).collect(),
+    })
 }
 
 /// Prunes a plan that has one batch, and returns what an archive would hold.
 pub(crate) async fn prune(node: &Node, mut plan: ArchivePlan) -> Import {
     assert_eq!(plan.batches(), 0..1);
-    let batch = plan.batch(0).await.unwrap();
-    let transactions = node.store.export_transactions(&batch.transactions).await;
-    let pruning = Pruning {
-        checksum: SecureHash::ZERO,
-        file: "file".to_owned(),
-        transactions: batch.transactions.iter().map(|id| (*id, None)).collect(),
-        attachments: batch.prunable.iter().map(|(id, _)| *id).collect(),
-    };
-    node.commit(UnitOfWork::prune(pruning)).await;
-    Import { transactions: transactions.unwrap() }
+    let ids = plan.batch(0).await.unwrap().transactions;
+    let transactions = node.store.export_transactions(&ids).await.unwrap();
+    node.commit(first_batch(node, &mut plan).await).await;
+    Import { run: open_run(node).await, transactions }
+}
+
+async fn rejection(node: &Node, unit: UnitOfWork) -> std::sync::Arc<RejectionError> {
+    match node.writer.commit(unit).await {
+        Err(CommitError::Rejected(reason)) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn stored(node: &Node) -> BTreeSet<TxId> {
+    node.store.transactions_from(&[], 100).await.unwrap().into_iter().map(|(id, _)| id).collect()
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn history_that_comes_into_use_after_the_planning_stays(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let terms = AttachmentId::of(b"terms");
+    node.commit(UnitOfWork::attachment(b"terms", "flow 1".to_owned())).await;
+    let root = record_foreign(&node, |builder| builder.add_attachment(terms)).await;
+    let parent = record_foreign(&node, |builder| builder.add_input(output(&root, 0))).await;
+    spend(&node, &receive(&node, &[]).await).await;
+    let mut plan = plan(&node, cutoff(&node.store).await).await;
+    assert_eq!((plan.summary().transactions, plan.summary().attachments), (4, 1));
+
+    let child = receive(&node, &[output(&parent, 0)]).await;
+    let reason = rejection(&node, first_batch(&node, &mut plan).await).await;
+    let RejectionError::Pinned(ids) = &*reason else { panic!("{reason:?}") };
+    plan.keep(ids).await.unwrap();
+    prune(&node, plan).await;
+    assert_eq!(stored(&node).await, BTreeSet::from([root.id(), parent.id(), child.id()]));
+    assert_eq!(node.store.missing_attachments(&[terms]).await.unwrap(), []);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_flow_has_found_stays_until_it_finishes(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let old = record_foreign(&node, |builder| builder).await;
+    let mut earlier = plan(&node, cutoff(&node.store).await).await;
+    let mut first = start(flow(1), None);
+    first.found.transactions.insert(old.id());
+    node.commit(UnitOfWork::step(first)).await;
+    let reason = rejection(&node, first_batch(&node, &mut earlier).await).await;
+    assert!(matches!(*reason, RejectionError::Pinned(_)), "{reason:?}");
+    assert_eq!(plan(&node, Timestamp::MAX).await.summary().transactions, 0);
+
+    node.commit(UnitOfWork::of(Operation::CloseArchiveRun(open_run(&node).await))).await;
+    assert!(node.store.outdated_pins().await.unwrap().is_empty());
+    let reason = rejection(&node, first_batch(&node, &mut earlier).await).await;
+    assert!(matches!(*reason, RejectionError::RunClosed), "{reason:?}");
+    node.commit(UnitOfWork::step(end(flow(1), "null"))).await;
+    let swept = node.commit(UnitOfWork::cleanup(node.store.outdated_pins().await.unwrap())).await;
+    assert_eq!(swept.removed_rows, 1);
+    prune(&node, plan(&node, Timestamp::MAX).await).await;
+    assert!(stored(&node).await.is_empty());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn step_that_relies_on_pruned_history_is_rejected(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let terms = AttachmentId::of(b"terms");
+    node.commit(UnitOfWork::attachment(b"terms", "flow 1".to_owned())).await;
+    let old = record_foreign(&node, |builder| builder.add_attachment(terms)).await;
+    prune(&node, plan(&node, Timestamp::MAX).await).await;
+    let child = signed(transaction(&[output(&old, 0)], [coin(1, "GBP", &us())]));
+    let recording_of = |it| recording(it, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
+
+    let mut steps = [(); 3].map(|()| start(flow(1), None));
+    steps[0].found.transactions.insert(old.id());
+    steps[1].found.attachments.insert(terms);
+    steps[2].recordings = recording_of(&child);
+    for step in steps {
+        let reason = rejection(&node, UnitOfWork::step(step)).await;
+        assert!(matches!(*reason, RejectionError::Archived), "{reason:?}");
+    }
+
+    node.commit(UnitOfWork::attachment(b"terms", "flow 1".to_owned())).await;
+    let mut step = start(flow(1), None);
+    step.recordings = [recording_of(&old), recording_of(&child)].concat();
+    node.commit(UnitOfWork::step(step)).await;
 }
 
 #[rstest]
@@ -122,7 +223,7 @@ async fn only_old_unneeded_history_is_planned(#[values(Sqlite, Postgres)] engine
     });
     node.commit(unit).await;
 
-    let mut plan = plan(store, cutoff).await;
+    let mut plan = plan(&node, cutoff).await;
     let planned = BTreeSet::from_iter(plan.batch(0).await.unwrap().transactions);
     let expected = [&first, &second, &third, &sibling].map(SignedTransaction::id);
     assert_eq!(planned, BTreeSet::from(expected));
@@ -152,8 +253,8 @@ async fn needed_and_uploaded_attachments_stay(#[values(Sqlite, Postgres)] engine
     let needed = record_foreign(&node, |builder| builder.add_attachment(ids[1])).await;
     receive(&node, &[output(&needed, 0)]).await;
 
-    let mut plan = plan(&node.store, Timestamp::MAX).await;
-    assert_eq!(plan.batch(0).await.unwrap().attachments.len(), 3);
+    let mut plan = plan(&node, Timestamp::MAX).await;
+    assert_eq!(plan.unwritten_attachments(0).await.unwrap().len(), 3);
     let summary = plan.summary();
     assert_eq!((summary.attachments, summary.attachment_bytes), (1, 13));
     prune(&node, plan).await;
@@ -175,7 +276,7 @@ async fn pruned_transaction_changes_the_vault_only_once(
     let history = updates(Cursor::START).await;
     let cursor = store.vault_cursor().await;
     let cursor = cursor.unwrap();
-    let archive = prune(&node, plan(store, Timestamp::MAX).await).await;
+    let archive = prune(&node, plan(&node, Timestamp::MAX).await).await;
     assert_eq!(updates(Cursor::START).await, []);
 
     for finality in [Finality::InFlight, Finality::Void, Finality::InFlight] {
@@ -189,7 +290,7 @@ async fn pruned_transaction_changes_the_vault_only_once(
     assert!(stored[&received.id()].is_final);
 
     // The second archive has the transaction without its vault state.
-    let again = prune(&node, plan(store, Timestamp::MAX).await).await;
+    let again = prune(&node, plan(&node, Timestamp::MAX).await).await;
     for archive in [again, archive] {
         node.commit(UnitOfWork::import(archive)).await;
     }

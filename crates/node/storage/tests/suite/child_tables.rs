@@ -214,7 +214,7 @@ async fn child_rows_are_backfilled_archived_and_restored(
     let all = dumps::rows(&node.store, PARTS).await;
     assert_eq!(row_count(&node.store).await, 5);
 
-    let plan = archive::plan(&node.store, archive::cutoff(&node.store).await).await;
+    let plan = archive::plan(&node, archive::cutoff(&node.store).await).await;
     let archived = archive::prune(&node, plan).await;
     assert_eq!(dumps::rows(&node.store, PARTS).await.len(), all.len() - 3);
     node.commit(UnitOfWork::import(archived)).await;

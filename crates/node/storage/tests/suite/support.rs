@@ -411,6 +411,7 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         entries: Vec::new(),
         consumed: Vec::new(),
         recovery_tokens: std::collections::BTreeSet::new(),
+        found: Default::default(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
         locked: std::collections::BTreeMap::new(),

@@ -40,6 +40,8 @@ pub(crate) enum Change {
         /// Whether the node has it only as a part of another transaction's backchain.
         is_backchain: bool,
     },
+    /// A final transaction or an attachment has been deleted.
+    Pruned,
     Queued(MessageId),
     /// A message has left the outbox.
     Settled(MessageId),
@@ -91,7 +93,7 @@ const LOGGED: &str = "'logged', NEW.id, NEW.commits, NEW.term";
 const RECEIVED: &str = "'received', NEW.partition_id, NEW.epoch, NEW.sequence";
 
 /// The event of each trigger, and the arguments with which it calls `observe`.
-const TRIGGERS: [(&str, &str); 27] = [
+const TRIGGERS: [(&str, &str); 29] = [
     // The copy of a closed log repeats an earlier commit.
     ("INSERT ON commit_logs WHEN NEW.is_latest = 1", LOGGED),
     ("UPDATE ON commit_logs WHEN NEW.commits > OLD.commits", LOGGED),
@@ -101,6 +103,8 @@ const TRIGGERS: [(&str, &str); 27] = [
     ("UPDATE ON flows", FLOW),
     ("INSERT ON transactions", TRANSACTION),
     ("UPDATE OF bytes, status, visibility, accepted ON transactions", TRANSACTION),
+    ("DELETE ON transactions WHEN OLD.status = 1", "'pruned'"),
+    ("DELETE ON attachments", "'pruned'"),
     ("INSERT ON outbox", "'queued', NEW.partition_id, NEW.epoch, NEW.sequence"),
     ("DELETE ON outbox", "'settled', OLD.partition_id, OLD.epoch, OLD.sequence"),
     ("INSERT ON inbound_streams", RECEIVED),
@@ -157,6 +161,7 @@ fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
             Change::Logged { commit: (row.get(1)?, row.get::<i64>(2)? as u64), term: row.get(3)? }
         }
         "granted" => Change::Granted(row.get(1)?),
+        "pruned" => Change::Pruned,
         "reset" => Change::Reset,
         "flow" => Change::Flow(FlowRow {
             id: FlowId::from_bytes(row.get(1)?),

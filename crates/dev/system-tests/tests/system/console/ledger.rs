@@ -189,7 +189,7 @@ async fn balances_are_shown_by_account_and_token() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: stops a node, archives its history and restarts it"]
+#[ignore = "full tier: starts a network and archives its history"]
 async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<()> {
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
@@ -198,11 +198,8 @@ async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<(
     let cash = json!({ "amount": 1, "currency": "USD" });
     let issue = run(&client, "cash.Issue", &cash).await?;
     run(&client, "cash.Exit", &cash).await?;
-    client.graceful_shutdown(true, None).await?;
-    node.wait_for_exit().await?;
     let directory = node.directory.display().to_string();
     node.run(&["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory])?;
-    node.start().await?;
 
     let console = log_in(node.ports.web).await?;
     shows(&console, &format!("transaction?id={issue}"), &["Archived"]).await?;

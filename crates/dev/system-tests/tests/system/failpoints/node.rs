@@ -402,11 +402,9 @@ async fn backup_and_archive_survive_a_power_failure() -> Result<()> {
     let directory = disk.path().display().to_string();
     block_in_place(|| node.run(&["backup", "--to", &format!("{directory}/backup")]))?;
     disk.assert_durable();
-    node.kill()?;
     let archive = ["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory];
     ensure_contains(&block_in_place(|| node.run(&archive))?, &["Pruned: 2 "])?;
     disk.assert_durable();
-    node.start().await?;
     network.finish().await
 }
 
@@ -667,11 +665,9 @@ async fn archive_and_import_continue_after_crashes() -> Result<()> {
     let output = block_in_place(|| node.run(&["archive", "--dry-run"]))?;
     ensure_contains(&output, &["Can be pruned: 0 ", "Kept: 2 "])?;
 
-    let keep_nothing = "--keep-from=2200-01-01T00:00:00Z";
-    let archive = ["node", "archive", keep_nothing, "--to", &directory];
-    for failpoint in failpoints(ARCHIVE) {
-        crash(node, &archive, &failpoint).await?;
-    }
+    let archive = ["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory];
+    Box::pin(crash_during_job(node, &archive, ARCHIVE)).await?;
+    ensure_contains(&block_in_place(|| node.run(&["archive"]))?, &["Pruned: 2 ", "Kept: 0 "])?;
     // The first run left a partial file, and only the last one pruned anything.
     let mut files = Vec::new();
     for entry in fs::read_dir(&directory)? {
@@ -685,11 +681,20 @@ async fn archive_and_import_continue_after_crashes() -> Result<()> {
     let error = refusal(|| node.run(&["archive", "import", &files[2]]))?;
     ensure_contains(&error, &["has pruned nothing into"])?;
 
-    for failpoint in failpoints(ARCHIVE_IMPORT) {
-        crash(node, &["node", "archive", "import", &files[3]], &failpoint).await?;
-    }
-    let output = block_in_place(|| node.run(&archive[1..]))?;
-    ensure_contains(&output, &["Pruned: 2 ", "Kept: 0 "])?;
-    node.start().await?;
+    Box::pin(crash_during_job(node, &["archive", "import", &files[3]], ARCHIVE_IMPORT)).await?;
+    ensure_contains(&block_in_place(|| node.run(&archive))?, &["Pruned: 2 ", "Kept: 0 "])?;
     network.finish().await
+}
+
+/// Submits an archive job, crashes the node at each failpoint of `writes`, and lets it finish the job.
+async fn crash_during_job(node: &mut LocalNode, arguments: &[&str], writes: &[&str]) -> Result<()> {
+    node.kill()?;
+    let mut command = crate::quorate("node");
+    command.arg("--base-directory").arg(&node.directory).args(arguments);
+    let waiting = tokio::task::spawn_blocking(move || run(&mut command));
+    for failpoint in failpoints(writes) {
+        crash(node, &["node"], &failpoint).await?;
+    }
+    node.start().await?;
+    waiting.await?.map(drop)
 }

@@ -453,6 +453,7 @@ impl FlowInstance {
             entries: Vec::new(),
             consumed: Vec::new(),
             recovery_tokens: BTreeSet::new(),
+            found: Default::default(),
             outgoing: Vec::new(),
             recordings: Vec::new(),
             locked: BTreeMap::new(),
@@ -502,13 +503,17 @@ impl FlowInstance {
             // Without a journal, the flow would only repeat the same step.
             return self.on_commit_failed("its new transaction is already final", env);
         }
+        self.repeat_step(env);
+        Lifecycle::Continues
+    }
+
+    pub(super) fn repeat_step(&mut self, env: &mut Environment) {
         if self.discard_commit(env).is_some() {
             self.unload();
             self.set_status(FlowStatus::Runnable, env);
             let command = self.commits.take_deferred().unwrap_or(Command::Retry);
             self.on_command(command, env);
         }
-        Lifecycle::Continues
     }
 
     pub(super) fn on_commit_failed(&mut self, reason: &str, env: &mut Environment) -> Lifecycle {

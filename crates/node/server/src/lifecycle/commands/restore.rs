@@ -447,6 +447,7 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         entries: Vec::new(),
         consumed: Vec::new(),
         recovery_tokens: BTreeSet::new(),
+        found: Default::default(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
         locked: std::collections::BTreeMap::new(),

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use quorate_node_archive::{ArchiveError, Archiver, Job, Task};
 use quorate_node_flow_runner::copy_repair::CopyRepair;
 use quorate_node_flow_runner::deliveries::DeliveryService;
 use quorate_node_flow_runner::deposits::repair;
@@ -18,17 +19,42 @@ use quorate_node_flow_runner::node_flows::NodeFlows;
 use quorate_node_flow_runner::scheduler::{self, Scheduler};
 use quorate_node_flow_runner::system::SystemFlows;
 use quorate_node_maintenance::metrics::MaintenanceMetrics;
-use quorate_node_maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
+use quorate_node_maintenance::{
+    MaintenanceScheduler, MaintenanceTask, ScheduledArchive, TableCleaner,
+};
 use quorate_runtime::Tasks;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::Store;
 
 use super::{Startup, signing_keys};
 use crate::api::operations::ActiveOperations;
+use crate::lifecycle::warnings::Warning;
+
+/// Submits the archive job of a maintenance window. The window does not wait for it.
+async fn request_archiving(store: Store, archive: Option<ScheduledArchive>) {
+    let Some(ScheduledArchive { directory, keep }) = archive else { return };
+    let submit = async {
+        let cutoff = keep.before(store.now().await?);
+        Job::submit_scheduled(&store, Task::Archive { directory, cutoff }).await
+    };
+    let submitted: Result<bool, ArchiveError> = submit.await;
+    match submitted {
+        Ok(true) => {}
+        Ok(false) => {
+            tracing::info!(
+                "skipping the archiving, because of an unfinished job or a recent import"
+            );
+        }
+        Err(error) => tracing::warn!(error = error_chain(&error), "cannot schedule the archiving"),
+    }
+}
 
 impl Startup<'_> {
     /// Starts the jobs that only one instance of a node runs, in a task group of their own.
     pub(crate) fn start_singleton_jobs(&self, operations: &ActiveOperations) -> Tasks {
         let jobs = self.core.child("singletons");
         self.start_maintenance(&jobs);
+        self.start_archiver(&jobs);
         self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
         self.start_deliveries(operations, &jobs);
@@ -71,11 +97,39 @@ impl Startup<'_> {
             metrics: MaintenanceMetrics::new(&prepared.metrics),
         };
         let network = prepared.network.clone();
+        let store = prepared.store.clone();
+        let shutdown = jobs.shutdown().clone();
         let tasks = move || {
             let horizon = network.borrow().parameters().event_horizon();
-            MaintenanceTask::from_config(&mode, horizon)
+            let tasks = MaintenanceTask::from_config(&mode, horizon);
+            let request = request_archiving(store.clone(), mode.archive.clone());
+            let shutdown = shutdown.clone();
+            async move {
+                shutdown.run(request).await;
+                tasks
+            }
         };
         jobs.spawn("maintenance", maintenance.run(tables, tasks));
+    }
+
+    fn start_archiver(&self, jobs: &Tasks) {
+        let prepared = self.prepared;
+        let archiver = Archiver {
+            node: prepared.configuration.my_legal_name.to_string(),
+            store: prepared.store.clone(),
+            writer: self.writer.clone(),
+            forgeries: prepared.forgeries(),
+            clock: prepared.clock.clone(),
+            entropy: prepared.entropy.clone(),
+            shutdown: jobs.shutdown().clone(),
+        };
+        let warning = prepared.warnings.scoped("archiving-failed");
+        let on_failure = move |error: Option<&str>| {
+            let describe = |error| format!("The last archive job has failed: {error}");
+            let remedy = "Remove the cause, and repeat `quorate node archive`.";
+            warning.set(error.map(|error| Warning::new(describe(error), remedy)));
+        };
+        jobs.spawn("archiver", archiver.run(on_failure));
     }
 
     fn start_system_flows(&self, flows: &Arc<NodeFlows>, jobs: &Tasks) {

@@ -37,7 +37,7 @@ pub struct ArchiveHeader {
 
 /// The content of a frame after the header. The order of the variants is part of the format.
 #[derive(Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) enum Record {
+pub(crate) enum Record {
     End,
     Attachment(ArchivedAttachment),
     Transaction(TxId, ArchivedTransaction),
@@ -70,36 +70,36 @@ pub enum FileError {
 }
 
 /// Writes an archive. The file is valid only after [`Encoder::finish`].
-pub(super) struct Encoder<W> {
+pub(crate) struct Encoder<W> {
     output: W,
     hasher: Hasher,
 }
 
 impl<W: Write> Encoder<W> {
-    pub(super) fn new(output: W, header: &ArchiveHeader) -> io::Result<Self> {
+    pub(crate) fn new(output: W, header: &ArchiveHeader) -> io::Result<Self> {
         let mut encoder = Self::without_header(output)?;
         encoder.write_frame(&borsh::to_vec(header)?)?;
         Ok(encoder)
     }
 
-    pub(super) fn without_header(output: W) -> io::Result<Self> {
+    pub(crate) fn without_header(output: W) -> io::Result<Self> {
         let mut encoder = Self { output, hasher: Hasher::default() };
         encoder.write(&MAGIC)?;
         Ok(encoder)
     }
 
-    pub(super) fn append(&mut self, record: &Record) -> io::Result<()> {
+    pub(crate) fn append(&mut self, record: &Record) -> io::Result<()> {
         self.write_frame(&borsh::to_vec(record)?)
     }
 
     /// Ends and flushes the file, and returns its SHA-256 checksum.
-    pub(super) fn finish(mut self) -> io::Result<SecureHash> {
+    pub(crate) fn finish(mut self) -> io::Result<SecureHash> {
         self.append(&Record::End)?;
         self.output.flush()?;
         Ok(self.hasher.hash())
     }
 
-    pub(super) fn write_frame(&mut self, record: &[u8]) -> io::Result<()> {
+    pub(crate) fn write_frame(&mut self, record: &[u8]) -> io::Result<()> {
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         self.write(&length.to_le_bytes())?;
         self.write(record)?;
@@ -114,7 +114,7 @@ impl<W: Write> Encoder<W> {
 }
 
 /// Reads records, and checks everything except signatures.
-pub(super) struct Decoder<R> {
+pub(crate) struct Decoder<R> {
     input: R,
     hasher: Hasher,
     position: u64,
@@ -130,7 +130,7 @@ struct IncompleteAttachment {
 }
 
 impl<R: Read> Decoder<R> {
-    pub(super) fn new(input: R) -> Result<(Self, ArchiveHeader), FileError> {
+    pub(crate) fn new(input: R) -> Result<(Self, ArchiveHeader), FileError> {
         let mut decoder = Self {
             input,
             hasher: Hasher::default(),
@@ -149,7 +149,7 @@ impl<R: Read> Decoder<R> {
     }
 
     /// Returns the next record. Do not call it again after [`Record::End`].
-    pub(super) fn next_record(&mut self) -> Result<Record, FileError> {
+    pub(crate) fn next_record(&mut self) -> Result<Record, FileError> {
         let record: Record = self.read_frame()?;
         let fault = match &record {
             Record::Attachment(piece) => match self.add_piece(piece) {
@@ -190,12 +190,12 @@ impl<R: Read> Decoder<R> {
     }
 
     /// Returns the number of bytes that have been read.
-    pub(super) fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.position
     }
 
     /// Returns the SHA-256 checksum of the bytes that have been read.
-    pub(super) fn checksum(&self) -> SecureHash {
+    pub(crate) fn checksum(&self) -> SecureHash {
         self.hasher.hash()
     }
 

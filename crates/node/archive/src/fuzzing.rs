@@ -2,7 +2,7 @@
 
 use quorate_storage::{ArchivedAttachment, ArchivedTransaction};
 
-use super::file::{ArchiveHeader, Encoder, Record};
+use crate::file::{ArchiveHeader, Encoder, Record};
 
 const IN_MEMORY: &str = "writing to memory does not fail";
 

@@ -8,8 +8,7 @@ use quorate_storage::ArchivedState;
 use quorate_testkit::{assert_contains, hostile, own_process, tier};
 
 use super::*;
-use crate::archive::{ArchiveError, verify};
-use crate::recovery::OnProgress;
+use crate::{ArchiveError, verify};
 
 fn header() -> ArchiveHeader {
     ArchiveHeader {
@@ -146,26 +145,12 @@ async fn forgeries_with_correct_checksums_are_rejected() {
         (missigned, "invalid signature"),
     ] {
         std::fs::write(&path, file(&[borsh::to_vec(&record).unwrap()])).unwrap();
-        let Err(ArchiveError::File { source, .. }) = verify(&path, &|_, _, _| {}).await else {
+        let Err(ArchiveError::File { source, .. }) = verify(&path, |_, _| async {}).await else {
             panic!("{record:?} was accepted");
         };
         assert_contains(&source, reason);
     }
-    assert!(verify(directory.path(), &|_, _, _| {}).await.is_err());
-}
-
-/// The task that verifies a new archive also has to renew the node's lease.
-#[tokio::test]
-async fn verification_yields_between_records() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("archive");
-    std::fs::write(&path, file(&samples())).unwrap();
-    let quiet: OnProgress<'_> = &|_, _, _| {};
-    let mut verifying = Box::pin(verify(&path, quiet));
-    for _ in samples() {
-        assert!(futures::FutureExt::now_or_never(&mut verifying).is_none());
-    }
-    assert_eq!(verifying.await.unwrap().transactions, 1);
+    assert!(verify(directory.path(), |_, _| async {}).await.is_err());
 }
 
 #[test]

@@ -1,0 +1,164 @@
+//! The singleton job that runs the operator's requests.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_ledger::Timestamp;
+use quorate_node_flow_runner::forgeries::Forgeries;
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Clock, Entropy, Shutdown};
+use quorate_storage::{Operation, RunId, Store, UnitOfWork, Writer};
+
+use crate::error::{ArchiveError, Result};
+use crate::job::{Job, JobState, Task};
+use crate::run::Run;
+use crate::throttle::Throttle;
+use crate::{export, import};
+
+/// The interval between checks for a new job, and between the progress reports of a running one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a failure of the database.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Runs [jobs](Job) on one instance of a node.
+pub struct Archiver {
+    /// The legal name of the node.
+    pub node: String,
+    /// The node's database.
+    pub store: Store,
+    /// A writer of this instance.
+    pub writer: Writer,
+    /// This instance's audit, which keeps an import from adding forgeries.
+    pub forgeries: Arc<Forgeries>,
+    /// Times the pauses.
+    pub clock: Clock,
+    /// Identifies the runs.
+    pub entropy: Entropy,
+    /// Ends [`Self::run`].
+    pub shutdown: Shutdown,
+}
+
+impl Archiver {
+    /// Runs jobs until the shutdown. After each poll, `on_failure` receives the error of the last job, if it has one.
+    pub async fn run(self, on_failure: impl Fn(Option<&str>)) {
+        self.shutdown.run(self.run_jobs(on_failure)).await;
+    }
+
+    async fn run_jobs(&self, on_failure: impl Fn(Option<&str>)) -> Infallible {
+        // An earlier owner may have left its run open, which would pin history for ever.
+        let mut may_have_run = true;
+        loop {
+            let result = match Job::load(&self.store).await {
+                Ok(Some(job)) if !job.is_finished() => {
+                    on_failure(None);
+                    may_have_run = true;
+                    Box::pin(self.attempt(job)).await
+                }
+                Ok(job) => {
+                    on_failure(job.as_ref().and_then(|job| match &job.state {
+                        JobState::Failed(error) => Some(error.as_str()),
+                        _ => None,
+                    }));
+                    let closed = if may_have_run { self.close_run().await } else { Ok(()) };
+                    may_have_run = closed.is_err();
+                    closed
+                }
+                Err(error) => Err(error.into()),
+            };
+            if let Err(error) = &result {
+                // Health reports a failure of the database.
+                tracing::debug!(error = error_chain(error), "archiving is interrupted");
+            }
+            self.clock.sleep(if result.is_ok() { POLL_INTERVAL } else { RETRY_DELAY }).await;
+        }
+    }
+
+    async fn close_run(&self) -> Result<()> {
+        if let Some(run) = self.store.open_archive_run().await? {
+            self.writer.commit(UnitOfWork::of(Operation::CloseArchiveRun(run))).await?;
+        }
+        Ok(())
+    }
+
+    /// Works on `job` until it ends, is cancelled, or meets a transient error.
+    async fn attempt(&self, job: Job) -> Result<()> {
+        tracing::info!(task = ?job.task, "starting or resuming an archive job");
+        let throttle = Throttle::new(self.clock.clone());
+        let result = tokio::select! {
+            result = Box::pin(self.perform(&job.task, &throttle)) => result,
+            () = self.report_progress(&job, &throttle) => return Ok(()),
+        };
+        let state = match result {
+            Ok(state) => state,
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => {
+                let instance = self.writer.fence().instance();
+                JobState::Failed(format!("instance {instance}: {}", error_chain(&error)))
+            }
+        };
+        match &state {
+            JobState::Failed(error) => tracing::error!(error, "the archive job has failed"),
+            _ => tracing::info!(result = ?state, "the archive job has finished"),
+        }
+        loop {
+            // A progress report may still be on its way to the database.
+            match self.store_state(&job, state.clone()).await {
+                Err(error @ ArchiveError::Write(_)) if error.is_transient() => {
+                    self.clock.sleep(POLL_INTERVAL).await;
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Returns when the job has ended elsewhere.
+    async fn report_progress(&self, job: &Job, throttle: &Throttle) {
+        while !matches!(
+            self.store_state(job, JobState::Running(throttle.progress())).await,
+            Ok(false)
+        ) {
+            self.clock.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns `false` if the job has ended elsewhere.
+    async fn store_state(&self, job: &Job, state: JobState) -> Result<bool> {
+        let stored = Job::load(&self.store).await?;
+        let Some(stored) =
+            stored.filter(|it| it.submitted_at == job.submitted_at && !it.is_finished())
+        else {
+            return Ok(false);
+        };
+        if stored.state != state {
+            self.writer.commit(stored.replacement(&stored.with_state(state))?).await?;
+        }
+        Ok(true)
+    }
+
+    async fn perform(&self, task: &Task, throttle: &Throttle) -> Result<JobState> {
+        let cutoff = match task {
+            Task::Archive { cutoff, .. } => self.store.now().await?.min(*cutoff),
+            // An import needs no pins. Its run only keeps a former owner's job from committing.
+            Task::Import { .. } => Timestamp::EPOCH,
+        };
+        let id = RunId(self.entropy.bytes());
+        self.writer.commit(UnitOfWork::of(Operation::OpenArchiveRun { id, cutoff })).await?;
+        let run = Run {
+            id,
+            node: &self.node,
+            store: &self.store,
+            writer: &self.writer,
+            forgeries: &self.forgeries,
+            shutdown: &self.shutdown,
+            throttle,
+        };
+        match task {
+            Task::Archive { directory, .. } => {
+                Box::pin(export::archive(&run, directory, cutoff)).await
+            }
+            Task::Import { files } => Box::pin(import::import(&run, files)).await,
+        }
+    }
+}
