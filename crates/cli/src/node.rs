@@ -6,6 +6,7 @@
 mod acknowledge;
 pub(crate) mod apps;
 mod archive;
+mod auto_recovery;
 mod backup;
 pub(crate) mod configuration;
 mod control;
@@ -421,6 +422,11 @@ async fn serve(
     let apps = apps.join(", ");
     show!("Loaded {count} app(s)                  : {apps}");
 
+    if let Some(delay) = configuration.database.auto_recover_after
+        && !configuration.read_only
+    {
+        auto_recovery::spawn(node.store(), delay, &tasks);
+    }
     let result = node.run(&tasks, &mut on_event).await;
     let reason = shutdown.reason();
     let failure = shutdown.failure::<NodeError>();

@@ -23,8 +23,7 @@ pub(super) fn renew(configuration: &NodeConfiguration) -> Result<ExitCode> {
     show!("New certificates were written to {dir}. The earliest expiry is {expires}.");
     show!("The previous key stores are kept in the same directory as *{BACKUP_SUFFIX}.");
     show!(
-        "Copy the directory to the node's other instances, then restart every \
-         instance. Certificates are read only at startup."
+        "A running instance reloads the certificates, and passes them to the node's other instances."
     );
     if configuration.network_services.is_some() {
         return Ok(ExitCode::SUCCESS);

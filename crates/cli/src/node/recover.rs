@@ -10,9 +10,10 @@ use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
 use quorate_node::NodeOptions;
+use quorate_node::RecoveryError;
 use quorate_node_admin::recovery::{
     DepositReport, Examples, MemberReport, NotaryReport, OwnSignatureReport, RecoveryOptions,
-    RecoveryReport, StateTotals, UNDETECTABLE, recover_node,
+    RecoveryReport, Start, StateTotals, UNDETECTABLE, recover_node,
 };
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
@@ -32,6 +33,12 @@ pub(super) struct Arguments {
     /// Keep flows and sessions. Use this to complete an earlier recovery, never after a rollback
     #[arg(long, conflicts_with = "dry_run")]
     fetch_only: bool,
+    /// Make running instances stop serving until the recovery has finished, instead of failing
+    #[arg(long, conflicts_with = "dry_run")]
+    take_over: bool,
+    /// Run for `database.autoRecoverAfter`: do nothing unless the database is quarantined after lost commits
+    #[arg(long, hide = true, conflicts_with_all = ["dry_run", "fetch_only", "take_over"])]
+    automatic: bool,
     /// Trust this member to say which transactions the node observes. May be repeated
     #[arg(long, value_name = "LEGAL_NAME")]
     observer_of: Vec<X500Name>,
@@ -80,6 +87,11 @@ pub(super) async fn run(
     let options = RecoveryOptions {
         dry_run: arguments.dry_run,
         fetch_only: arguments.fetch_only,
+        start: match (arguments.take_over, arguments.automatic) {
+            (true, _) => Start::TakingOver,
+            (_, true) => Start::IfCommitsAreLost,
+            _ => Start::IfStopped,
+        },
         observed: arguments.observer_of,
         accepted: arguments.accept.into_iter().collect(),
         member_timeout: Duration::from_secs(arguments.member_timeout),
@@ -91,9 +103,21 @@ pub(super) async fn run(
         let recovering = recover_node(node, &options, &on_progress);
         progress.report_waiting(&options.pending, recovering).await
     });
-    let report = report.await?;
+    let report = match report.await {
+        // Another instance has recovered the node.
+        Err(RecoveryError::NotNeeded | RecoveryError::LeaseHeld { .. }) if arguments.automatic => {
+            return Ok(ExitCode::SUCCESS);
+        }
+        Err(error @ RecoveryError::LeaseHeld { .. }) if !arguments.take_over => {
+            anyhow::bail!("{error}. To recover a running node, add --take-over")
+        }
+        result => result?,
+    };
     for member in &report.members {
         print_member(member, options.dry_run);
+    }
+    for file in &report.needed_archives {
+        show!("NOT IMPORTED: {file}");
     }
     for members in &report.unasked {
         show!("NOT ASKED: {members}");

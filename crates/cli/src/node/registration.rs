@@ -201,13 +201,23 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
     }
     show!("Registered {name} under the root {}.", describe(keys.root()));
     show!("The earliest certificate expiry is {}.", keys.expires_at());
-    show!("Back up {directory}, and copy it to the node's other instances, if it has any.");
+    match mode {
+        Mode::Renew => show!("Back up {directory}."),
+        _ => {
+            show!("Back up {directory}, and copy it to the node's other instances, if it has any.")
+        }
+    }
     if mode == Mode::ReplaceIdentity
         && let Some(request) = succession::request(&keys)
     {
         show!("Send {} to the network's operator.", request_file.display());
         show!("Confirm its hash to the operator by another channel: {}", request.hash());
         show!("After the operator has published the key succession, run `quorate node recover`.");
+    } else if mode == Mode::Renew {
+        show!(
+            "A running instance reloads the certificates, and passes them to the other instances."
+        );
+        show!("The previous key stores are kept as *{BACKUP_SUFFIX}.");
     } else if mode != Mode::Initial {
         show!("Restart each instance. The previous key stores are kept as *{BACKUP_SUFFIX}.");
     }

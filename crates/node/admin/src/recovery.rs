@@ -66,6 +66,8 @@ pub struct RecoveryOptions {
     pub dry_run: bool,
     /// Leaves flows and sessions alone, because an earlier recovery has already reset them.
     pub fetch_only: bool,
+    /// When the recovery may begin.
+    pub start: Start,
     /// The members that are trusted to say that this node observes a transaction. Without this, a
     /// member could put other parties' states into the vault.
     pub observed: Vec<X500Name>,
@@ -77,11 +79,23 @@ pub struct RecoveryOptions {
     pub pending: PendingQueries,
 }
 
+/// The condition on which a recovery begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Start {
+    /// No instance is active.
+    IfStopped,
+    /// It first makes the active instances stop serving. They resume when it has finished.
+    TakingOver,
+    /// The database is quarantined, because it has [lost commits](quorate_storage::is_loss_of_commits).
+    IfCommitsAreLost,
+}
+
 impl Default for RecoveryOptions {
     fn default() -> Self {
         Self {
             dry_run: false,
             fetch_only: false,
+            start: Start::IfStopped,
             observed: Vec::new(),
             accepted: BTreeSet::new(),
             member_timeout: Duration::from_secs(600),
@@ -109,6 +123,8 @@ pub struct RecoveryReport {
     /// The states of fresh keys whose secret the key store lacks. They count as consumed, and are
     /// reported until the operator acknowledges that.
     pub lost_with_key: StateTotals,
+    /// The node's own archives that hold a recovered backchain, or may hold states of a found key store.
+    pub needed_archives: BTreeSet<String>,
     /// What came from the node's deposits.
     pub deposits: DepositReport,
     /// What the notaries reported.
@@ -141,6 +157,9 @@ impl RecoveryReport {
         let mut problems = Vec::new();
         if self.notaries.spent_elsewhere.count > 0 {
             problems.push(format!("lost transactions have spent {}", self.notaries.lost));
+        }
+        if let Some(file) = self.needed_archives.first() {
+            problems.push(format!("archived history must be imported, such as {file}"));
         }
         if !self.lost_with_key.is_empty() {
             problems.push(format!("the key store lacks the keys of {}", self.lost_with_key));
@@ -352,7 +371,7 @@ impl<T> Examples<T> {
 /// finished. If it is interrupted, calling it again continues the work.
 ///
 /// # Errors
-/// Returns a [`RecoveryError`] if the node is running, if the database holds a notary's spent
+/// Returns a [`RecoveryError`] if [`RecoveryOptions::start`] rules it out, if the database holds a notary's spent
 /// states, or if the database fails. Failures of members and notaries are in the report.
 pub async fn recover_node(
     mut node_options: NodeOptions,
@@ -366,7 +385,7 @@ pub async fn recover_node(
     let store = &prepared.store.covered();
     let network = &prepared.network;
     ledger_queries::serve(&mut router, store, network, &prepared.entropy);
-    transfer::serve(&mut router, &prepared.applications, store);
+    transfer::serve(&mut router, prepared.live_applications(), store);
     node.serve(router);
     node.peers().track(&options.pending);
     let result = match Box::pin(restore::rejoin(&node)).await {
@@ -404,7 +423,10 @@ async fn recover(
     if options.fetch_only && node.prepared.needs_recovery_for_new_key().await? {
         return Err(RecoveryError::NotReset);
     }
-    restore::under_quarantine(node, reason, async |writer| {
+    if options.start == Start::TakingOver {
+        restore::stop_instances(node, reason).await?;
+    }
+    let work = async |writer: quorate_storage::Writer| {
         let has_other_reason = store.quarantine_status().await?.as_deref() != Some(reason);
         let ended_flows = match options.fetch_only {
             false => restore::reset_once(node, &writer).await?,
@@ -441,8 +463,11 @@ async fn recover(
         unit.settings.push((TRIGGER_SETTING.to_owned(), Some(now.to_string())));
         restore::finish_with(node, &writer, unit).await?;
         Ok(report)
-    })
-    .await
+    };
+    match options.start {
+        Start::IfCommitsAreLost => Box::pin(restore::after_loss_of_commits(node, work)).await,
+        _ => Box::pin(restore::under_quarantine(node, reason, work)).await,
+    }
 }
 
 /// Asks all members and then the notaries.
@@ -505,5 +530,6 @@ async fn fetch(
         unasked,
         notaries,
         lost_with_key,
+        needed_archives: ledger.needed_archives(),
     })
 }

@@ -22,6 +22,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure of the database.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// A job fails at this number of transient errors on one instance. A full temporary directory looks like
+/// one, and each attempt reads the whole ledger.
+const MAX_ATTEMPTS: u32 = 10;
+
 /// Runs [jobs](Job) on one instance of a node.
 pub struct Archiver {
     /// The legal name of the node.
@@ -49,12 +53,18 @@ impl Archiver {
     async fn run_jobs(&self, on_failure: impl Fn(Option<&str>)) -> Infallible {
         // An earlier owner may have left its run open, which would pin history for ever.
         let mut may_have_run = true;
+        let mut attempts = 0;
         loop {
             let result = match Job::load(&self.store).await {
                 Ok(Some(job)) if !job.is_finished() => {
                     on_failure(None);
                     may_have_run = true;
-                    Box::pin(self.attempt(job)).await
+                    attempts += 1;
+                    let result = Box::pin(self.attempt(job, attempts >= MAX_ATTEMPTS)).await;
+                    if result.is_ok() {
+                        attempts = 0;
+                    }
+                    result
                 }
                 Ok(job) => {
                     on_failure(job.as_ref().and_then(|job| match &job.state {
@@ -83,7 +93,7 @@ impl Archiver {
     }
 
     /// Works on `job` until it ends, is cancelled, or meets a transient error.
-    async fn attempt(&self, job: Job) -> Result<()> {
+    async fn attempt(&self, job: Job, is_last: bool) -> Result<()> {
         tracing::info!(task = ?job.task, "starting or resuming an archive job");
         let throttle = Throttle::new(self.clock.clone());
         let result = tokio::select! {
@@ -92,7 +102,10 @@ impl Archiver {
         };
         let state = match result {
             Ok(state) => state,
-            Err(error) if error.is_transient() => return Err(error),
+            Err(error) if error.is_transient() && !is_last => {
+                tracing::warn!(error = error_chain(&error), "the archive job will be resumed");
+                return Err(error);
+            }
             Err(error) => {
                 let instance = self.writer.fence().instance();
                 JobState::Failed(format!("instance {instance}: {}", error_chain(&error)))

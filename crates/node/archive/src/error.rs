@@ -47,8 +47,8 @@ pub enum ArchiveError {
         file: String,
     },
     /// A transaction cannot be compared with the history of a retired notary.
-    #[error("cannot check the archive for forgeries: {0:?}")]
-    Audit(HostError),
+    #[error("cannot check the archive for forgeries")]
+    Audit(#[source] HostError),
     /// A read from the database failed.
     #[error(transparent)]
     Read(#[from] quorate_storage::Error),

@@ -31,6 +31,8 @@ pub struct DatabaseConfiguration {
     /// Whether an outdated schema is migrated at startup. If not, the node fails to start. Defaults
     /// to `true` in development mode.
     pub run_migration: bool,
+    /// If set, the node runs a recovery by itself once its database has lacked commits for this long.
+    pub auto_recover_after: Option<Duration>,
     /// The number of database connections for read queries, from `maximumPoolSize`.
     pub readers: Option<u32>,
     /// The value of `database.writers`. See [`NodeConfiguration::writers`](crate::NodeConfiguration::writers).
@@ -308,6 +310,14 @@ fn decode_sections(
 
     let section = root.section("database");
     let run_migration = section.boolean_or("runMigration", migrates_by_default);
+    let auto_recover_after = section.has("autoRecoverAfter").then(|| {
+        let range = Duration::ZERO..=Duration::from_secs(86_400);
+        section.duration_or("autoRecoverAfter", "seconds", Duration::ZERO, range)
+    });
+    if auto_recover_after.is_some() && root.has("notary") {
+        let reason = "cannot be set on a notary, which resumes only on the operator's decision";
+        section.report_problem("autoRecoverAfter", reason);
+    }
     let schema = section.text("schema");
     if let Some(schema) = &schema {
         if schema.is_empty() || schema.len() > MAX_SCHEMA_BYTES || schema.contains('\0') {
@@ -372,6 +382,7 @@ fn decode_sections(
         password,
         schema,
         run_migration,
+        auto_recover_after,
         readers,
         writers: writers.map(|count| count as usize),
         connect_timeout,

@@ -93,6 +93,7 @@ pub(crate) fn flow_history(root: &Section<'_>) -> FlowHistory {
     let history = FlowHistory {
         retention: section.duration_or("retention", "seconds", days(1), range()),
         failure_retention: section.duration_or("failureRetention", "seconds", days(30), range()),
+        max_completed: section.integer_or("maxCompleted", 1_000_000, 0..=100_000_000) as u32,
         max_failures: section.integer_or("maxFailures", 10_000, 0..=1_000_000) as u32,
     };
     section.finish();

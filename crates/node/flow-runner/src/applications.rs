@@ -60,7 +60,7 @@ pub struct LoadedPackage {
 /// Loaded packages by package hash.
 pub type LoadedPackages = BTreeMap<SecureHash, LoadedPackage>;
 
-/// Everything that the installed applications provide to the node during one lease term.
+/// Everything that the installed applications provide to the node.
 #[derive(Default)]
 pub struct Applications {
     /// The name and version of each application that new flows use.
@@ -80,7 +80,14 @@ pub struct Applications {
     pub built_in: Vec<Arc<dyn App>>,
     /// The loaded packages, with higher versions first.
     loaded: Vec<(Entry, LoadedPackage)>,
+    /// The packages that are still being installed. See [`Self::staged`].
+    pending: Vec<LoadedPackage>,
+    /// The contract codes whose packages are all retired.
+    pub(crate) retirements: Vec<quorate_ledger::contract_policy::Retirement>,
 }
+
+/// The applications that an instance currently runs.
+pub type LiveApplications = tokio::sync::watch::Receiver<Arc<Applications>>;
 
 impl Applications {
     /// Installs the node's standard flows as an application, followed by `built_in`.
@@ -95,7 +102,20 @@ impl Applications {
         catalog: &Catalog,
         loaded: &LoadedPackages,
     ) -> Result<Self, AppError> {
-        let mut this = Self::default();
+        Self::staged(built_in, catalog, loaded, catalog)
+    }
+
+    /// Like [`Self::with_packages`], but the packages that `started` lacks only verify contracts and resume
+    /// flows. [`Self::catalog`] omits them.
+    pub fn staged(
+        built_in: &[Arc<dyn App>],
+        catalog: &Catalog,
+        loaded: &LoadedPackages,
+        started: &Catalog,
+    ) -> Result<Self, AppError> {
+        let mut this = Self { retirements: catalog.retirements(), ..Self::default() };
+        let all = catalog.entries();
+        let catalog = &catalog.limited_to(started);
         let mut registry = FlowRegistry::new();
         let mut contracts = ContractRegistry::new();
         let standard: Arc<dyn App> = Arc::new(StandardApp);
@@ -125,6 +145,11 @@ impl Applications {
                 this.add_schemas(app)?;
             }
             this.loaded.push((entry.clone(), package.clone()));
+        }
+        let pending = all.iter().filter(|entry| !catalog.entries().contains(entry));
+        for package in pending.filter_map(|entry| loaded.get(&entry.package)) {
+            registry.install_superseded(package.app.as_ref())?;
+            this.pending.push(package.clone());
         }
         Ok(Self { registry: Arc::new(registry), catalog: catalog.clone(), ..this })
     }
@@ -177,7 +202,11 @@ impl Applications {
 
     /// Returns the loaded packages, including superseded and retired ones.
     pub fn packages(&self) -> impl Iterator<Item = &Arc<Package>> {
-        self.loaded.iter().map(|(_, loaded)| &loaded.package)
+        self.all_loaded().map(|loaded| &loaded.package)
+    }
+
+    fn all_loaded(&self) -> impl Iterator<Item = &LoadedPackage> + Clone {
+        self.pending.iter().chain(self.loaded.iter().map(|(_, loaded)| loaded))
     }
 
     /// Returns the version of each application that new flows use.
@@ -197,7 +226,7 @@ impl Applications {
 
     /// Returns the contracts of all versions of each application.
     pub(crate) fn installed_contracts(&self) -> InstalledContracts {
-        let packaged = self.loaded.iter().map(|(_, it)| it.app.as_ref() as &dyn App);
+        let packaged = self.all_loaded().map(|it| it.app.as_ref() as &dyn App);
         let mut installed = InstalledContracts::default();
         for app in self.built_in.iter().map(Arc::as_ref).chain(packaged) {
             installed.add_app(app.contracts(), app.package().is_some());

@@ -121,6 +121,13 @@ impl Catalog {
         true
     }
 
+    /// Returns this list without the packages that `earlier` lacks.
+    pub(crate) fn limited_to(&self, earlier: &Self) -> Self {
+        let mut limited = self.clone();
+        limited.entries.retain(|it| earlier.find(&it.name, it.version).is_some());
+        limited
+    }
+
     /// Returns the contract codes all of whose packages are retired, each with its earliest deadline.
     pub(crate) fn retirements(&self) -> Vec<Retirement> {
         let codes = BTreeSet::from_iter(self.entries.iter().filter_map(|it| it.contract_code));

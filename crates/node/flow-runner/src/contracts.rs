@@ -39,26 +39,46 @@ pub struct Contracts {
     /// The operator's policy, including the codes of retired packages.
     policy: ContractPolicy,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
-    fetched: FetchedModules,
+    /// The operator's policy alone.
+    configured: ContractPolicy,
+    fetched: Arc<FetchedModules>,
     runner: Arc<ContractRunner>,
+}
+
+fn with_retirements(configured: &ContractPolicy, applications: &Applications) -> ContractPolicy {
+    let mut policy = configured.clone();
+    policy.retired.extend(applications.retirements.iter().cloned());
+    policy
 }
 
 impl Contracts {
     pub fn new(
         applications: &Applications,
-        mut policy: ContractPolicy,
+        configured: ContractPolicy,
         network: watch::Receiver<Arc<NetworkSnapshot>>,
         store: Store,
         writer: Writer,
         peers: PeerClient,
     ) -> Self {
-        policy.retired.extend(applications.catalog.retirements());
         Self {
             installed: applications.installed_contracts(),
-            policy,
+            policy: with_retirements(&configured, applications),
+            configured,
             network,
-            fetched: FetchedModules::new(store, writer, peers),
+            fetched: Arc::new(FetchedModules::new(store, writer, peers)),
             runner: Arc::new(ContractRunner::new()),
+        }
+    }
+
+    /// Returns the contracts of other applications, with the same fetched modules and limits.
+    pub(crate) fn with_applications(&self, applications: &Applications) -> Self {
+        Self {
+            installed: applications.installed_contracts(),
+            policy: with_retirements(&self.configured, applications),
+            configured: self.configured.clone(),
+            network: self.network.clone(),
+            fetched: Arc::clone(&self.fetched),
+            runner: Arc::clone(&self.runner),
         }
     }
 

@@ -397,6 +397,10 @@ impl FlowDriver {
             DriverCommand::SetNetworkView(network_view) => {
                 self.context.machine.set_network_view(network_view)
             }
+            DriverCommand::SetApplications(registry, contracts, reply) => {
+                self.context.machine.set_applications(registry, contracts);
+                let _ = reply.send(());
+            }
             DriverCommand::SetUnavailableWorkers(workers) => {
                 let now = self.now();
                 self.context.machine.set_unavailable_workers(now, workers);

@@ -85,7 +85,7 @@ pub struct FlowHost {
     writer: Writer,
     keys: BTreeMap<PublicKey, SigningKey>,
     identity: PublicKey,
-    contracts: Contracts,
+    contracts: std::sync::Mutex<Arc<Contracts>>,
     effects: BTreeMap<String, Arc<dyn SideEffect>>,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
@@ -153,8 +153,8 @@ impl FlowHost {
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
             identity,
-            effects: [(CONTRACT_UPGRADE.to_owned(), contracts.upgrade_effect())].into(),
-            contracts,
+            effects: BTreeMap::new(),
+            contracts: Arc::new(contracts).into(),
             network,
             notary,
             depositor: None,
@@ -173,6 +173,16 @@ impl FlowHost {
     pub fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
         self.effects.insert(name.to_owned(), effect);
         self
+    }
+
+    /// Replaces the contracts. Only built-in applications have side effects, and those do not change.
+    pub fn set_applications(&self, applications: &super::applications::Applications) {
+        let replacement = Arc::new(self.contracts().with_applications(applications));
+        *quorate_runtime::tasks::lock(&self.contracts) = replacement;
+    }
+
+    fn contracts(&self) -> Arc<Contracts> {
+        Arc::clone(&quorate_runtime::tasks::lock(&self.contracts))
     }
 
     /// Registers the side effects of the installed applications.
@@ -321,7 +331,7 @@ impl FlowHost {
             Box::pin(fetcher.fetch(sender)).await;
         }
         for (sender, transaction) in received {
-            self.contracts.fetch_missing(transaction, sender).await?;
+            self.contracts().fetch_missing(transaction, sender).await?;
         }
         let is_for_peer = category == FlowCategory::Responder;
         let category = match category {
@@ -329,7 +339,7 @@ impl FlowHost {
             FlowCategory::Responder => &self.responder_permits,
             FlowCategory::System => &self.system_permits,
         };
-        let runs_modules = self.contracts.may_run_modules();
+        let runs_modules = self.contracts().may_run_modules();
         let _permits = category.acquire(&request, runs_modules).await;
         match request {
             HostRequest::Sign { id, by } => self.sign(id, &by).await,
@@ -525,7 +535,7 @@ impl FlowHost {
 
     /// Excludes the states of retired contracts, which would make the flow's transaction invalid.
     fn without_retired(&self, mut request: SelectionRequest) -> SelectionRequest {
-        let retired = self.contracts.retired_codes();
+        let retired = self.contracts().retired_codes();
         if !retired.is_empty() {
             let usable = Criteria::Not(Box::new(Criteria::ContractCodes(retired)));
             let alternatives = request.alternatives.into_iter();
@@ -546,7 +556,7 @@ impl FlowHost {
         if let Selection::Insufficient(shortages) = &mut selection
             && usable != request
         {
-            let retired = Criteria::ContractCodes(self.contracts.retired_codes());
+            let retired = Criteria::ContractCodes(self.contracts().retired_codes());
             for (shortage, criteria) in shortages.iter_mut().zip(request.alternatives) {
                 let mut query =
                     VaultQuery::new(criteria.and(Criteria::unconsumed()).and(retired.clone()));
@@ -632,7 +642,8 @@ impl FlowHost {
         name: &str,
         arguments: &str,
     ) -> Result<Reply, HostError> {
-        let effect = self.effects.get(name).ok_or_else(|| {
+        let upgrade = (name == CONTRACT_UPGRADE).then(|| self.contracts().upgrade_effect());
+        let effect = upgrade.as_ref().or(self.effects.get(name)).ok_or_else(|| {
             FlowError::unknown(match name.strip_suffix(HTTP_EFFECT_SUFFIX) {
                 Some(name) => format!("HTTP endpoint '{name}' (set httpEndpoints.{name}.url)"),
                 None => format!("side effect '{name}' (no installed application provides it)"),
@@ -785,9 +796,12 @@ impl FlowHost {
             self.warn_on_parameter_mismatch(request.transaction);
         }
         let network = Arc::clone(&self.network.borrow());
-        let verified =
-            verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self, drafts))
-                .await;
+        let verified = verifier::verify(
+            request,
+            self.contracts().rules(&network),
+            &VerifierHost(self, drafts),
+        )
+        .await;
         if verified.is_err() && request.source == Source::Local {
             // The next payment must not select a forged coin that is not marked yet.
             for input in request.transaction.wire().inputs() {
@@ -914,7 +928,7 @@ impl<'a> verifier::Host for VerifierHost<'a> {
     }
 
     fn is_own_key(&self, key: &PublicKey) -> bool {
-        self.0.contracts.is_own_key(key)
+        self.0.contracts().is_own_key(key)
     }
 
     async fn trusted_contract(
@@ -922,11 +936,11 @@ impl<'a> verifier::Host for VerifierHost<'a> {
         transaction: &SignedTransaction,
         contract: &ContractRef,
     ) -> Result<Option<Arc<dyn Contract>>, HostError> {
-        self.0.contracts.trusted(transaction, contract).await
+        self.0.contracts().trusted(transaction, contract).await
     }
 
     async fn run(&self, run: ContractRun) -> Result<Verdict, HostError> {
-        self.0.contracts.run(run).await
+        self.0.contracts().run(run).await
     }
 
     async fn yield_now(&self) {

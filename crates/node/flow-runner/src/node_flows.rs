@@ -34,6 +34,8 @@ use super::driver::DriverHandle;
 /// The key of the database setting that holds the node's draining mode.
 const DRAINING_SETTING: &str = "flowsDrainingMode";
 
+const DRAINING_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The delay before a background task repeats a failed database read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -105,6 +107,11 @@ pub struct NodeFlows {
     /// changes in the same order.
     draining_change: Mutex<()>,
     request_permits: Semaphore,
+}
+
+/// Like [`NodeFlows::clear_stored_draining`], for an instance that has lost its lease.
+pub async fn clear_draining_without_lease(store: &Store) -> Result<(), StoreError> {
+    store.acknowledge(&[(DRAINING_SETTING, None)]).await
 }
 
 /// Returns whether the node is in draining mode.
@@ -340,6 +347,16 @@ impl NodeFlows {
         self.context.writer.commit(unit).await.map(drop)
     }
 
+    /// Turns draining mode on again if another instance's stop has ended it, and not the operator. Returns
+    /// whether it is on. Not cancellation-safe.
+    pub async fn keep_draining(&self) -> bool {
+        match self.context.store.setting(DRAINING_SETTING).await {
+            Ok(None) => self.set_draining(true).await.is_ok(),
+            Ok(Some(value)) => value == "true",
+            Err(_) => false,
+        }
+    }
+
     async fn apply_draining(&self, enabled: bool) {
         if *self.context.draining.borrow() != enabled {
             self.context.flows.set_draining(enabled).await;
@@ -358,7 +375,11 @@ impl NodeFlows {
     async fn follow_draining(&self) {
         let mut settings = self.context.writer.changes(Topic::Settings);
         loop {
-            if self.reload_draining().await.is_err() || settings.changed().await.is_err() {
+            let is_read = self.reload_draining().await.is_ok();
+            // An instance without a lease changes the setting without a notification.
+            let changed =
+                async { tokio::time::timeout(DRAINING_POLL_INTERVAL, settings.changed()).await };
+            if !is_read || matches!(changed.await, Ok(Err(_))) {
                 sleep(RETRY_DELAY).await;
             }
         }

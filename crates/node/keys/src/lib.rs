@@ -11,6 +11,7 @@
 
 pub mod hsm;
 pub mod registration;
+pub mod renewal;
 pub mod stored;
 pub mod succession;
 
@@ -362,7 +363,7 @@ pub fn deposit_key(options: &KeyOptions<'_>, keys: &NodeKeys) -> Result<DepositK
 /// Renews the node's identity and TLS certificates with its node CA. The TLS certificate also gets
 /// a new key.
 ///
-/// A running node uses the new certificates after a restart. The old key stores are kept next to
+/// A running node reloads them. The old key stores are kept next to
 /// the new ones, with the suffix [`BACKUP_SUFFIX`]. Returns the earliest expiry time among the
 /// node's certificates.
 ///
@@ -394,17 +395,22 @@ pub const BACKUP_SUFFIX: &str = ".former";
 
 /// Durably copies a key store to `NAME.former`, or else to the first unused `NAME.2.former`,
 /// `NAME.3.former` and so on, because an older backup may hold the only copy of a key. Returns the
-/// path of the copy.
+/// path of the copy, or of an earlier one with the same content.
 pub fn back_up(store: &Path) -> io::Result<PathBuf> {
     let mut backup = store.as_os_str().to_owned();
     let mut number = 1;
     backup.push(BACKUP_SUFFIX);
+    let content = fs::read(store)?;
     while fs::exists(&backup)? {
+        // A write that keeps failing must not fill the directory.
+        if fs::read(&backup).is_ok_and(|earlier| earlier == content) {
+            return Ok(backup.into());
+        }
         number += 1;
         backup = store.as_os_str().to_owned();
         backup.push(format!(".{number}{BACKUP_SUFFIX}"));
     }
-    quorate_atomic_file::create_new(backup.as_ref(), &fs::read(store)?, SECRET_MODE)?;
+    quorate_atomic_file::create_new(backup.as_ref(), &content, SECRET_MODE)?;
     Ok(backup.into())
 }
 

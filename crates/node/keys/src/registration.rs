@@ -514,8 +514,20 @@ fn lock(dir: &CertificatesDirectory<'_>) -> Result<File> {
     }
 }
 
+/// Forgets an unfinished renewal, which has no new key. The next registration then ignores its request IDs.
+pub(crate) fn abandon_renewal(directory: &std::path::Path) -> io::Result<()> {
+    match fs::remove_file(directory.join(Mode::Renew.pending_store())) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 fn check_mode(dir: &CertificatesDirectory<'_>, mode: Mode) -> Result<()> {
     let path = |file| dir.options.directory.join(file);
+    if mode.replaces_keys() {
+        // The node starts renewals by itself, and one must not delay the response to a theft.
+        abandon_renewal(dir.options.directory).map_err(|source| dir.directory_error(source))?;
+    }
     for other in [Mode::Initial, Mode::Renew, Mode::ReplaceKeys, Mode::ReplaceIdentity] {
         if other != mode && path(other.pending_store()).exists() {
             return Err(RegistrationError::Unfinished(path(other.pending_store())));

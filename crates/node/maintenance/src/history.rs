@@ -16,6 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(60);
 pub struct FlowHistory {
     /// How long a completed flow is kept.
     pub retention: Duration,
+    /// The number of completed flows that are kept, so that no peer can fill the database.
+    pub max_completed: u32,
     /// How long a failed or killed flow is kept.
     pub failure_retention: Duration,
     /// The number of failures that are kept for each peer and each user, so that none can fill the
@@ -48,6 +50,7 @@ impl TableCleaner {
         let mut has_more = false;
         for rule in [
             OutdatedHistory::CompletedBefore(now - limits.retention),
+            OutdatedHistory::CompletedBeyond(limits.max_completed),
             OutdatedHistory::FailedBefore(now - limits.failure_retention),
             OutdatedHistory::FailuresBeyond(limits.max_failures),
         ] {

@@ -42,8 +42,13 @@ impl Security {
     /// By default, each party is served only by the node with its own legal name. See
     /// [`Security::with_serving_names`].
     pub fn from_node_keys(keys: &NodeKeys, clock: Clock) -> Self {
+        Self::new(TlsParty::from_node_keys(keys), clock)
+    }
+
+    /// Like [`Self::from_node_keys`]. The caller can [replace](TlsParty::replace) the certificate.
+    pub fn new(party: TlsParty, clock: Clock) -> Self {
         Self {
-            party: TlsParty::from_node_keys(keys),
+            party,
             clock,
             bridge_auth: None,
             broker: None,

@@ -130,6 +130,8 @@ enum MapRequest {
         oneshot::Sender<Result<(), AddKeySuccessionsError>>,
     ),
     SetRevoked(BTreeSet<String>, oneshot::Sender<()>),
+    /// The keys, and whether the node provides their notary service.
+    RenewOwnInfo(Box<quorate_identity::NodeKeys>, bool, oneshot::Sender<()>),
 }
 
 /// A handle for importing node infos and revocations into a running network map. Cheap to clone.
@@ -172,6 +174,14 @@ impl MapHandle {
     /// contain. Replaces the earlier set, and returns once the change is published.
     pub async fn set_revoked(&self, files: BTreeSet<String>) {
         self.request(|reply| MapRequest::SetRevoked(files, reply)).await;
+    }
+
+    /// Gives the node's own node info the certificates of `info`, and returns once a snapshot has it. A
+    /// failure is logged.
+    pub async fn renew_own_info(&self, info: &LocalNodeInfo<'_>) {
+        let keys = Box::new(info.keys.clone());
+        self.request(|reply| MapRequest::RenewOwnInfo(keys, info.provides_notary_service, reply))
+            .await;
     }
 
     /// Subscribes to the names of the empty files in the node info directory.
@@ -449,6 +459,33 @@ impl NetworkMap {
             .collect()
     }
 
+    fn renew_own_info(&mut self, keys: &quorate_identity::NodeKeys, provides_notary_service: bool) {
+        let addresses = &self.own.info.addresses;
+        let local = LocalNodeInfo { keys, addresses, provides_notary_service };
+        // As at startup, a new file would count as a confirmation of the addresses.
+        let may_write = self.parameters.known().listing.is_none() && !self.announced.has_conflict();
+        let renewed = local.generate(
+            self.own.path.parent().unwrap_or(Path::new("")),
+            &self.directory.files_of(keys.name()),
+            Timestamp::from_micros(self.clock.now_micros()),
+            if may_write { Write::IfChanged } else { Write::Never },
+        );
+        match renewed {
+            Ok(own) => {
+                if own.written {
+                    tracing::info!(file = %own.path.display(),
+                        "wrote a node info with the new certificates; distribute it to the other nodes");
+                }
+                self.own = own;
+                self.publish(&[]);
+            }
+            Err(error) => tracing::error!(
+                error = quorate_runtime::tasks::error_chain(&error),
+                "cannot put the new certificates into the node info"
+            ),
+        }
+    }
+
     /// Builds and publishes a network snapshot from all known node infos plus `candidates`.
     fn publish(&mut self, candidates: &[Arc<VerifiedNodeInfo>]) -> Arc<NetworkSnapshot> {
         let snapshot = Arc::new(build_snapshot(
@@ -512,6 +549,10 @@ impl NetworkMap {
                             self.revoked_files = files;
                             self.publish(&[]);
                         }
+                        let _ = reply.send(());
+                    }
+                    Some(MapRequest::RenewOwnInfo(keys, provides_notary_service, reply)) => {
+                        self.renew_own_info(&keys, provides_notary_service);
                         let _ = reply.send(());
                     }
                     None => {}

@@ -2,7 +2,7 @@
 //!
 //! The database is the source of truth for all instances and commands. The directory is only an
 //! inbox, which active instances poll. `admission` decides which of its files may be installed.
-//! Switching to the new applications between two lease terms is left to `lifecycle`.
+//! Switching to the new applications is left to `lifecycle`.
 //!
 //! A package is stored only after it has been validated and its tables exist. The tables are
 //! backfilled only afterwards, so the previous packages can still run if the installation is
@@ -18,12 +18,16 @@ use std::time::Duration;
 use quorate_flow::App;
 use quorate_ledger::schema::MappedSchema;
 use quorate_node_config::NodeConfiguration;
-use quorate_node_flow_runner::applications::{Applications, LoadedPackage, LoadedPackages};
+use quorate_node_flow_runner::applications::{
+    Applications, LiveApplications, LoadedPackage, LoadedPackages,
+};
 use quorate_node_flow_runner::catalog::{Catalog, Entry};
 use quorate_rpc::api::{AppStatus, InstalledApps, RejectedPackage};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{CommitError, RejectionError, Store, Writer};
 use quorate_wasm::package::Package;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::admission::Plan;
@@ -45,6 +49,31 @@ pub struct AppSet {
     failures: Vec<RejectedPackage>,
 }
 
+/// The revisions of the list of packages for which an instance has completed each stage of a switch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stages {
+    /// Its commits fill the tables, it verifies the contracts, and it can resume the flows.
+    pub(crate) written: usize,
+    /// Its queries use the tables.
+    pub(crate) queried: usize,
+}
+
+/// How far an instance has switched to the installed applications.
+#[derive(Clone)]
+pub(crate) struct SwitchProgress {
+    pub(crate) stages: Stages,
+    /// The applications whose tables its commits fill.
+    pub(crate) written: Arc<Applications>,
+}
+
+impl SwitchProgress {
+    fn complete(set: &AppSet) -> Self {
+        let revision = set.applications.catalog.revision();
+        let stages = Stages { written: revision, queried: revision };
+        Self { stages, written: Arc::clone(&set.applications) }
+    }
+}
+
 /// The inputs and the result of the last scan of the directory.
 #[derive(Default)]
 struct Scan {
@@ -61,7 +90,10 @@ pub struct AppLoader {
     configuration: NodeConfiguration,
     built_in: Vec<Arc<dyn App>>,
     latest: Mutex<AppSet>,
-    running: Mutex<AppSet>,
+    /// The last set to which the process has switched completely.
+    started: Mutex<AppSet>,
+    running: watch::Sender<Arc<Applications>>,
+    progress: watch::Sender<SwitchProgress>,
     scan: Mutex<Scan>,
 }
 
@@ -80,7 +112,9 @@ impl AppLoader {
             configuration: configuration.clone(),
             built_in: built_in.to_vec(),
             latest: Mutex::new(set.clone()),
-            running: Mutex::new(set),
+            running: watch::Sender::new(Arc::clone(&set.applications)),
+            progress: watch::Sender::new(SwitchProgress::complete(&set)),
+            started: Mutex::new(set),
             scan: Mutex::default(),
         }))
     }
@@ -124,16 +158,74 @@ impl AppLoader {
     /// Records that the process now runs the result of the last [`Self::load`], and returns it.
     pub(crate) fn switch(&self) -> Arc<Applications> {
         let latest = lock(&self.latest).clone();
-        *lock(&self.running) = latest.clone();
-        latest.applications
+        let applications = Arc::clone(&latest.applications);
+        self.start(latest);
+        applications
+    }
+
+    /// Records that the process has switched to `set` completely.
+    pub(crate) fn start(&self, set: AppSet) {
+        self.progress.send_replace(SwitchProgress::complete(&set));
+        self.run(Arc::clone(&set.applications));
+        *lock(&self.started) = set;
+    }
+
+    pub(crate) fn has_started(&self, set: &AppSet) -> bool {
+        lock(&self.started).applications.catalog == set.applications.catalog
+    }
+
+    /// Replaces the applications that the process's services use.
+    pub(crate) fn run(&self, applications: Arc<Applications>) {
+        self.running.send_replace(applications);
+    }
+
+    pub(crate) fn running(&self) -> LiveApplications {
+        self.running.subscribe()
+    }
+
+    pub(crate) fn progress(&self) -> watch::Receiver<SwitchProgress> {
+        self.progress.subscribe()
+    }
+
+    /// Returns the applications to run until the switch to `target` is complete.
+    pub(crate) async fn stage(&self, target: &AppSet) -> Result<Arc<Applications>, NodeError> {
+        let built_in = self.built_in.clone();
+        let target = target.clone();
+        let started = Arc::clone(&lock(&self.started).applications);
+        let stage = move || {
+            let catalog = &target.applications.catalog;
+            Applications::staged(&built_in, catalog, &target.loaded, &started.catalog)
+        };
+        Ok(Arc::new(blocking("stage applications", stage).await??))
+    }
+
+    pub(crate) fn complete_write_stage(&self, target: &AppSet, staged: Arc<Applications>) {
+        self.run(staged);
+        self.progress.send_modify(|progress| {
+            progress.stages.written = target.applications.catalog.revision();
+            progress.written = Arc::clone(&target.applications);
+        });
+    }
+
+    pub(crate) fn complete_query_stage(&self, revision: usize) {
+        self.progress.send_modify(|progress| progress.stages.queried = revision);
+    }
+
+    /// Returns the schemas that commits fill for packages, without those of built-in applications.
+    pub(crate) fn packaged_schemas(&self) -> Vec<MappedSchema> {
+        let written = Arc::clone(&self.progress.borrow().written);
+        let is_built_in = |app: &&Arc<dyn App>| written.catalog.newest(app.name()).is_none();
+        let built_in = self.built_in.iter().filter(is_built_in).flat_map(|app| app.schemas());
+        let built_in = Vec::from_iter(built_in.map(|schema| schema.name));
+        Vec::from_iter(written.schemas.iter().filter(|it| !built_in.contains(&it.name)).cloned())
     }
 
     /// Lists the running applications and the rejected packages.
     pub(crate) fn list(&self) -> InstalledApps {
-        let running = lock(&self.running).clone();
+        let failures = lock(&self.started).failures.clone();
         InstalledApps {
-            apps: running.applications.list(&self.configuration.cordapps.grants),
-            rejected: [running.failures, lock(&self.scan).rejected.clone()].concat(),
+            apps: self.running.borrow().list(&self.configuration.cordapps.grants),
+            rejected: [failures, lock(&self.scan).rejected.clone()].concat(),
         }
     }
 

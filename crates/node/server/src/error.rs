@@ -34,7 +34,7 @@ pub enum NodeError {
     /// One of the node's certificates has expired since the process started.
     #[error(
         "a certificate of this node expired at {0}, so peers reject it; run `quorate node \
-         renew-certificates` and restart the node"
+         renew-certificates`, or `quorate node initial-registration --renew` for the node CA"
     )]
     CertificateExpired(UnixTime),
     /// A CRL lists one of the node's certificates, or that of a CA above it.

@@ -86,7 +86,7 @@ async fn queries_for_an_account_do_not_read_the_others(
     schemas.push(Account::schema());
     let store = Store::connect(url.parse().unwrap(), schemas).await.unwrap();
     migrate::execute(&store).await.unwrap();
-    let schemas = store.schemas();
+    let schemas = &store.schemas();
     let host = KeyPair::ed25519_from_seed(&[1; 32]).public().clone();
     let mut writer = store.database().connect(ConnectionPurpose::Write).await.unwrap();
     writer.script(&accounts_sql(&host, tier::scale(5_000, 100_000))).await.unwrap();

@@ -209,7 +209,7 @@ impl Store {
     /// Returns [`Error::Query`] if the query is invalid, or if an unpaged result exceeds a limit.
     pub async fn vault_aggregate(&self, query: &AggregateQuery) -> Result<Vec<Group>, Error> {
         query.validate()?;
-        let Statement { sql, values, keys, aggregates } = Statement::new(self.schemas(), query)?;
+        let Statement { sql, values, keys, aggregates } = Statement::new(&self.schemas(), query)?;
         let is_paged = query.after.is_some();
         let rows = self.snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;

@@ -7,10 +7,7 @@ use crate::error::Error;
 use crate::options::Engine;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, values};
-use crate::unit::{Cleanup, InvocationId, Outdated};
-
-/// Maximum number of outdated rows that one database transaction deletes.
-pub const MAX_CLEANUP_ROWS: u32 = 500;
+use crate::unit::{Cleanup, InvocationId, MAX_CLEANUP_ROWS, Outdated};
 
 /// Maximum number of database transactions for which one search of the flow history finds rows.
 pub const MAX_HISTORY_CLEANUPS: u32 = 200;
@@ -27,6 +24,8 @@ pub enum OutdatedHistory {
     CompletedBefore(Timestamp),
     /// The flows that failed or were killed before this time.
     FailedBefore(Timestamp),
+    /// The oldest completed flows, if there are more than this number.
+    CompletedBeyond(u32),
     /// The oldest failures of each peer or user that has more than this number.
     FailuresBeyond(u32),
 }
@@ -197,6 +196,11 @@ impl Store {
                  WHERE status <> 'COMPLETED' AND started_at < $1 AND finished_at < $1
                  ORDER BY started_at LIMIT $2",
                 time.as_micros(),
+            ),
+            OutdatedHistory::CompletedBeyond(count) => (
+                "SELECT flow_id FROM flow_history WHERE status = 'COMPLETED'
+                 ORDER BY started_at DESC LIMIT $2 OFFSET $1",
+                count.into(),
             ),
             OutdatedHistory::FailuresBeyond(count) => (
                 // Each attempt of a scheduled flow has an origin of its own. They share one limit.

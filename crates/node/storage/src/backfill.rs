@@ -9,6 +9,8 @@
 //!
 //! A table that is marked as complete therefore has a row for every state that it maps.
 
+use std::sync::Arc;
+
 use quorate_ledger::TransactionState;
 use quorate_ledger::schema::SchemaError;
 use tracing::warn;
@@ -38,7 +40,8 @@ batch!(SCHEDULE_STATES, 0, [tx: Bytes, number: Int, due: Int, flow: Text],
 /// The rows of one application table that were derived from one page of existing vault states.
 #[derive(Debug)]
 pub(crate) struct BackfillPage {
-    /// The position, among the installed application schemas, of the schema whose table is filled.
+    schemas: Arc<Schemas>,
+    /// The position, among `schemas`, of the schema whose table is filled.
     schema: usize,
     /// The keys of this page's vault states, whose existing application table rows are replaced.
     state_keys: Vec<Value>,
@@ -59,12 +62,8 @@ pub(crate) struct BackfillPage {
 impl BackfillPage {
     /// Replaces the application table's rows for this page of vault states, and marks the table as
     /// complete after the last page. Returns the number of old rows deleted.
-    pub(crate) async fn write(
-        &self,
-        schemas: &Schemas,
-        connection: &mut Connection,
-    ) -> Result<u64, Error> {
-        let mapped = &schemas.mapped[self.schema];
+    pub(crate) async fn write(&self, connection: &mut Connection) -> Result<u64, Error> {
+        let mapped = &self.schemas.mapped[self.schema];
         // After a restore, the table can have rows of states that are no longer in the vault.
         let sql = format!(
             "DELETE FROM \"{}\" AS a WHERE a.tx_id BETWEEN $1 AND $2 AND NOT EXISTS
@@ -99,7 +98,7 @@ impl BackfillPage {
 /// The progress of a scan that fills one application table from the states already in the vault.
 #[derive(Debug)]
 pub(crate) struct TableScan {
-    schema: usize,
+    pub(crate) schema: usize,
     /// The key of the last vault state that the scan converted into an application table row.
     after: (Vec<u8>, i64),
     /// The rows of that state's transaction.
@@ -122,7 +121,7 @@ impl TableScan {
     /// Reads the next page of vault states and converts them into rows of the application's table.
     pub(crate) async fn next_page(
         &mut self,
-        schemas: &Schemas,
+        schemas: &Arc<Schemas>,
         connection: &mut Connection,
     ) -> Result<BackfillPage, Error> {
         let sql = "SELECT tx_id, idx, state, fresh_owners FROM vault_states
@@ -130,6 +129,7 @@ impl TableScan {
         let parameters = values![self.after.0.as_slice(), self.after.1, PAGE_SIZE];
         let found = connection.fetch(OPERATION, sql, parameters).await?;
         let mut page = BackfillPage {
+            schemas: Arc::clone(schemas),
             schema: self.schema,
             state_keys: Vec::new(),
             tx_range: (self.after.0.clone(), vec![u8::MAX; 32]),
@@ -209,14 +209,14 @@ pub(crate) async fn last_generation(connection: &mut Connection) -> Result<i64, 
 /// Fills the table of the application schema at index `schema` from the existing vault states,
 /// within the open database transaction, which must prevent lease acquisitions.
 pub(crate) async fn backfill_table(
-    schemas: &Schemas,
+    schemas: &Arc<Schemas>,
     connection: &mut Connection,
     schema: usize,
 ) -> Result<(), Error> {
     let mut scan = TableScan::new(schema);
     loop {
         let page = scan.next_page(schemas, connection).await?;
-        page.write(schemas, connection).await?;
+        page.write(connection).await?;
         if page.is_last {
             return Ok(());
         }

@@ -231,11 +231,11 @@ impl Store {
         if !input.fill_buf()?.is_empty() {
             return Err(DumpError::Invalid("data follows the last table"));
         }
-        for (index, mapped) in self.schemas().mapped.iter().enumerate() {
+        for (index, mapped) in self.written_schemas().mapped.iter().enumerate() {
             delete_all(connection, mapped.table.name).await?;
-            backfill::backfill_table(self.schemas(), connection, index).await?;
+            backfill::backfill_table(&self.written_schemas(), connection, index).await?;
         }
-        Ok(self.schemas().mark_others_incomplete(connection).await?)
+        Ok(self.written_schemas().mark_others_incomplete(connection).await?)
     }
 }
 

@@ -126,9 +126,7 @@ pub use archive::{
 pub use archived::{
     ArchiveFile, ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning, RunId,
 };
-pub use audit::{
-    MAX_CLEANUP_ROWS, MAX_HISTORY_CLEANUPS, OutdatedHistory, RpcAuditFilter, RpcAuditRecord,
-};
+pub use audit::{MAX_HISTORY_CLEANUPS, OutdatedHistory, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
 pub use copies::CopyLevel;
 pub use deposit_account::{DatabaseIncarnation, DepositAccount};
@@ -158,7 +156,7 @@ pub use reads::{
 };
 pub use replica::StoredReplica;
 pub use replication::Replication;
-pub use rollback::{CoveredStore, Protection};
+pub use rollback::{CoveredStore, Protection, is_loss_of_commits};
 pub use running_time::timeout_while_running;
 pub use schedules::ScheduledState;
 pub use selection::{SelectionError, Selector};
@@ -172,21 +170,22 @@ pub use unit::{
     NotaryCommit, NotaryEntry, NotaryRepair, Operation, Queued, ReceiveOutcome, Received,
     RejectionError, Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
 };
-pub use unit::{InstanceRequest, RequestId};
+pub use unit::{InstanceRequest, MAX_CLEANUP_ROWS, RequestId};
 pub use vault::MAX_UPDATES;
 pub use vault_rows::{RowStatus, VaultRow};
 pub use write_health::{Outage, StalledFeeds, WriteHealth};
 pub use writer::{BufferedBatch, Writer, WriterExit, WriterService, commit_duration};
 
 use database::Database;
-use schemas::Schemas;
+use quorate_runtime::tasks::lock;
+use schemas::{LiveSchemas, Schemas};
 use sql::{Connection, Row, Value};
 
 /// A handle to an open database. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Store {
     database: Arc<Database>,
-    schemas: Arc<Schemas>,
+    schemas: Arc<std::sync::Mutex<LiveSchemas>>,
     /// The high-water mark, if [`Store::protect`] has added one.
     guard: Option<Arc<rollback::Guard>>,
     /// Raises the mark after each read of a [`CoveredStore`].
@@ -197,7 +196,7 @@ impl Store {
     /// Opens the database, which may be empty, with the given application schemas. This does not
     /// check that the database schema is current. Use [`migrate::check_current`] for that.
     pub async fn connect(options: Options, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
-        let schemas = Arc::new(Schemas::new(options.url.engine(), schemas)?);
+        let schemas = Arc::new(LiveSchemas::new(options.url.engine(), schemas)?.into());
         Ok(Self { database: Database::open(options).await?, schemas, guard: None, read_hook: None })
     }
 
@@ -206,7 +205,52 @@ impl Store {
     /// # Errors
     /// Returns an error if a schema is invalid, or if two schemas conflict.
     pub fn with_schemas(&self, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
-        Ok(Self { schemas: Arc::new(Schemas::new(self.engine(), schemas)?), ..self.clone() })
+        let schemas = Arc::new(LiveSchemas::new(self.engine(), schemas)?.into());
+        Ok(Self { schemas, ..self.clone() })
+    }
+
+    /// Makes the commits, migrations and backfills of this store and its clones use `schemas`, whose tables must
+    /// exist. Returns when no commit with earlier schemas is left. Cancellation-safe.
+    ///
+    /// # Errors
+    /// Like [`Self::with_schemas`].
+    pub async fn write_with_schemas(&self, schemas: Vec<MappedSchema>) -> Result<(), Error> {
+        let schemas = Arc::new(Schemas::new(self.engine(), schemas)?);
+        {
+            let mut live = lock(&self.schemas);
+            let earlier = Arc::downgrade(&std::mem::replace(&mut live.written, schemas));
+            live.replaced.retain(|it| it.strong_count() > 0);
+            live.replaced.push(earlier);
+        }
+        self.settled_schemas().await;
+        Ok(())
+    }
+
+    /// Makes the queries and selections of this store and its clones use `schemas`, whose tables must be filled.
+    /// They must include a version of each earlier schema.
+    ///
+    /// # Errors
+    /// Like [`Self::with_schemas`].
+    pub fn query_with_schemas(&self, mut schemas: Vec<MappedSchema>) -> Result<(), Error> {
+        // A filter that is already prepared refers to the schemas by position.
+        let earlier = self.schemas();
+        schemas.sort_by_key(|schema| earlier.index_of(schema.name).unwrap_or(usize::MAX));
+        lock(&self.schemas).queried = Arc::new(Schemas::new(self.engine(), schemas)?);
+        Ok(())
+    }
+
+    /// Returns the schemas that commits use, once all commits use them.
+    pub(crate) async fn settled_schemas(&self) -> Arc<Schemas> {
+        const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(10);
+        loop {
+            {
+                let live = lock(&self.schemas);
+                if live.replaced.iter().all(|it| it.strong_count() == 0) {
+                    return Arc::clone(&live.written);
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the database engine, PostgreSQL or SQLite.
@@ -234,8 +278,14 @@ impl Store {
         &self.database
     }
 
-    pub(crate) fn schemas(&self) -> &Schemas {
-        &self.schemas
+    /// Returns the schemas that queries use.
+    pub(crate) fn schemas(&self) -> Arc<Schemas> {
+        Arc::clone(&lock(&self.schemas).queried)
+    }
+
+    /// Returns the schemas that commits use.
+    pub(crate) fn written_schemas(&self) -> Arc<Schemas> {
+        Arc::clone(&lock(&self.schemas).written)
     }
 
     /// Acquires a connection for read-only queries outside a transaction.

@@ -3,7 +3,8 @@
 //! Core migrations are embedded SQL files, and application migrations are generated from the
 //! applications' declared schemas. Each migration is a *version* of a *component* and is recorded
 //! with a checksum in `quorate_migrations`. All pending migrations run in one database transaction,
-//! so an interrupted run changes nothing. A database lock prevents concurrent migrations and is
+//! so an interrupted run changes nothing. The exception is `online`, for application tables beside a
+//! running instance. A database lock prevents concurrent migrations and is
 //! released when its holder exits. [`release_lock`] terminates a holder that hangs.
 //!
 //! An operator can run the same SQL as a script. A script cannot backfill application tables, so it
@@ -15,6 +16,9 @@
 
 mod compatibility;
 pub(crate) mod network;
+mod online;
+
+use std::sync::Arc;
 
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
@@ -139,6 +143,8 @@ struct KnownMigration {
     /// The index of the application schema whose table must be filled from the existing vault
     /// states after this migration, if any.
     backfill_schema: Option<usize>,
+    /// The name of the index, if the migration only creates one on an application's table.
+    index: Option<String>,
 }
 
 /// A migration that is recorded in the database.
@@ -154,14 +160,23 @@ struct AppliedMigration {
 impl KnownMigration {
     /// Returns the SQL that applies the migration and records it in `quorate_migrations`.
     fn script(&self, engine: Engine) -> String {
+        self.script_with(engine, &self.sql)
+    }
+
+    fn log(&self) {
+        info!("migrating the database: {} {}: {}", self.component, self.version, self.description);
+    }
+
+    /// Like [`Self::script`], with `sql` in place of the migration's own statements.
+    fn script_with(&self, engine: Engine, sql: &str) -> String {
         let Self {
             component,
             version,
             description,
             checksum,
-            sql,
             oldest_compatible,
             backfill_schema,
+            ..
         } = self;
         let declaration = compatibility::declaration(*version, *oldest_compatible);
         let (comment, sign) = match backfill_schema {
@@ -197,10 +212,11 @@ fn known(store: &Store) -> Vec<KnownMigration> {
             sql: engine.expand(core.sql),
             oldest_compatible: Some(core.oldest_compatible),
             backfill_schema: None,
+            index: None,
         })
         .collect();
     all.extend(simulated_migrations());
-    for (index, mapped) in store.schemas().mapped.iter().enumerate() {
+    for (index, mapped) in store.written_schemas().mapped.iter().enumerate() {
         all.extend(application_migrations(engine, &mapped.schema, index));
     }
     all
@@ -219,6 +235,7 @@ fn simulated_migrations() -> Vec<KnownMigration> {
             sql: format!("ALTER TABLE flows ADD COLUMN added_{version} BIGINT;"),
             oldest_compatible: Some(version - 1),
             backfill_schema: None,
+            index: None,
         };
         Vec::from_iter((CORE_VERSION + 1..=CORE_VERSION + count).map(migration))
     });
@@ -244,6 +261,10 @@ fn application_migrations(
             sql: engine.expand(&sql),
             oldest_compatible: None,
             backfill_schema: (!matches!(change, SchemaChange::AddIndex { .. })).then_some(index),
+            index: match change {
+                SchemaChange::AddIndex { name, .. } => Some(format!("{}_{name}", schema.table)),
+                _ => None,
+            },
         });
     }
     all
@@ -548,6 +569,7 @@ fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
 #[derive(Debug)]
 pub struct Backfill {
     store: Store,
+    schemas: Arc<Schemas>,
     remaining: Vec<TableScan>,
     last_generation: i64,
     is_final: bool,
@@ -557,21 +579,35 @@ impl Backfill {
     /// Finds the application tables that still lack rows for existing vault states (usually none).
     pub async fn new(store: &Store) -> Result<Self, Error> {
         let needs_backfill = |state| matches!(state, MigrationState::BackfillPending(_));
-        let migrations = status(store).await?;
-        let schemas = schemas_to_backfill(&select(&known(store), &migrations, needs_backfill));
-        for schema in &schemas {
-            info!(
-                table = store.schemas().mapped[*schema].table.name,
-                "backfilling an application table from the vault, because it may lack rows"
-            );
-        }
+        let written = store.settled_schemas().await;
+        // The store may switch to other schemas at any time.
+        let fixed =
+            store.with_schemas(written.mapped.iter().map(|it| it.schema.clone()).collect())?;
+        let migrations = status(&fixed).await?;
+        let schemas = schemas_to_backfill(&select(&known(&fixed), &migrations, needs_backfill));
         let mut control = store.database().control().await?;
         Ok(Self {
             store: store.clone(),
+            schemas: written,
             remaining: schemas.into_iter().map(TableScan::new).collect(),
             last_generation: backfill::last_generation(&mut control).await?,
             is_final: true,
         })
+    }
+
+    /// Logs the tables that lack rows.
+    pub fn log(&self) {
+        for scan in &self.remaining {
+            info!(
+                table = self.schemas.mapped[scan.schema].table.name,
+                "backfilling an application table from the vault, because it may lack rows"
+            );
+        }
+    }
+
+    /// Returns the schemas with which it fills the tables.
+    pub fn schemas(&self) -> Vec<MappedSchema> {
+        self.schemas.mapped.iter().map(|it| it.schema.clone()).collect()
     }
 
     /// Returns whether no table lacks rows.
@@ -590,17 +626,18 @@ impl Backfill {
     /// Returns a unit of work after which releases with older application schemas fail
     /// [`check_current`]. Commit it before checking that none of them is running.
     pub fn exclude_older_releases(&self) -> UnitOfWork {
-        compatibility::exclude_older_schemas(self.store.schemas())
+        compatibility::exclude_older_schemas(&self.schemas)
     }
 
     /// Returns the next page of rows to write to the application tables being filled, or `None`
-    /// when all are complete. The caller must commit each result before requesting the next.
+    /// when all are complete or the store has switched to other schemas. The caller must commit each result before requesting the next.
     pub async fn next_unit(&mut self) -> Result<Option<UnitOfWork>, Error> {
-        let Some(scan) = self.remaining.last_mut() else {
+        let is_current = Arc::ptr_eq(&self.schemas, &self.store.written_schemas());
+        let Some(scan) = self.remaining.last_mut().filter(|_| is_current) else {
             return Ok(None);
         };
         let mut reader = self.store.reader().await?;
-        let mut page = scan.next_page(self.store.schemas(), &mut reader).await?;
+        let mut page = scan.next_page(&self.schemas, &mut reader).await?;
         if page.is_last {
             self.remaining.pop();
         }
@@ -610,7 +647,7 @@ impl Backfill {
     }
 }
 
-/// Applies all pending migrations atomically, and returns them with the state that they had
+/// Applies all pending migrations, and returns them with the state that they had
 /// beforehand.
 ///
 /// Application tables are backfilled from the states already in the vault, including tables that a
@@ -666,12 +703,23 @@ async fn migrate(
     let operation = "migrating the schema";
     let known = known(store);
     let mut migrations = read_usable(&known, connection).await?;
-    compatibility::coordinate_with_instances(&pending(&known, &migrations), connection).await?;
-    for known_migration in pending(&known, &migrations) {
-        info!(
-            "migrating the database: {} {}: {}",
-            known_migration.component, known_migration.version, known_migration.description
-        );
+    let pending = pending(&known, &migrations);
+    if store.engine() == Engine::Postgres
+        && pending.first().is_some_and(|first| first.component != CORE)
+        && has_active_instance(connection).await?
+    {
+        let sql = "SELECT CAST(pg_advisory_lock(CAST($1 AS INTEGER), hashtext($2)) AS TEXT)";
+        connection.fetch_one(operation, sql, lock_key(store)).await?;
+        connection.commit().await.context(operation)?;
+        online::apply(&pending, connection).await?;
+        // A connection pooler may keep the session.
+        connection.script("SELECT pg_advisory_unlock_all()").await.context(operation)?;
+        migrations.retain(|migration| migration.state == MigrationState::Pending);
+        return Ok(migrations);
+    }
+    compatibility::coordinate_with_instances(&pending, connection).await?;
+    for known_migration in pending {
+        known_migration.log();
         let script = known_migration.script(store.engine());
         connection.script(&script).await.context(operation)?;
     }
@@ -684,7 +732,7 @@ async fn migrate(
     }
     if backfills {
         for schema in schemas_to_backfill(&incomplete) {
-            backfill::backfill_table(store.schemas(), connection, schema).await?;
+            backfill::backfill_table(&store.written_schemas(), connection, schema).await?;
         }
     }
     fail::fail_point!("migration::before_commit");

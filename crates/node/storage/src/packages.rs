@@ -15,7 +15,7 @@ impl Store {
         }
         let sql = "SELECT privilege FROM unnest(ARRAY['SELECT', 'INSERT', 'DELETE']) privilege
                    WHERE NOT has_table_privilege(quote_ident($1), privilege)";
-        for mapped in &self.schemas().mapped {
+        for mapped in &self.written_schemas().mapped {
             let lacking = self.fetch_rows("checking privileges", sql, values![mapped.table.name]);
             if !lacking.await?.is_empty() {
                 return Ok(Some(mapped.table.name));

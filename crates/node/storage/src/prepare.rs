@@ -107,6 +107,8 @@ pub(crate) struct PreparedOutput {
     pub(crate) fresh_owners: FreshOwners,
     /// The state's rows in application tables, each with the index of its schema.
     pub(crate) rows: Vec<(usize, Vec<Value>)>,
+    /// The schemas that `rows` refers to. The store may have switched to others since.
+    pub(crate) schemas: Arc<Schemas>,
     pub(crate) index_entry: Option<IndexEntry>,
     pub(crate) schedule: Option<Schedule>,
 }
@@ -175,7 +177,7 @@ pub(crate) struct PreparedUnit {
 impl PreparedUnit {
     // The patterns have no `..`, so that a field which is not copied is a compile error.
     #[deny(unused_variables)]
-    pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, schemas: &Schemas) -> Self {
+    pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, store: &crate::Store) -> Self {
         let UnitOfWork {
             steps,
             lock,
@@ -210,7 +212,7 @@ impl PreparedUnit {
         } = unit;
         let encode = |(number, envelope): &(u64, Envelope)| (*number, Outgoing::new(envelope));
         // An invalid request must not reject the unit. The flow's separate request reports it.
-        let lock = lock.and_then(|request| PreparedLock::new(request, schemas).ok());
+        let lock = lock.and_then(|request| PreparedLock::new(request, &store.schemas()).ok());
         let mut prepared = Self {
             lock: lock.map(Arc::new),
             received,
@@ -254,6 +256,7 @@ impl PreparedUnit {
         all_recordings.extend(recordings);
         prepared.consumed.extend(consumed);
         prepared.outgoing.extend(outgoing.iter().map(Outgoing::new));
+        let schemas = &store.written_schemas();
         let prepare = |recording: Recording| PreparedRecording {
             client_tag: client_tags.get(&recording.transaction.id()).copied(),
             ..PreparedRecording::new(recording, relevance, schemas)
@@ -362,7 +365,7 @@ impl PreparedRecording {
         }
     }
 
-    pub(crate) fn new(recording: Recording, relevance: &Relevance, schemas: &Schemas) -> Self {
+    pub(crate) fn new(recording: Recording, relevance: &Relevance, schemas: &Arc<Schemas>) -> Self {
         let states = recording.states;
         let finality = recording.finality;
         let transaction = recording.transaction;
@@ -386,6 +389,7 @@ impl PreparedRecording {
                     bytes,
                     fresh_owners,
                     rows: mapped.rows,
+                    schemas: Arc::clone(schemas),
                     index_entry: mapped.index_entry,
                     schedule: mapped.schedule,
                 });

@@ -45,6 +45,13 @@ pub(crate) const MARK: &str = "the high-water mark";
 /// Names a writer's memory as the source of evidence.
 pub(crate) const WRITER: &str = "the instance that was writing to it";
 
+/// Returns whether the reason of a quarantine is that an instance has itself seen commits which the database
+/// now lacks. That excludes a peer's witness, which may stem from a thief, and an empty or foreign database.
+pub fn is_loss_of_commits(reason: &str) -> bool {
+    let prefix = |source| format!("according to {source}, the database has lost commits:");
+    [MARK, WRITER].into_iter().any(|source| reason.starts_with(&prefix(source)))
+}
+
 /// Describes the instance that [`Store::protect`] protects against a rollback.
 #[derive(Debug, Clone)]
 pub struct Protection {

@@ -1,6 +1,7 @@
 //! The tables that applications declare, and the mapping of states to their rows.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 use quorate_ledger::TransactionState;
 use quorate_ledger::fresh_key::FreshOwners;
@@ -61,6 +62,27 @@ pub(crate) struct MappedTable {
 pub(crate) struct Schemas {
     pub(crate) engine: Engine,
     pub(crate) mapped: Vec<MappedTable>,
+}
+
+/// The schemas of a store and its clones. While an application is being installed, commits already
+/// fill the tables and columns that queries cannot use yet.
+#[derive(Debug)]
+pub(crate) struct LiveSchemas {
+    pub(crate) queried: Arc<Schemas>,
+    /// Whatever may still write rows holds a reference to these.
+    pub(crate) written: Arc<Schemas>,
+    /// The earlier values of `written`.
+    pub(crate) replaced: Vec<Weak<Schemas>>,
+}
+
+impl LiveSchemas {
+    pub(crate) fn new(engine: Engine, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
+        Ok(Self {
+            queried: Arc::new(Schemas::new(engine, schemas.clone())?),
+            written: Arc::new(Schemas::new(engine, schemas)?),
+            replaced: Vec::new(),
+        })
+    }
 }
 
 impl Schemas {

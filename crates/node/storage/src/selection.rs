@@ -385,7 +385,7 @@ impl Selector {
         let limit = demand.state_limit() + avoided.len() + MAX_PARALLEL_FLOWS;
         let mut supplies = Vec::new();
         for criteria in demand.alternatives {
-            let search = Search::new(self.store.schemas(), criteria, &demand.target)?;
+            let search = Search::new(&self.store.schemas(), criteria, &demand.target)?;
             let mut supply = search.supply(&self.store, limit, searcher.needs_totals).await?;
             supply.mark_avoided(&avoided);
             supplies.push(supply);
@@ -407,7 +407,7 @@ impl Selector {
         neighbour: StateRef,
     ) -> Result<Vec<StateRef>, Error> {
         let avoided = self.avoided();
-        let search = Search::new(self.store.schemas(), criteria, &demand.target)?;
+        let search = Search::new(&self.store.schemas(), criteria, &demand.target)?;
         let limit = *DUST_STATES.end() + avoided.len() as u32;
         let mut budget = i128::from(demand.amount / DUST_DIVISOR);
         let mut dust = Vec::new();

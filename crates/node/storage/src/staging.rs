@@ -9,13 +9,12 @@ use quorate_identity::X500Name;
 use quorate_ledger::{SignedTransaction, TxId};
 
 use crate::Store;
-use crate::audit::MAX_CLEANUP_ROWS;
 use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
 use crate::error::Error;
 use crate::reads::decode_transaction;
 use crate::sql::{Row, batch, values};
-use crate::unit::{Cleanup, Outdated};
+use crate::unit::{Cleanup, MAX_CLEANUP_ROWS, Outdated};
 
 // Follows first inputs in SQL, because a query per level would cost more than verifying the level.
 // In a transaction without inputs, the bytes at the offset match no id. $1 is the size limit, $2

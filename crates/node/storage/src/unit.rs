@@ -162,9 +162,9 @@ pub enum Operation {
         /// Whether to set the mark, instead of clearing it.
         is_lost: bool,
     },
-    /// Lets the unit's recordings of these final transactions add the relevant outputs that the vault
-    /// lacks, because the node did not recognise their keys when it first recorded them.
-    ReviewOutputs(Vec<TxId>),
+    /// Lets the unit's recordings of final transactions produce these outputs again, because the node did
+    /// not recognise their keys when it first recorded them. An unconsumed one leaves the vault first.
+    ReviewOutputs(Vec<StateRef>),
     /// Opens a run of archiving in place of any other. From now on, each commit pins the history
     /// from before `cutoff` that it uses.
     OpenArchiveRun {
@@ -354,6 +354,9 @@ pub struct RpcInvocation {
 
 /// The unique id of an RPC call.
 pub type InvocationId = [u8; 16];
+
+/// Maximum number of outdated rows that one database transaction deletes.
+pub const MAX_CLEANUP_ROWS: u32 = 500;
 
 /// A limited set of outdated rows to delete. The rows are found by a read, and are deleted only if
 /// they are still eligible at commit time. Backfills and archiving use this type for their bounded

@@ -92,7 +92,7 @@ impl Store {
     ) -> Result<Page, Error> {
         let operation = "querying the vault";
         query.validate()?;
-        let schemas = self.schemas();
+        let schemas = &self.schemas();
         let page = &query.page;
         let filter = Filter::for_query(schemas, &query.criteria)?;
         let (count, count_values) = filter.select(schemas, "COUNT(*)", "");

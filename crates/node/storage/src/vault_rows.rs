@@ -45,6 +45,13 @@ impl Store {
         self.fetch_all(OPERATION, sql, values![tx], |row| Ok(row.state_ref(0)?.index)).await
     }
 
+    /// Like [`Self::vault_indexes`], without the unconsumed states that have no fresh key of this node.
+    pub async fn fresh_or_consumed_indexes(&self, tx: &TxId) -> Result<Vec<u32>, Error> {
+        let sql = "SELECT tx_id, idx FROM vault_states WHERE tx_id = $1 AND state IS NOT NULL
+                   AND (status = 1 OR fresh_owners IS NOT NULL) ORDER BY idx";
+        self.fetch_all(OPERATION, sql, values![tx], |row| Ok(row.state_ref(0)?.index)).await
+    }
+
     /// Returns up to `limit` vault states after `after`, ordered by reference.
     pub async fn vault_rows(
         &self,

@@ -218,12 +218,12 @@ impl Writer {
         let prepared = if crate::prepare::may_block(&unit) {
             let store = self.store.clone();
             let relevance = self.relevance.clone();
-            let prepare = move || PreparedUnit::new(unit, &relevance, store.schemas());
+            let prepare = move || PreparedUnit::new(unit, &relevance, &store);
             // A mapper's panic is caught, so this fails only while the process stops.
             let prepared = quorate_runtime::tasks::blocking("map states", prepare).await;
             prepared.map_err(|_| CommitError::Closed)?
         } else {
-            PreparedUnit::new(unit, &self.relevance, self.store.schemas())
+            PreparedUnit::new(unit, &self.relevance, &self.store)
         };
         match prepared.operation {
             Some(Operation::ClaimPartitions(set)) if self.queues.len() > 1 => {
@@ -310,7 +310,7 @@ impl Writer {
     }
 
     fn prepare_lock(&self, request: LockRequest) -> Result<PreparedLock, CommitError> {
-        PreparedLock::new(request, self.store.schemas())
+        PreparedLock::new(request, &self.store.schemas())
             .map_err(|error| CommitError::Rejected(Arc::new(RejectionError::Query(error))))
     }
 

@@ -67,7 +67,7 @@ pub fn save(
     for path in [key_store, trust_store] {
         key_store::create_private_dir(path.parent().unwrap_or(Path::new(".")))?;
     }
-    key_store::write_trust_store(trust_store, trust_store_password, party.trust())?;
-    let identities = [(KeyPurpose::Tls.alias(), party.identity())];
+    key_store::write_trust_store(trust_store, trust_store_password, &party.trust())?;
+    let identities = [(KeyPurpose::Tls.alias(), &party.identity())];
     key_store::write_identities(key_store, key_store_password, &identities)
 }

@@ -243,6 +243,20 @@ impl NodeKeys {
         Ok(self)
     }
 
+    /// Replaces the node CA and the legal identity, which must have the same keys as before. The TLS
+    /// certificate is reissued, as by [`Self::with_renewed_certificates`].
+    ///
+    /// # Errors
+    /// Returns an error if the certificate of `node_ca` is not valid at `now`.
+    pub fn with_certificates(
+        self,
+        node_ca: Identity,
+        legal_identity: Identity,
+        now: UnixTime,
+    ) -> Result<Self, IssueError> {
+        Ok(Self { legal_identity, ..Self { node_ca, ..self }.with_renewed_certificates(now)? })
+    }
+
     /// Returns the node's legal name.
     #[must_use]
     pub fn name(&self) -> &X500Name {

@@ -95,8 +95,7 @@ pub fn server_name(name: &X500Name) -> ServerName<'static> {
 /// only a few processes share.
 #[derive(Debug, Clone)]
 pub struct TlsParty {
-    identity: Identity,
-    trust: TrustStore,
+    credentials: Arc<SharedCredentials>,
     served_names: Vec<X500Name>,
 }
 
@@ -105,7 +104,8 @@ impl TlsParty {
     /// peers with `trust`.
     #[must_use]
     pub fn new(identity: Identity, trust: TrustStore) -> Self {
-        Self { identity, trust, served_names: Vec::new() }
+        let credentials = Arc::new(SharedCredentials(Credentials::new(identity, trust).into()));
+        Self { credentials, served_names: Vec::new() }
     }
 
     /// Creates a node's TLS endpoint from its TLS key, its trust store and the legal
@@ -125,14 +125,20 @@ impl TlsParty {
 
     /// Returns the identity that this endpoint presents.
     #[must_use]
-    pub fn identity(&self) -> &Identity {
-        &self.identity
+    pub fn identity(&self) -> Identity {
+        self.credentials.current().identity.clone()
+    }
+
+    /// Uses `identity` and `trust` in all later handshakes, also those of clones and of existing
+    /// configurations.
+    pub fn replace(&self, identity: Identity, trust: TrustStore) {
+        *self.credentials.current() = Credentials::new(identity, trust);
     }
 
     /// Returns the roots and CRLs with which this endpoint validates peers.
     #[must_use]
-    pub fn trust(&self) -> &TrustStore {
-        &self.trust
+    pub fn trust(&self) -> TrustStore {
+        self.credentials.current().trust.clone()
     }
 
     /// Returns the legal names that clients may request by SNI. An empty list allows any name.
@@ -144,10 +150,11 @@ impl TlsParty {
     /// Builds the TLS configuration for a listener, which requires a client certificate.
     #[must_use]
     pub fn server_config(&self, clock: Clock) -> Arc<ServerConfig> {
-        let verifier = Arc::new(PathVerifier { trust: self.trust.clone(), expected: None });
+        let verifier =
+            Arc::new(PathVerifier { own: Arc::clone(&self.credentials), expected: None });
         let resolver = Arc::new(SniResolver {
             hosts: self.served_names.iter().map(X500Name::sni_hash).collect(),
-            certified: Arc::new(certified_key(&self.identity)),
+            credentials: Arc::clone(&self.credentials),
         });
         let mut config = server_builder(PROTOCOL_VERSIONS, clock)
             .with_client_cert_verifier(verifier)
@@ -163,14 +170,47 @@ impl TlsParty {
     #[must_use]
     pub fn client_config(&self, expected: Option<&[X500Name]>, clock: Clock) -> Arc<ClientConfig> {
         let verifier = PathVerifier {
-            trust: self.trust.clone(),
+            own: Arc::clone(&self.credentials),
             expected: expected.map(<[X500Name]>::to_vec),
         };
-        let certified = certified_key(&self.identity);
         let mut config = client_builder(PROTOCOL_VERSIONS, clock, verifier)
-            .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
+            .with_client_cert_resolver(self.credentials.clone());
         config.resumption = Resumption::disabled();
         Arc::new(config)
+    }
+}
+
+#[derive(Debug)]
+struct Credentials {
+    identity: Identity,
+    /// `identity` in the form for handshakes.
+    certified: Arc<CertifiedKey>,
+    trust: TrustStore,
+}
+
+impl Credentials {
+    fn new(identity: Identity, trust: TrustStore) -> Self {
+        Self { certified: Arc::new(certified_key(&identity)), identity, trust }
+    }
+}
+
+/// The replaceable credentials of a [`TlsParty`].
+#[derive(Debug)]
+struct SharedCredentials(std::sync::Mutex<Credentials>);
+
+impl SharedCredentials {
+    fn current(&self) -> std::sync::MutexGuard<'_, Credentials> {
+        self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+impl rustls::client::ResolvesClientCert for SharedCredentials {
+    fn resolve(&self, _: &[&[u8]], _: &[rustls::SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.current().certified))
+    }
+
+    fn has_certs(&self) -> bool {
+        true
     }
 }
 
@@ -291,14 +331,14 @@ fn certified_key(identity: &Identity) -> CertifiedKey {
 #[derive(Debug)]
 struct SniResolver {
     hosts: Vec<String>,
-    certified: Arc<CertifiedKey>,
+    credentials: Arc<SharedCredentials>,
 }
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let serves = |name: &str| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
         let served = self.hosts.is_empty() || hello.server_name().is_none_or(serves);
-        served.then(|| self.certified.clone())
+        served.then(|| Arc::clone(&self.credentials.current().certified))
     }
 }
 
@@ -306,7 +346,7 @@ impl ResolvesServerCert for SniResolver {
 /// role to the trusted root. On the client side it also checks the server's legal name.
 #[derive(Debug)]
 struct PathVerifier {
-    trust: TrustStore,
+    own: Arc<SharedCredentials>,
     /// The legal names that the TLS peer may have. `None` accepts every member of the network.
     expected: Option<Vec<X500Name>>,
 }
@@ -318,13 +358,14 @@ impl PathVerifier {
         intermediates: &[CertificateDer<'_>],
         now: TlsTime,
     ) -> Result<(), rustls::Error> {
+        let trust = self.own.current().trust.clone();
         let reject = |error: PeerError| {
             let cause = TlsCertificateError::Other(OtherError(Arc::new(error)));
             rustls::Error::InvalidCertificate(cause)
         };
         let ders: Vec<_> = std::iter::once(end_entity).chain(intermediates).collect();
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        let found = validate_peer_path(&self.trust, &ders, now).map_err(reject)?;
+        let found = validate_peer_path(&trust, &ders, now).map_err(reject)?;
         if let Some(expected) = &self.expected
             && !expected.contains(&found)
         {

@@ -183,6 +183,10 @@ async fn upgrade_and_fail_over(engine: Engine, bank: NodeSpec) -> Result<()> {
     for (release, app) in [(1, first), (2, second)] {
         app.write_to(&directory);
         wait_for_version(&client, release).await?;
+        // The client may use any hot-hot instance, and they do not switch at the same instant.
+        for node in network.instances("PartyB").filter(|_| mode == Mode::HotHot) {
+            wait_for_version(&node.client().await?, release).await?;
+        }
         assert_eq!(write(&client, "early").await?, release);
         for _ in 0..8 {
             let flow = client.start_flow("notes.Await", json!({ "text": "go" })).await?;
@@ -222,6 +226,41 @@ async fn hot_warm_flows_keep_their_version() -> Result<()> {
 #[ignore = "full tier: compiles the notes application"]
 async fn hot_hot_flows_keep_their_version() -> Result<()> {
     upgrade_and_fail_over(Engine::Postgres, NodeSpec::in_mode("PartyB", Mode::HotHot, 3)).await
+}
+
+/// A long reader of the application's table delays the upgrade, but no flow and no instance.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: compiles the notes application"]
+async fn flows_continue_while_an_upgrade_waits_for_its_table() -> Result<()> {
+    let [first, second] = [1, 2].map(notes);
+    let mut network = network_of(Engine::Postgres, NodeSpec::in_mode("PartyB", Mode::HotHot, 2))?;
+    network.start().await?;
+    network.wait_until_balanced("PartyB").await?;
+    let directory = network.node("PartyB-1").directory.join("cordapps");
+    let terms =
+        [generation(network.node("PartyB-1")).await?, generation(network.node("PartyB-2")).await?];
+    let client = network.node("PartyB-2").client().await?;
+    first.write_to(&directory);
+    wait_for_version(&client, 1).await?;
+
+    let mut reader = NodeDatabase::open(&network.node("PartyB-1").database).await?;
+    reader.execute("BEGIN").await?;
+    reader.execute("LOCK TABLE notes IN ACCESS SHARE MODE").await?;
+    second.write_to(&directory);
+    let installer = network.node("PartyB-1");
+    until("the migration waits", async || installer.log().contains("waits for a long reader"))
+        .await;
+    assert_eq!(write(&client, "while it waits").await?, 1);
+    reader.execute("COMMIT").await?;
+    let mut written = 2;
+    while write(&client, "during the switch").await? != 2 {
+        written += 1;
+    }
+    assert_eq!(count_migrated(&client).await?, written);
+    for (label, term) in ["PartyB-1", "PartyB-2"].into_iter().zip(terms) {
+        assert_eq!(generation(network.node(label)).await?, term, "{label} has begun a new term");
+    }
+    network.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

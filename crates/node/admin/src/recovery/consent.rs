@@ -96,7 +96,7 @@ pub(super) fn objection(
     let contracts =
         BTreeSet::from_iter(own_outputs(node, wire).into_iter().map(|it| &it.contract.name));
     let reason = contracts.into_iter().find_map(|contract| {
-        match node.prepared.applications.provider_of(contract) {
+        match node.prepared.applications().provider_of(contract) {
             Some(app) => app_objection(node, app.as_ref(), wire),
             None => Some(format!("no installed application provides the contract {contract}")),
         }

@@ -40,6 +40,7 @@ pub(super) struct Ledger<'a> {
     /// The recordings with the node's signature that are not committed yet.
     uncounted: Mutex<BTreeSet<TxId>>,
     unacknowledged: Mutex<Unacknowledged>,
+    needed_archives: Mutex<BTreeSet<String>>,
 }
 
 /// The parts of the report that a later run cannot find again.
@@ -125,6 +126,7 @@ impl<'a> Ledger<'a> {
             hides_history: AtomicBool::new(false),
             uncounted: Mutex::default(),
             unacknowledged,
+            needed_archives: Mutex::default(),
         })
     }
 
@@ -174,8 +176,39 @@ impl<'a> Ledger<'a> {
             }
             report.add_to(&mut unit);
         }
+        self.note_archived_parents(&unit.recordings).await?;
         self.writer.commit(unit).await?;
         Ok(())
+    }
+
+    /// A deposit omits the parents that the node had, and a restore may have undone their import.
+    async fn note_archived_parents(&self, recordings: &[Recording]) -> Result<(), Error> {
+        let store = &self.node.prepared.store;
+        let mut parents = quorate_flow::Found::default();
+        for recording in recordings {
+            parents
+                .transactions
+                .extend(quorate_flow::standard::dependencies_of(&recording.transaction));
+        }
+        for recording in recordings {
+            parents.transactions.remove(&recording.transaction.id());
+        }
+        for parent in store.pruned_among(&parents).await?.transactions {
+            // A dry run stores its transactions elsewhere.
+            if self.transactions(&[parent]).await?.is_empty() {
+                self.note_needed_archives(store.archive_of(&parent).await?);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn note_needed_archives(&self, files: impl IntoIterator<Item = String>) {
+        lock(&self.needed_archives).extend(files);
+    }
+
+    /// Returns the node's own archives that the operator must import.
+    pub(super) fn needed_archives(&self) -> BTreeSet<String> {
+        lock(&self.needed_archives).clone()
     }
 
     fn note_signed(&self, signed: &mut OwnSignatureReport, wire: &WireTransaction) {
@@ -200,7 +233,7 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Replaces the states with lost keys in the report, unless the operator has acknowledged them.
+    /// Replaces the states with lost keys in the report with all that remain, unless it has none.
     pub(super) async fn correct_lost(&self, remaining: StateTotals) -> Result<(), RecoveryError> {
         let mut unit = UnitOfWork::new();
         {

@@ -4,8 +4,8 @@
 //! The states return if it finds that key store again.
 
 use quorate_flow::{Finality, Recording, StatesToRecord};
-use quorate_ledger::TxId;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::{StateRef, TxId};
 use quorate_node::OfflineNode;
 use quorate_node::restore::{self, RecoveryError};
 use quorate_storage::{Operation, UnitOfWork};
@@ -29,6 +29,10 @@ pub(super) async fn restore_states(
     // A found key store lacks the key that had replaced it, so other members need no scan.
     if has_lost_key(ledger.node) {
         add_missing_outputs(ledger, on_progress).await?;
+        // With only its first key and the current one, the node has found no key store.
+        if ledger.node.prepared.keys.replaced().len() > 1 {
+            ledger.note_needed_archives(ledger.node.prepared.store.unimported_archives().await?);
+        }
     }
     Ok(())
 }
@@ -72,25 +76,31 @@ async fn add_missing_outputs(
         after = Some(last.id);
         done += page.len() as u64;
         for listed in page {
-            if !listed.is_in_flight && listed.states == StatesToRecord::OnlyRelevant {
-                add_missing_outputs_of(ledger, listed.id).await?;
+            if !listed.is_in_flight && listed.states != StatesToRecord::None {
+                add_missing_outputs_of(ledger, listed.id, listed.states).await?;
             }
         }
     }
 }
 
-async fn add_missing_outputs_of(ledger: &Ledger<'_>, id: TxId) -> Result<(), RecoveryError> {
+async fn add_missing_outputs_of(
+    ledger: &Ledger<'_>,
+    id: TxId,
+    states: StatesToRecord,
+) -> Result<(), RecoveryError> {
     let store = &ledger.node.prepared.store;
     let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { return Ok(()) };
-    let relevance = restore::relevance(ledger.node);
-    let in_vault = store.vault_indexes(&id).await?;
-    let is_missing = (0..).zip(stored.transaction.wire().outputs()).any(|(index, state)| {
-        in_vault.binary_search(&index).is_err() && relevance.is_relevant(&state.participants)
+    let is_own = |key| ledger.node.prepared.fresh_keys.owner_of(key).is_some();
+    // An observer's vault has such a state, but not under its owner.
+    let filed = store.fresh_or_consumed_indexes(&id).await?;
+    let outputs = (0..).zip(stored.transaction.wire().outputs());
+    let missing = outputs.filter(|(index, state)| {
+        filed.binary_search(index).is_err() && state.participants.iter().any(is_own)
     });
+    let missing = Vec::from_iter(missing.map(|(index, _)| StateRef::new(id, index)));
     // The vault lacks the outputs of an archived transaction for another reason.
-    if is_missing && store.tombstones(&[id]).await?.is_empty() {
-        let mut unit = UnitOfWork::of(Operation::ReviewOutputs(vec![id]));
-        let states = StatesToRecord::OnlyRelevant;
+    if !missing.is_empty() && store.tombstones(&[id]).await?.is_empty() {
+        let mut unit = UnitOfWork::of(Operation::ReviewOutputs(missing));
         unit.recordings.push(Recording::of_stored(stored.transaction, states, Finality::Final));
         ledger.writer.commit(unit).await?;
     }

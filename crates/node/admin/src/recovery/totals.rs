@@ -60,7 +60,7 @@ impl StateTotals {
     }
 
     fn add_as(&mut self, node: &OfflineNode, state: &TransactionState, is_observed: bool) {
-        let holding = node.prepared.applications.read_holding(state);
+        let holding = node.prepared.applications().read_holding(state);
         let kind = Kind {
             is_observed,
             state_type: state.state_type.clone(),

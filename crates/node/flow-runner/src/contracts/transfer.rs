@@ -13,7 +13,7 @@ use quorate_node_network::peer_queries::{PeerClient, QueryError, QueryFailure, Q
 use quorate_storage::CoveredStore;
 use quorate_wasm::sandbox::ModuleKind;
 
-use crate::applications::Applications;
+use crate::applications::{Applications, LiveApplications};
 
 /// The number of chunks for the largest module, with its manifest and signatures.
 const MAX_CHUNKS: usize = ModuleKind::Contract.max_module_bytes() / CHUNK_BYTES + 1;
@@ -22,10 +22,11 @@ const MAX_CHUNKS: usize = ModuleKind::Contract.max_module_bytes() / CHUNK_BYTES 
 const MAX_SIGNERS: usize = 64;
 
 /// Serves the installed and the fetched modules.
-pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: &CoveredStore) {
-    let applications = Arc::clone(applications);
+pub fn serve(router: &mut QueryRouter, applications: LiveApplications, store: &CoveredStore) {
     let store = store.clone();
-    router.register(move |_, query| respond(Arc::clone(&applications), store.clone(), query));
+    router.register(move |_, query| {
+        respond(Arc::clone(&applications.borrow()), store.clone(), query)
+    });
 }
 
 async fn respond(

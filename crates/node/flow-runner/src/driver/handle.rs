@@ -56,6 +56,9 @@ pub(super) enum ReadError {
     Decode(#[from] MessageError),
 }
 
+/// The code hash of each contract, by name.
+type ContractCodes = std::collections::BTreeMap<String, quorate_identity::SecureHash>;
+
 pub(super) enum DriverCommand {
     Start(StartRequest),
     CountScheduled(String, oneshot::Sender<usize>),
@@ -102,6 +105,7 @@ pub(super) enum DriverCommand {
     ActiveTransactions(oneshot::Sender<HashSet<TxId>>),
     SetDraining(bool),
     SetNetworkView(Arc<NetworkView>),
+    SetApplications(Arc<quorate_flow::FlowRegistry>, ContractCodes, oneshot::Sender<()>),
     SetUnavailableWorkers(BTreeSet<X500Name>),
     AwaitsAnyWorker(Vec<X500Name>, oneshot::Sender<bool>),
     /// Requests all unfinished flows, and the flow change log position that they reflect.
@@ -268,6 +272,18 @@ impl DriverHandle {
     /// Replaces the network map and parameters that flows see.
     pub async fn set_network_view(&self, network_view: Arc<NetworkView>) {
         self.send(DriverCommand::SetNetworkView(network_view)).await;
+    }
+
+    /// Replaces the flows and the contract codes, and returns when the state machine uses them.
+    pub async fn set_applications(
+        &self,
+        registry: Arc<quorate_flow::FlowRegistry>,
+        contracts: ContractCodes,
+    ) {
+        let (reply, applied) = oneshot::channel();
+        self.send(DriverCommand::SetApplications(registry, contracts, reply)).await;
+        // The driver drops the sender if it stops.
+        let _ = applied.await;
     }
 
     /// Replaces the set of notary workers that flows avoid.

@@ -141,8 +141,31 @@ impl Machine {
         }
     }
 
-    /// Replaces the network information that subsequent flow operations use.
-    pub fn set_network_view(&mut self, network: Arc<NetworkView>) {
+    /// Replaces the flows that start or resume from now on, and the code of each contract that new states get.
+    pub fn set_applications(
+        &mut self,
+        registry: Arc<FlowRegistry>,
+        contracts: BTreeMap<String, quorate_identity::SecureHash>,
+    ) {
+        let owner = self.env.sender.owner.clone();
+        self.env.sender = Arc::new(SenderInfo { owner, app_versions: registry.app_versions() });
+        self.env.registry = registry;
+        self.replace_view(Arc::new(NetworkView {
+            contracts,
+            ..NetworkView::clone(&self.env.network)
+        }));
+    }
+
+    /// Replaces the network information that subsequent flow operations use, except for its contracts,
+    /// which only [`Self::set_applications`] changes.
+    pub fn set_network_view(&mut self, mut network: Arc<NetworkView>) {
+        if network.contracts != self.env.network.contracts {
+            Arc::make_mut(&mut network).contracts.clone_from(&self.env.network.contracts);
+        }
+        self.replace_view(network);
+    }
+
+    fn replace_view(&mut self, network: Arc<NetworkView>) {
         for instance in self.flows.iter() {
             instance.set_network(&network);
         }

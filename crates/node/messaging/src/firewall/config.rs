@@ -17,7 +17,9 @@ use quorate_runtime::config::{
 };
 use quorate_runtime::hocon::{self, Environment, Value};
 use quorate_runtime::operations::decode_token;
+use quorate_runtime::reload::WatchedFiles;
 use quorate_runtime::{Backoff, Secret};
+use quorate_runtime::{Clock, Metrics, Tasks};
 
 use super::proxy::{MAX_CREDENTIAL_BYTES, Proxy, ProxyVersion};
 use crate::broker::BrokerConfig;
@@ -206,6 +208,12 @@ pub enum LinkError {
         /// The reason why the certificates in the firewall link's key store fail validation.
         #[source]
         source: PathError,
+    },
+    /// A changed key store has a certificate for another name.
+    #[error("the certificate in {} has another name, which needs a restart", path.display())]
+    OtherName {
+        /// The path of the key store.
+        path: PathBuf,
     },
 }
 
@@ -454,8 +462,9 @@ impl LinkFiles {
             (&self.key_store, self.key_store_password.expose()),
             (&self.trust_store, self.trust_store_password.expose()),
         )?;
-        let path = party.identity().path();
-        let root = party.trust();
+        let identity = party.identity();
+        let path = identity.path();
+        let root = &party.trust();
         if let Err(source) = validate_path(path, root, now, CertRole::Tls) {
             let path = self.key_store.clone();
             return Err(LinkError::Certificates { path, source });
@@ -469,6 +478,44 @@ impl LinkFiles {
             );
         }
         Ok(party)
+    }
+
+    /// Like [`Self::load`], and prepares to [follow](Link::follow) the key store. Blocks on file I/O.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::load`].
+    pub fn open(&self, now: UnixTime) -> Result<Link, LinkError> {
+        let watched = WatchedFiles::new([self.key_store.clone(), self.trust_store.clone()]);
+        Ok(Link { party: self.load(now)?, files: self.clone(), watched })
+    }
+}
+
+/// One end of a firewall link.
+#[derive(Debug, Clone)]
+pub struct Link {
+    /// The TLS endpoint.
+    pub party: TlsParty,
+    files: LinkFiles,
+    watched: WatchedFiles,
+}
+
+impl Link {
+    /// Replaces the endpoint's certificate and roots whenever the two stores change, until `tasks` stops. `name`
+    /// identifies the link in the log and in the metric of certificate expiry.
+    pub fn follow(self, name: &'static str, metrics: Metrics, clock: Clock, tasks: &Tasks) {
+        let Self { party, files, watched } = self;
+        watched.watch(tasks, format!("the key store of {name}"), move || {
+            let now = UnixTime(clock.now_seconds());
+            let loaded = files.load(now)?;
+            let identity = loaded.identity();
+            // The other end still expects this name.
+            if identity.name() != party.identity().name() {
+                return Err(LinkError::OtherName { path: files.key_store.clone() });
+            }
+            metrics.set_certificate_expiry(name, identity.path().expires_at().0);
+            party.replace(identity, loaded.trust());
+            Ok(())
+        });
     }
 }
 

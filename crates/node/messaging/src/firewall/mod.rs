@@ -48,7 +48,7 @@ use float::Float;
 
 pub use config::{
     BridgeInnerConfig, Configuration, ConfigurationError, FILE_NAME, FirewallMode,
-    FloatOuterConfig, InboundConfig, LinkError, LinkFiles, LoadOptions, OutboundConfig,
+    FloatOuterConfig, InboundConfig, Link, LinkError, LinkFiles, LoadOptions, OutboundConfig,
 };
 pub use proxy::{Proxy, ProxyVersion};
 
@@ -108,6 +108,10 @@ pub struct Firewall {
     bridge: Option<BridgeLinks>,
     /// The listener for bridge connections. Present in `FloatOuter` mode.
     bridge_acceptor: Option<BridgeAcceptor>,
+    /// The ends of the internal links, each with its configuration key.
+    links: Vec<(&'static str, Link)>,
+    metrics: Metrics,
+    clock: Clock,
 }
 
 struct BridgeLinks {
@@ -169,7 +173,7 @@ impl Firewall {
         configuration: &Configuration,
         context: FirewallContext,
     ) -> Result<Self, FirewallError> {
-        let clock = context.clock;
+        let clock = context.clock.clone();
         let silenced = configuration.silenced_ips.clone();
         let audit = AuditLog::new(clock.clone(), context.audit_log, silenced, &context.metrics);
         let audit = Arc::new(audit);
@@ -192,10 +196,13 @@ impl Firewall {
             None => None,
         };
         let now = certificate_clock();
-        let load = |link: &'static str, files: &LinkFiles| {
-            let party = files
-                .load(now)
+        let mut links = Vec::new();
+        let mut load = |link: &'static str, files: &LinkFiles| {
+            let opened = files
+                .open(now)
                 .map_err(|source| FirewallError::Keys { link, source: Box::new(source) })?;
+            let party = opened.party.clone();
+            links.push((link, opened));
             let expires = party.identity().path().expires_at();
             context.metrics.set_certificate_expiry(link, expires.0);
             Ok::<_, FirewallError>(party)
@@ -274,11 +281,17 @@ impl Firewall {
             float,
             bridge,
             bridge_acceptor,
+            links,
+            metrics: context.metrics,
+            clock: context.clock,
         })
     }
 
     /// Starts the firewall, spawning its tasks in `tasks`.
     pub fn start(self, tasks: &Tasks) -> FirewallHandle {
+        for (name, link) in self.links {
+            link.follow(name, self.metrics.clone(), self.clock.clone(), tasks);
+        }
         let acceptor = self.bridge_acceptor;
         let handle = FirewallHandle {
             mode: self.mode,

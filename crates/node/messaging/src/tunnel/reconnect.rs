@@ -81,7 +81,8 @@ impl TlsEndpoint {
         let expected = self.expected.as_ref();
         let config =
             self.party.client_config(expected.map(std::slice::from_ref), self.clock.clone());
-        let sni = server_name(expected.unwrap_or(self.party.identity().name()));
+        let identity = self.party.identity();
+        let sni = server_name(expected.unwrap_or(identity.name()));
         let tls = TlsConnector::from(config).connect(sni, stream).await;
         let tls = tls.map_err(with_readable_reason)?;
         // Check the name again, independently of the TLS verifier.

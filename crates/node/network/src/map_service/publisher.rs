@@ -51,6 +51,11 @@ pub(super) async fn run(mut service: MapService, network: watch::Receiver<Arc<Ne
         let state = service.state.borrow_and_update().clone();
         if state.failure.is_none() {
             let snapshot = Arc::clone(&network.borrow());
+            if snapshot.own().identities != publisher.own.identities {
+                publisher.own.identities.clone_from(&snapshot.own().identities);
+                publisher.signed = None;
+                publisher.has_published = false;
+            }
             let published = publisher.publish(&state, &snapshot).await;
             report(
                 &mut failures.0,
@@ -173,8 +178,11 @@ impl Publisher {
         let proposed = state.listing.proposed.as_ref().map(|it| it.hash());
         let is_due = proposed == state.accepted && proposed != self.acknowledged;
         if let Some(hash) = proposed.filter(|_| is_due) {
-            let keys = Arc::clone(&self.context.keys);
-            let sign = move || SignedParametersAck::sign(hash, keys.legal_identity());
+            // The certificate may have been renewed since the start.
+            let key = self.context.keys.legal_identity().key().clone();
+            let identity = Identity::new(key, self.own.identities[0].path().clone())
+                .expect("a renewal keeps the legal identity key");
+            let sign = move || SignedParametersAck::sign(hash, &identity);
             let signed = blocking("sign an acknowledgement", sign).await??;
             self.post("ack-parameters", signed.encode()).await?;
             self.acknowledged = proposed;

@@ -235,7 +235,7 @@ impl ActiveOperations {
             if remaining == Some(0) {
                 break;
             }
-            if is_cancelled {
+            if std::mem::take(&mut is_cancelled) && !self.node_flows.keep_draining().await {
                 self.stop_when_drained.send_replace(None);
                 tracing::info!("draining mode was turned off, so the shutdown is cancelled");
                 return;

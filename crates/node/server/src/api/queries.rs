@@ -21,7 +21,7 @@ use quorate_identity::{HmacKey, Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, Page, VaultQuery, VaultUpdate};
 use quorate_ledger::{Account, AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_node_api::{Caller, check_cursor, store_error};
-use quorate_node_flow_runner::applications::Applications;
+use quorate_node_flow_runner::applications::{Applications, LiveApplications};
 use quorate_node_flow_runner::driver::{failure_message, rpc_origin};
 use quorate_node_flow_runner::node_flows::is_draining;
 use quorate_node_network::agreement::{AgreementFollower, accepted_hash};
@@ -61,7 +61,7 @@ pub(crate) struct Queries {
     pub(crate) store: CoveredStore,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) agreement: AgreementFollower,
-    pub(crate) applications: Arc<Applications>,
+    pub(crate) applications: LiveApplications,
     pub(crate) clock: Clock,
     /// The node's identity key, and the secret from which the IDs of its accounts are derived.
     pub(crate) identity: PublicKey,
@@ -74,6 +74,10 @@ pub(crate) struct Queries {
 }
 
 impl Queries {
+    fn applications(&self) -> Arc<Applications> {
+        Arc::clone(&self.applications.borrow())
+    }
+
     pub(crate) fn now(&self) -> Timestamp {
         Timestamp::from_micros(self.clock.now_micros())
     }
@@ -92,7 +96,7 @@ impl Queries {
         &self,
         read: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> RpcResult<T> {
-        if self.applications.packages().next().is_none() {
+        if self.applications().packages().next().is_none() {
             return Ok(read(self));
         }
         let node = self.clone();
@@ -163,7 +167,8 @@ impl Queries {
         }
         let count = batch.updates.len();
         let read = move |node: &Self| {
-            let reader = StateReader::new(&node.applications);
+            let applications = node.applications();
+            let reader = StateReader::new(&applications);
             let updates = batch.updates.into_iter().take_while(|_| !reader.should_end_page());
             updates.map(|it| Self::to_api_update(&reader, it, incarnation)).collect()
         };
@@ -297,7 +302,8 @@ impl Queries {
             let is_own = !it.released && it.holder.instance() == id.instance;
             (is_own, !it.released, it.generation)
         });
-        let apps = self.applications.names.iter();
+        let applications = self.applications();
+        let apps = applications.names.iter();
         let apps = apps.map(|(name, version)| api::AppInfo {
             name: name.clone(),
             version: version.to_string(),
@@ -375,8 +381,9 @@ impl Operations<Caller> for Queries {
 
     async fn registered_flows(&self, _: &Caller) -> RpcResult<Vec<api::RegisteredFlow>> {
         self.with_apps(|node| {
-            let registry = &node.applications.registry;
-            let flows = node.applications.owners.iter().map(|(name, app)| {
+            let applications = node.applications();
+            let registry = &applications.registry;
+            let flows = applications.owners.iter().map(|(name, app)| {
                 let parties = registry.legal_names(name).into_iter();
                 api::RegisteredFlow {
                     name: name.clone(),
@@ -439,7 +446,8 @@ impl Operations<Caller> for Queries {
             let Page { states, total, number, size, next } = page.map_err(query_error)?;
             let found = states.len();
             let read = |node: &Self| {
-                let reader = StateReader::new(&node.applications);
+                let applications = node.applications();
+                let reader = StateReader::new(&applications);
                 let rows = states.into_iter().take_while(|_| !reader.should_end_page());
                 Vec::from_iter(rows.map(|row| {
                     let content = reader.content(&row.state.state);
@@ -473,7 +481,8 @@ impl Operations<Caller> for Queries {
             RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;
         self.with_apps(move |node| {
-            let reader = StateReader::new(&node.applications);
+            let applications = node.applications();
+            let reader = StateReader::new(&applications);
             api::Transaction::new(
                 stored.transaction,
                 stored.is_final,

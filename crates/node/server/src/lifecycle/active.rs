@@ -7,9 +7,11 @@
 //! The services start without partitions. [`Ownership`] then resumes the flows and messages of
 //! each partition, and admits clients last.
 
+mod app_switch;
 mod backfill;
 mod key_survey;
 pub(super) mod ownership;
+mod renewal;
 pub(super) mod rpc_servers;
 mod settings;
 pub(super) mod startup;
@@ -28,7 +30,7 @@ use quorate_notary::cluster::WorkerStatus;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
 use quorate_storage::{CommitError, Fence, WriteHealth};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::ownership::Ownership;
@@ -125,8 +127,8 @@ pub(crate) struct ServiceStatus {
     pub(crate) notary_worker: Option<watch::Receiver<WorkerStatus>>,
     /// `true` while the node is in draining mode and starts no new flows.
     pub(crate) draining: watch::Receiver<bool>,
-    /// Notified when the instance must switch to other applications.
-    pub(crate) apps_changed: Arc<Notify>,
+    /// Notified if the instance cannot switch to other applications while it serves.
+    pub(crate) needs_new_term: Arc<tokio::sync::Notify>,
 }
 
 impl ServiceStatus {
@@ -260,7 +262,11 @@ impl<'a> ActiveNode<'a> {
             flows,
             messaging: messaging.handle.clone(),
             writes: writer.health().clone(),
-            keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
+            keys: KeyHealth::start(
+                prepared.certificates.subscribe(),
+                &prepared.clock,
+                &services.core,
+            ),
             self_checks: SelfChecks::start(
                 prepared,
                 &messaging.handle,
@@ -269,8 +275,14 @@ impl<'a> ActiveNode<'a> {
             ),
             notary_worker: cluster_worker.map(|it| it.status()),
             draining: draining_rx,
-            apps_changed: app_watcher.spawn(operations.app_retired.clone(), &services.core),
+            needs_new_term: Arc::default(),
         };
+        app_watcher.spawn(operations.app_retired.clone(), &services.core);
+        app_switch::AppSwitch::new(prepared, writer, &operations.flows, &operations.host).spawn(
+            operations.app_retired.clone(),
+            status.needs_new_term.clone(),
+            &services.core,
+        );
         let granted = writer.partitions();
         let api = &services.api;
         let mut ownership =

@@ -112,7 +112,10 @@ impl PreparedNode {
             }
             reason => reason?,
         };
-        if reason.is_none() || self.has_reset_worker() {
+        // That command has stopped this instance in order to take its lease.
+        let is_taken_over =
+            reason.as_ref().is_some_and(|it| it.starts_with("`quorate node recover"));
+        if reason.is_none() || is_taken_over || self.has_reset_worker() {
             return Ok(None);
         }
         // The channel cannot rebuild spent states that a database provider has recorded.

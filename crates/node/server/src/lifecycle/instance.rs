@@ -27,6 +27,7 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_storage::Store;
 use quorate_storage::lease::Holder;
 
+use super::certificates::Certificates;
 use super::control::{NodeControl, RESTORE_MARKER};
 use super::databases::connections::follow_promotions;
 use super::notary::SharedNotaryDatabase;
@@ -133,7 +134,7 @@ impl Node {
         let started_at = Timestamp::from_micros(clock.now_micros());
         let app_loader = AppLoader::new(&configuration, &options.apps)?;
         configuration.check_app_settings(&options.apps)?;
-        let (configuration, keys, deposit_key, bridge_link, rpc_tls, map) = {
+        let (configuration, keys, certificates, deposit_key, bridge_link, rpc_tls, map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
                 // In development mode, new keys would take the place of those yet to be restored.
@@ -142,18 +143,28 @@ impl Node {
                     return Err(NodeError::RestoreIncomplete { marker });
                 }
                 let now = UnixTime(clock.now_seconds());
+                let files = Certificates::files(&configuration);
                 let keys = load_or_create(&configuration.key_options(), now)?;
+                let certificates = Certificates::new(&keys, files, &configuration);
                 let deposit_key = deposit_key(&configuration.key_options(), &keys)?;
                 let bridge = configuration.external_bridge.as_ref();
                 let link = bridge.and_then(|bridge| bridge.link.as_ref());
-                let link = link.map(|files| files.load(now)).transpose()?;
+                let link = link.map(|files| files.open(now)).transpose()?;
                 let rpc_tls = RpcServerTls::load(&configuration.rpc, certificate_clock(&clock))?;
                 // With a service, the parameters come from the database.
                 let map = match configuration.network_services {
                     Some(_) => None,
                     None => Some(load_map(&configuration, &keys, clock, None)?),
                 };
-                Ok::<_, NodeError>((configuration, keys, deposit_key, link, rpc_tls, map))
+                Ok::<_, NodeError>((
+                    configuration,
+                    keys,
+                    certificates,
+                    deposit_key,
+                    link,
+                    rpc_tls,
+                    map,
+                ))
             })
             .await??
         };
@@ -171,8 +182,7 @@ impl Node {
             Err(NodeError::Store(error)) if error.is_missing_table() => {}
             checked => drop(checked?),
         }
-        let (store, applications) =
-            super::databases::apps::open(&configuration, &app_loader, &store).await?;
+        let store = super::databases::apps::open(&configuration, &app_loader, &store).await?;
         let exclusion = configuration.mutual_exclusion.clone();
         let holder = Holder::this_process(
             exclusion.machine_name.clone(),
@@ -259,9 +269,9 @@ impl Node {
                 keys,
                 deposit_key,
                 bridge_link,
+                certificates,
                 broker,
                 rpc_tls,
-                applications,
                 app_loader,
                 store,
                 notary_database,
@@ -296,9 +306,14 @@ impl Node {
         })
     }
 
+    /// Returns a handle to the node's database.
+    pub fn store(&self) -> Store {
+        self.prepared.store.clone()
+    }
+
     /// Returns the name and version of each installed application.
-    pub fn applications(&self) -> &[(String, u32)] {
-        &self.prepared.applications.names
+    pub fn applications(&self) -> Vec<(String, u32)> {
+        self.prepared.applications().names.clone()
     }
 
     /// Makes the node use a control handle that was created before it, so that the control socket

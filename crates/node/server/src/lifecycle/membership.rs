@@ -32,6 +32,7 @@ use super::placement::round_trip::{RoundTrips, quantise};
 use super::placement::{self, Instance, Reach, State, Step, SwitchBackoff, YieldCause, Yielding};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use super::warnings::{Warning, Warnings};
+use crate::cordapps::{Stages, SwitchProgress};
 use crate::error::NodeError;
 use crate::metrics::RoleMetrics;
 
@@ -45,8 +46,8 @@ pub(crate) struct Profile {
     /// The URLs of the instance's console on its web port and on its operations port.
     pub(crate) web_url: Option<String>,
     pub(crate) operations_url: Option<String>,
-    /// The revision of the list of packages.
-    pub(crate) apps_revision: usize,
+    /// How far the instance has switched to each list of packages.
+    pub(crate) apps: Stages,
     /// The nodes that the instance can connect to. `None` if it would not take over by itself.
     #[serde(default)]
     reach: Option<Reach>,
@@ -161,6 +162,7 @@ pub(crate) struct Membership {
     switch_backoff: SwitchBackoff,
     pending_revocation: PendingRevocation,
     reach: ReachMonitor,
+    apps: tokio::sync::watch::Receiver<SwitchProgress>,
     round_trips: RoundTrips,
     yielding: Yielding,
     warnings: Warnings,
@@ -181,7 +183,7 @@ impl Membership {
         let profile = Profile {
             compatibility: Compatibility::of(prepared),
             ready: settings.mode != Mode::HotHot,
-            apps_revision: prepared.applications.catalog.revision(),
+            apps: prepared.app_loader.progress().borrow().stages,
             reach: None,
             round_trip_millis: None,
             yields: None,
@@ -210,6 +212,7 @@ impl Membership {
             switch_backoff: SwitchBackoff::default(),
             pending_revocation: PendingRevocation::default(),
             reach: prepared.reach.clone(),
+            apps: prepared.app_loader.progress(),
             round_trips: RoundTrips::default(),
             yielding: Yielding::default(),
             warnings: prepared.warnings.clone(),
@@ -224,10 +227,19 @@ impl Membership {
     /// Adopts the applications to which `prepared` has switched.
     pub(crate) fn switch_apps(&mut self, prepared: &PreparedNode) {
         self.store = prepared.store.clone();
-        self.profile.compatibility = Compatibility::of(prepared);
-        self.profile.apps_revision = prepared.applications.catalog.revision();
         self.candidate.set_store(&self.store);
-        self.candidate.set_profile(self.profile.encode());
+        self.follow_apps();
+    }
+
+    /// Puts the progress of a switch to other applications into the profile.
+    fn follow_apps(&mut self) {
+        let progress = self.apps.borrow().clone();
+        if progress.stages != self.profile.apps {
+            self.profile.apps = progress.stages;
+            self.profile.compatibility.set_schemas(&progress.written.schemas);
+            self.candidate.set_profile(self.profile.encode());
+            self.is_profile_changed = true;
+        }
     }
 
     /// Replaces the term of `fence` by a new one. Returns `None` if the lease has been lost.
@@ -239,11 +251,11 @@ impl Membership {
     /// lapsed leases, so that a lost instance does not count for ever.
     pub(crate) async fn has_member_with_older_apps(&mut self) -> Result<bool, StoreError> {
         let members = self.observe().await?;
-        let ours = self.profile.apps_revision;
+        let ours = self.profile.apps.written;
         let active = members.iter().filter(|member| !member.lease.released);
         let has_older = active
             .filter_map(|member| Profile::of(&member.lease))
-            .any(|other| other.apps_revision < ours);
+            .any(|other| other.apps.written < ours);
         if has_older {
             self.revoke_lapsed(&members).await?;
         }
@@ -259,6 +271,7 @@ impl Membership {
     }
 
     pub(crate) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
+        self.follow_apps();
         let started = Instant::now();
         let members = self.candidate.observe().await?;
         self.compare_round_trip(&members, started.elapsed());

@@ -23,6 +23,7 @@
 //! Start reading at [`Node::run`].
 
 mod active;
+mod certificates;
 mod checks;
 mod cluster_worker;
 mod commands;

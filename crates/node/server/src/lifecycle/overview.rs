@@ -76,9 +76,7 @@ impl Overview {
         };
         let notary = prepared.spent_states().map(|it| it.notary.name().clone());
         let assessor = Assessor::new(prepared);
-        for (purpose, expires) in assessor.expiry_times() {
-            prepared.metrics.set_certificate_expiry(purpose, expires.0);
-        }
+        assessor.export_expiry_times(prepared.metrics.clone(), tasks);
         if let Some(tls) = &prepared.rpc_tls {
             tls.follow_files(&prepared.metrics, tasks);
         }

@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use quorate_flow::Owner;
-use quorate_identity::{DepositKey, FreshKeys, HmacKey, NodeKeys, TlsParty, UnixTime, X500Name};
+use quorate_identity::{DepositKey, FreshKeys, HmacKey, NodeKeys, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_node_api::{Caller, ConsoleHost, KnownLogins, NodeOperations, Oidc};
 use quorate_node_config::{NodeConfiguration, OrderingConfiguration};
-use quorate_node_flow_runner::applications::Applications;
+use quorate_node_flow_runner::applications::{Applications, LiveApplications};
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_flow_runner::deposits::DepositFailures;
 use quorate_node_flow_runner::forgeries::Forgeries;
@@ -47,15 +47,15 @@ pub struct PreparedNode {
     pub deposit_key: DepositKey,
     pub fresh_keys: FreshKeys,
     /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
-    pub(crate) bridge_link: Option<TlsParty>,
+    pub(crate) bridge_link: Option<quorate_messaging::firewall::Link>,
+    /// The current certificates. Those in `keys` date from the start of the process.
+    pub(crate) certificates: super::certificates::Certificates,
     /// The connections to the external brokers. A standby has them too, so that it takes over only
     /// if it can reach its peers.
     pub(crate) broker: Option<quorate_messaging::Broker>,
     /// The TLS configuration of the gRPC and HTTP servers. A standby loads it too, so that an
     /// unusable key store is reported before a failover.
     pub(crate) rpc_tls: Option<RpcServerTls>,
-    /// Replaced together with `store`, and only between lease terms.
-    pub applications: Arc<Applications>,
     pub(crate) app_loader: Arc<AppLoader>,
     pub store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
@@ -152,10 +152,20 @@ impl PreparedNode {
         }
     }
 
+    /// Returns the applications that the process runs now.
+    pub fn applications(&self) -> Arc<Applications> {
+        Arc::clone(&self.live_applications().borrow())
+    }
+
+    /// Returns a view of the applications that follows each installation and retirement.
+    pub fn live_applications(&self) -> LiveApplications {
+        self.app_loader.running()
+    }
+
     /// Returns the verifier for the current applications. It stores fetched modules with `writer`.
     pub fn contracts(&self, writer: &Writer, peers: &PeerClient) -> Contracts {
         Contracts::new(
-            &self.applications,
+            &self.applications(),
             self.configuration.cordapps.contracts.clone(),
             self.network.clone(),
             self.store.clone(),
@@ -178,7 +188,7 @@ impl PreparedNode {
             store: self.store.covered(),
             network: self.network.clone(),
             agreement: self.agreement.clone(),
-            applications: Arc::clone(&self.applications),
+            applications: self.live_applications(),
             clock: self.clock.clone(),
             identity: self.keys.owning_key().clone(),
             account_secret: self.first_secret().account_id_key(),
@@ -211,19 +221,30 @@ impl PreparedNode {
         Some((identity, configured.service.clone()))
     }
 
-    /// Returns the node's keys with a trust store that follows `crlCheckSoftFail`.
-    pub(crate) fn p2p_keys(&self) -> NodeKeys {
-        let trust = self.keys.trust().clone().with_crl_policy(self.configuration.crl_policy);
-        self.keys.clone().with_trust(trust)
+    /// Reloads the key stores of the node and of its firewall link whenever they change.
+    pub(crate) fn follow_certificates(&self, tasks: &quorate_runtime::Tasks) {
+        let follower = super::certificates::CertificateFollower {
+            certificates: self.certificates.clone(),
+            configuration: Arc::new(self.configuration.clone()),
+            store: self.store.clone(),
+            map: self.map_handle.clone(),
+            network: self.network.clone(),
+            clock: self.clock.clone(),
+            warnings: self.warnings.clone(),
+        };
+        follower.spawn(tasks);
+        if let Some(link) = self.bridge_link.clone() {
+            link.follow("firewall link", self.metrics.clone(), self.clock.clone(), tasks);
+        }
     }
 
     /// Returns the TLS settings for connections with peers, directly or through a firewall.
     pub(crate) fn messaging_security(&self) -> quorate_messaging::Security {
         let network = self.network.clone();
         let clock = certificate_clock(&self.clock);
-        let security = quorate_messaging::Security::from_node_keys(&self.p2p_keys(), clock)
+        let security = quorate_messaging::Security::new(self.certificates.tls.clone(), clock)
             .with_serving_names(move |party| network.borrow().serving_nodes(party));
-        let link = self.bridge_link.clone();
+        let link = self.bridge_link.as_ref().map(|link| link.party.clone());
         match (&self.broker, &self.configuration.external_bridge) {
             (Some(broker), _) => security.behind_broker(link, broker.clone()),
             (None, Some(_)) => security.behind_firewall(link),

@@ -25,6 +25,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_identity::CertificateAuthority;
 use quorate_node_config::MutualExclusion;
+use quorate_node_flow_runner::node_flows::clear_draining_without_lease;
 use quorate_runtime::tasks::{StopReport, error_chain};
 use quorate_runtime::{Tasks, Traces};
 use quorate_storage::Fence;
@@ -118,9 +119,10 @@ impl Node {
         let operations = Arc::new(InstanceOperations::new(&self, warnings, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
         share_known_logins(&self.prepared, tasks);
+        self.prepared.follow_certificates(tasks);
         self.prepared.instance_operations = Some(operations);
         let result = if self.prepared.configuration.read_only {
-            run_read_only(&mut self.prepared, &reporter, tasks, &mut on_event).await
+            run_read_only(&self.prepared, &reporter, tasks, &mut on_event).await
         } else {
             self.prepared.protect_databases(tasks).await?;
             let connector = self.notary_log.take();
@@ -184,26 +186,20 @@ async fn run_roles(
     }
 }
 
-/// Runs the read-only role with each successive set of applications.
 async fn run_read_only(
-    prepared: &mut PreparedNode,
+    prepared: &PreparedNode,
     reporter: &Reporter,
     tasks: &Tasks,
     on_event: &mut impl FnMut(LifecycleEvent),
 ) -> Result<(), NodeError> {
-    loop {
-        let servers = tasks.child("servers");
-        let served = serve_read_only(prepared, reporter, &servers, on_event).await;
-        reporter.publish_role("stopping");
-        servers.stop(STOP_TIMEOUT).await;
-        match served {
-            Err(NodeError::AppsChanged) => prepared.switch_apps()?,
-            served => return served,
-        }
-    }
+    let servers = tasks.child("servers");
+    let served = serve_read_only(prepared, reporter, &servers, on_event).await;
+    reporter.publish_role("stopping");
+    servers.stop(STOP_TIMEOUT).await;
+    served
 }
 
-/// Serves read-only RPC requests until shutdown is requested or the applications change. The
+/// Serves read-only RPC requests until shutdown is requested. The
 /// instance reports itself as unhealthy while its database is quarantined.
 async fn serve_read_only(
     prepared: &PreparedNode,
@@ -228,10 +224,8 @@ async fn serve_read_only(
             // The health check of the database reports an outage.
             Ok(Err(_)) | Err(_) => {}
         }
-        let has_changed = timeout(POLL_TIMEOUT, prepared.has_backfilled_apps());
-        if let Some(Ok(Ok(true))) = shutdown.run(has_changed).await {
-            return Err(NodeError::AppsChanged);
-        }
+        // After a failure, the next round tries again.
+        shutdown.run(timeout(POLL_TIMEOUT, prepared.follow_backfilled_apps())).await;
         shutdown.run(sleep(CHECK_INTERVAL)).await;
     }
     Ok(())
@@ -335,7 +329,17 @@ impl Roles<'_> {
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Option<Fence>, NodeError> {
         self.prepared.app_loader.stop_scanning();
-        self.prepared.stop_when_drained.send_replace(None);
+        if self.prepared.stop_when_drained.send_replace(None).is_some() {
+            tracing::info!(
+                "stopping, because the flows that this instance waited for have left it"
+            );
+            let cleared = clear_draining_without_lease(&self.prepared.store);
+            if !matches!(timeout(LEAVE_TIMEOUT, cleared).await, Ok(Ok(()))) {
+                tracing::warn!("cannot clear draining mode, so it stays on");
+            }
+            self.tasks.shutdown().root().request(quorate_runtime::ShutdownReason::Operator);
+            return Ok(None);
+        }
         let is_isolated = membership.yields() == Some(YieldCause::Isolated);
         let measuring = Box::pin(self.measure_reach(is_isolated));
         let standby = Standby::new(self.prepared, self.reporter, membership, state);
@@ -584,7 +588,7 @@ impl Roles<'_> {
             tokio::select! {
                 () = self.tasks.shutdown().requested() => return StopReason::Shutdown,
                 () = reporter.control.wait_for_handover_request() => return StopReason::HandOver,
-                () = status.apps_changed.notified() => return StopReason::Reload,
+                () = status.needs_new_term.notified() => return StopReason::Reload,
                 failure = status.wait_for_failure(prepared) => return StopReason::Failed(failure),
                 failure = &mut lease_lost => return StopReason::Failed(Arc::new(failure)),
                 reason = &mut placing => return reason,

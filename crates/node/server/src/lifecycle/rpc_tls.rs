@@ -44,8 +44,10 @@ impl RpcServerTls {
 
     /// Replaces the certificate whenever its files change, until `tasks` stops.
     pub(crate) fn follow_files(&self, metrics: &Metrics, tasks: &Tasks) {
-        let (credentials, clock) = (self.credentials.clone(), self.clock.clone());
-        let (source, metrics) = (self.source.clone(), metrics.clone());
+        let credentials = self.credentials.clone();
+        let clock = self.clock.clone();
+        let source = self.source.clone();
+        let metrics = metrics.clone();
         self.files.clone().watch(tasks, "the RPC certificate", move || {
             credentials.replace(&read(&source)?, clock())?;
             if let Some(expiry) = credentials.expires_at() {

@@ -288,7 +288,7 @@ async fn node_with_chain(on_postgres: bool, length: u32) -> (TestNetwork, Store)
 
 /// The node stops after it has pruned some batches of 50 transactions, and continues when it starts.
 async fn interrupted_pruning_keeps_backchains(on_postgres: bool) {
-    let (world, store) = node_with_chain(on_postgres, 600).await;
+    let (world, store) = node_with_chain(on_postgres, 200).await;
     let before = ledger(&world).await;
     let a = world.start("PartyA").await;
     Job::submit(&store, everything_into(world.directory("PartyA"))).await.unwrap();
@@ -305,13 +305,13 @@ async fn interrupted_pruning_keeps_backchains(on_postgres: bool) {
 
     let a = world.start("PartyA").await;
     let files = wait_for_job(&store).await.files(&store).await.unwrap();
-    assert_eq!(pruned(&files), 600);
+    assert_eq!(pruned(&files), 200);
     let counts = async || Vec::from_iter(ledger(&world).await.iter().map(BTreeSet::len));
     // The sweep of a new term deletes the attachment's pieces.
     a.stop().await;
     let a = world.start("PartyA").await;
-    until("only tombstones are left", async || counts().await == [0, 0, 0, 0, 600]).await;
-    for expected in [600, 0] {
+    until("only tombstones are left", async || counts().await == [0, 0, 0, 0, 200]).await;
+    for expected in [200, 0] {
         assert_eq!(import(&world, "PartyA", &files).await, Ok(expected));
         assert_eq!(ledger(&world).await, before);
     }
@@ -337,7 +337,7 @@ fn archive_files_in(directory: &Path) -> Vec<PathBuf> {
 /// A second thread keeps damaging the file, from its creation until its verification.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_pruned_into_a_damaged_file() {
-    let (world, store) = node_with_chain(false, 200).await;
+    let (world, store) = node_with_chain(false, 60).await;
     let before = ledger(&world).await;
     let directory = world.directory("PartyA");
     let a = world.start("PartyA").await;

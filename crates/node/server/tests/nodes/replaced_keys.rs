@@ -241,13 +241,19 @@ async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
     let notary = world.start("Notary").await;
     assert!(recover(&world, "PartyA", RecoveryOptions::default()).await.is_complete());
     let a = world.start("PartyA").await;
-    for amount in ["30", "20"] {
+    for amount in ["30", "20", "5"] {
         pay_with(&a.client().await, amount, "PartyA", json!({ "toFreshKey": true })).await;
     }
     stop_all([a, notary]).await;
 
     // A recovery without the key store keeps no such output of a transaction that it fetches.
     edit_database(&world, "PartyA", "DELETE FROM vault_states WHERE quantity = 2000").await;
+    // As an observer, it keeps the output, but not under its owner.
+    let observed = "UPDATE transactions SET visibility = 2
+            WHERE tx_id = (SELECT tx_id FROM vault_states WHERE quantity = 500);
+        UPDATE vault_states SET fresh_owners = NULL, participants = X'', pool_key = NULL,
+            subpool_key = NULL WHERE quantity = 500";
+    edit_database(&world, "PartyA", observed).await;
     let known = replace_identity(&world, &first, &known);
     distribute_node_info(&world);
     let notary = world.start("Notary").await;
@@ -261,7 +267,7 @@ async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.lost_with_key.is_empty(), "{}", report.lost_with_key);
     let a = world.start("PartyA").await;
-    pay_with(&a.client().await, "50", "PartyA", json!({ "fromFreshKeys": true })).await;
+    pay_with(&a.client().await, "55", "PartyA", json!({ "fromFreshKeys": true })).await;
     wait_for_pence(&a.client().await, 10_000).await;
     stop_all([a, notary]).await;
 }

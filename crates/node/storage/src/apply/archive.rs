@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_ledger::Timestamp;
 
+use super::pins::COUNT_PINS;
 use super::states::{self, StateChange};
 use super::{BatchError, Control};
-use crate::archive::COUNT_PINS;
 use crate::archived::{Import, Pruning, RunId};
 use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
@@ -205,7 +205,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
     control.write(operation, &RESTORE_TRANSACTIONS, &generation, transactions).await?;
     let keys = states.keys().flat_map(|state| values![&state.tx, state.index]);
     control.write(operation, &DELETE_CONSUMPTIONS, &[], keys.collect()).await?;
-    let steps = states::write_steps(control.schemas, None, states);
+    let steps = states::write_steps(None, states);
     control.connection.run_steps(steps).await.map_err(|failure| failure.error)?;
     // Those steps have written the current time into the rows.
     control.write(operation, &RESTORE_TIMES, &[], times).await?;

@@ -65,7 +65,7 @@ pub(super) async fn apply(control: &mut Control<'_>, rows: &Outdated) -> Result<
         Outdated::Staging(Some((transfer, end))) => {
             super::staging::delete(control, *transfer, end.as_deref()).await?
         }
-        Outdated::Mapped(page) => page.write(control.schemas, control.connection).await?,
+        Outdated::Mapped(page) => page.write(control.connection).await?,
     })
 }
 

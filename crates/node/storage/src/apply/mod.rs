@@ -40,6 +40,7 @@ mod states;
 
 pub(crate) use attachments::PIECE_ROW_BYTES;
 pub(crate) use flows::{classify_error, unpack};
+pub(crate) use pins::READ_PRUNED;
 pub(crate) use predictions::Predictions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +93,9 @@ impl From<Error> for BatchError {
 pub(crate) struct Context<'a> {
     /// It is in a transaction if and only if the batch has an operation.
     pub(crate) connection: &'a mut Connection,
+    /// The schemas that selections use.
     pub(crate) schemas: &'a Schemas,
+    pub(crate) written_schemas: &'a Arc<Schemas>,
     pub(crate) fence: &'a Fence,
     /// The position that the commit will have.
     pub(crate) position: Position,
@@ -105,6 +108,7 @@ pub(crate) struct Context<'a> {
 struct Batch<'a> {
     connection: &'a mut Connection,
     schemas: &'a Schemas,
+    written_schemas: &'a Arc<Schemas>,
     fence: &'a Fence,
     position: Position,
     partitions: PartitionSet,
@@ -187,7 +191,7 @@ impl Batch<'_> {
 /// The open transaction of an operation, which holds the control row.
 struct Control<'a> {
     connection: &'a mut Connection,
-    schemas: &'a Schemas,
+    schemas: &'a Arc<Schemas>,
     relevance: &'a crate::unit::Relevance,
     fence: &'a Fence,
     /// The time of the operation, by the database's clock.
@@ -294,10 +298,12 @@ pub(crate) async fn plan(
     units: &[Arc<PreparedUnit>],
     separate: &[Arc<PreparedLock>],
 ) -> Result<Plan, BatchError> {
-    let Context { connection, schemas, fence, position, partitions, predictions } = context;
+    let Context { connection, schemas, written_schemas, fence, position, partitions, predictions } =
+        context;
     let mut batch = Batch {
         connection,
         schemas,
+        written_schemas,
         fence,
         position,
         partitions,

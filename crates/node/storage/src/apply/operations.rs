@@ -57,7 +57,7 @@ pub(super) async fn run(
     let row = connection.fetch_one(reading, "SELECT {now}", values![]).await?;
     let now = row.ok_or_else(DriverError::no_row).context(reading)?.timestamp(0)?;
     let mut control =
-        Control { connection, schemas: batch.schemas, relevance, fence: batch.fence, now };
+        Control { connection, schemas: batch.written_schemas, relevance, fence: batch.fence, now };
     dispatch(&mut control, operation, committed).await
 }
 
@@ -79,7 +79,7 @@ async fn dispatch(
         Operation::MarkKeyLost { states, is_lost } => {
             recordings::mark_key_lost(control, states, *is_lost).await?;
         }
-        Operation::ReviewOutputs(ids) => recordings::review_outputs(control, ids).await?,
+        Operation::ReviewOutputs(states) => recordings::review_outputs(control, states).await?,
         Operation::OpenArchiveRun { id, cutoff } => {
             super::archive::open_run(control, *id, *cutoff).await?;
         }

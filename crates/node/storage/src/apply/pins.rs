@@ -9,7 +9,6 @@ use quorate_flow::{Finality, Found};
 use quorate_ledger::TxId;
 
 use super::{Batch, BatchError};
-use crate::archive::READ_PRUNED;
 use crate::columns::id_rows;
 use crate::prepare::{PreparedRecording, PreparedUnit};
 use crate::sql::{Step, batch, values};
@@ -17,6 +16,18 @@ use crate::unit::RejectionError;
 
 const PINNING: &str = "protecting history from archiving";
 
+/// The SQL expression for the number of the pins of `{item}` that count.
+pub(super) const COUNT_PINS: &str = "(SELECT COUNT(p.pinned_at) FROM pins p WHERE p.id = {item}
+    AND (p.holder = (SELECT o.run FROM archive_runs o WHERE o.singleton = 1)
+        OR (SELECT COALESCE(f.finished_at, 0) FROM flows f WHERE f.flow_id = p.holder) = 0))";
+
+batch!(pub(crate) READ_PRUNED, 0, [item: Bytes],
+    "SELECT d.item FROM {rows} WHERE CASE
+         WHEN (SELECT a.archive FROM archived_transactions a WHERE a.tx_id = d.item) IS NOT NULL
+         THEN COALESCE((SELECT t.status FROM transactions t WHERE t.tx_id = d.item), 0) < 1
+         WHEN (SELECT b.archive FROM archived_attachments b WHERE b.id = d.item) IS NOT NULL
+         THEN (SELECT f.size FROM attachments f WHERE f.id = d.item) IS NULL
+         ELSE false END");
 // The run does not prune a transaction that is newer than its cutoff, so that needs no pin.
 batch!(PIN_FOR_RUN, 0, [item: Bytes],
     "INSERT INTO pins (id, holder, pinned_at)
@@ -96,5 +107,5 @@ fn named_by(recording: &PreparedRecording) -> impl Iterator<Item = ItemId> {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&PIN_FOR_RUN, &PIN_FOR_FLOW]
+    vec![&PIN_FOR_RUN, &PIN_FOR_FLOW, &READ_PRUNED]
 }

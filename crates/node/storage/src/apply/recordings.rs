@@ -54,6 +54,7 @@ batch!(LOCK_TRANSACTIONS, 0, [tx: Bytes, old: Int],
     "UPDATE transactions SET version = version
      FROM {rows} WHERE tx_id = {key d.tx} AND version = d.old");
 
+// In the status of an unconsumed state, 2 is the bit of a forgery, and 4 that of a lost key.
 batch!(MARK_FORGED, 0, [tx: Bytes, forged: Int],
     "UPDATE vault_states SET status = (status & 4) + 2 * d.forged
      FROM {rows} WHERE tx_id = {key d.tx} AND status <> 1");
@@ -63,7 +64,9 @@ batch!(MARK_KEY_LOST, 0, [tx: Bytes, number: Int, lost: Int],
 // The new version invalidates what a writer remembers of the row.
 batch!(REVIEW_OUTPUTS, 0, [tx: Bytes],
     "UPDATE transactions SET visibility = 0, version = -1
-     FROM {rows} WHERE tx_id = {key d.tx} AND visibility = 1");
+     FROM {rows} WHERE tx_id = {key d.tx}");
+batch!(FORGET_OUTPUTS, 0, [tx: Bytes, number: Int],
+    delete "vault_states", ["tx_id", "idx"], "tx_id = {key d.tx} AND idx = d.number AND status <> 1");
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes, old: Int],
     delete "transactions", ["tx_id"], "tx_id = {key d.tx} AND version = d.old");
@@ -187,7 +190,7 @@ pub(super) async fn apply(
             {
                 let transaction = recording.transaction.clone();
                 let rest = Recording::of_stored(transaction, row.accepted, Finality::Final);
-                let rest = PreparedRecording::new(rest, &unit.relevance, batch.schemas);
+                let rest = PreparedRecording::new(rest, &unit.relevance, batch.written_schemas);
                 owed.insert(recording.tx, (index, rest));
             }
         }
@@ -236,10 +239,20 @@ pub(super) async fn mark_key_lost(
     control.write("marking states whose keys are lost", &MARK_KEY_LOST, &[], rows).await.map(drop)
 }
 
-/// Makes the next recording of each transaction produce its relevant outputs. The vault ignores those
-/// that it already has.
-pub(super) async fn review_outputs(control: &mut Control<'_>, ids: &[TxId]) -> Result<(), Error> {
-    control.write(RECORDING, &REVIEW_OUTPUTS, &[], id_rows(ids)).await.map(drop)
+/// Makes the next recording of each state's transaction produce its outputs. The vault ignores those
+/// that it still has.
+pub(super) async fn review_outputs(
+    control: &mut Control<'_>,
+    states: &[StateRef],
+) -> Result<(), Error> {
+    let keys = Vec::from_iter(states.iter().flat_map(|it| values![&it.tx, it.index]));
+    let schemas = control.schemas;
+    for mapped in &schemas.mapped {
+        control.write(RECORDING, &mapped.remove, &[], keys.clone()).await?;
+    }
+    control.write(RECORDING, &FORGET_OUTPUTS, &[], keys).await?;
+    let ids = BTreeSet::from_iter(states.iter().map(|it| it.tx));
+    control.write(RECORDING, &REVIEW_OUTPUTS, &[], id_rows(&ids)).await.map(drop)
 }
 
 fn write_transactions(
@@ -396,5 +409,6 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &MARK_FORGED,
         &MARK_KEY_LOST,
         &REVIEW_OUTPUTS,
+        &FORGET_OUTPUTS,
     ]
 }

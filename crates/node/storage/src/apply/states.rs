@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::feed::POSITIONS_PER_BLOCK;
 use crate::participants::{self, account_columns, encode_fresh_owners};
 use crate::prepare::PreparedOutput;
-use crate::schemas::Schemas;
+use crate::schemas::MappedTable;
 use crate::selection_index::IndexEntry;
 use crate::sql::{Step, Value, batch, values};
 
@@ -127,7 +127,7 @@ pub(super) fn apply(batch: &mut Batch<'_>, effects: &[VaultEffect<'_>]) -> Resul
     }
     let consumed = changes.iter().filter(|(_, change)| change.consumed.is_some());
     batch.consumed.extend(consumed.map(|(state, _)| *state));
-    for step in write_steps(batch.schemas, Some(&batch.position.log), changes) {
+    for step in write_steps(Some(&batch.position.log), changes) {
         batch.write(step);
     }
     batch.write(Step::batch(WRITING, &NAME_CONSUMERS, Vec::new(), names));
@@ -137,12 +137,12 @@ pub(super) fn apply(batch: &mut Batch<'_>, effects: &[VaultEffect<'_>]) -> Resul
 /// Returns the steps that write `changes`, with their offsets in the last block of `log`. Without a
 /// log, the offsets are positions.
 pub(super) fn write_steps(
-    schemas: &Schemas,
     log: Option<&[u8; 16]>,
     changes: BTreeMap<StateRef, StateChange<'_>>,
 ) -> Vec<Step> {
     let mut rows = Vec::new();
-    let mut mapped: BTreeMap<usize, Vec<Value>> = BTreeMap::new();
+    // By table and version, because a commit can have rows from before and after an upgrade.
+    let mut mapped: BTreeMap<(&str, usize), (&MappedTable, Vec<Value>)> = BTreeMap::new();
     for (reference, StateChange { produced, consumed }) in changes {
         let output = produced.map(|(_, output)| output);
         let state = output.map(|output| &output.state.state);
@@ -168,15 +168,18 @@ pub(super) fn write_steps(
         ]);
         rows.extend(account_columns(&keys.unwrap_or_default()).map(Value::from));
         rows.push(output.and_then(|output| encode_fresh_owners(&output.fresh_owners)).into());
-        for (schema, row) in output.iter().flat_map(|output| &output.rows) {
-            let rows = mapped.entry(*schema).or_default();
+        let Some(output) = output else { continue };
+        for (schema, row) in &output.rows {
+            let table = &output.schemas.mapped[*schema];
+            let key = (table.schema.table, table.schema.versions.len());
+            let (_, rows) = mapped.entry(key).or_insert((table, Vec::new()));
             rows.extend(values![&reference.tx, reference.index]);
             rows.extend(row.iter().cloned());
         }
     }
     let states = Step::batch(WRITING, &UPSERT, values![log.map(|log| log.to_vec())], rows);
-    let mapped = mapped.into_iter().map(|(schema, rows)| {
-        Step::batch("writing an application's table", &schemas.mapped[schema].insert, vec![], rows)
+    let mapped = mapped.into_values().map(|(table, rows)| {
+        Step::batch("writing an application's table", &table.insert, vec![], rows)
     });
     [states].into_iter().chain(mapped).collect()
 }

@@ -19,13 +19,13 @@ use quorate_ledger::{SignedTransaction, TxId};
 
 pub use self::plan::{ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS};
 use crate::Store;
+use crate::apply::READ_PRUNED;
 use crate::archived::{ArchiveFile, ArchivedState, ArchivedTransaction, Import, Pruning, RunId};
-use crate::audit::MAX_CLEANUP_ROWS;
 use crate::columns::id_rows;
 use crate::error::Error;
 use crate::reads::{MAX_ROWS, decode_transaction};
 use crate::sql::{BatchStatement, Row, batch, values};
-use crate::unit::{Cleanup, Outdated, UnitOfWork};
+use crate::unit::{Cleanup, MAX_CLEANUP_ROWS, Outdated, UnitOfWork};
 
 batch!(READ_VISIBILITIES, 0, [tx: Bytes],
     "SELECT t.tx_id, t.visibility FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
@@ -42,24 +42,12 @@ batch!(READ_SPENDS, 0, [tx: Bytes],
     "SELECT d.tx, a.evidence, t.bytes, t.status
      FROM {rows} LEFT JOIN archived_transactions a ON a.tx_id = {key d.tx}
      LEFT JOIN transactions t ON t.tx_id = {key d.tx}");
-batch!(pub(crate) READ_PRUNED, 0, [item: Bytes],
-    "SELECT d.item FROM {rows} WHERE CASE
-         WHEN (SELECT a.archive FROM archived_transactions a WHERE a.tx_id = d.item) IS NOT NULL
-         THEN COALESCE((SELECT t.status FROM transactions t WHERE t.tx_id = d.item), 0) < 1
-         WHEN (SELECT b.archive FROM archived_attachments b WHERE b.id = d.item) IS NOT NULL
-         THEN (SELECT f.size FROM attachments f WHERE f.id = d.item) IS NULL
-         ELSE false END");
 batch!(READ_UNAVAILABLE, 1, [tx: Bytes],
     "SELECT a.tx_id, a.archive FROM {rows} JOIN archived_transactions a ON a.tx_id = {key d.tx}
      WHERE (SELECT r.sent FROM distributions r WHERE r.tx_id = a.tx_id AND r.peer = $1) IS NOT NULL
        AND (SELECT t.status FROM transactions t WHERE t.tx_id = a.tx_id) IS NULL");
 
 const OPERATION: &str = "reading archived history";
-
-/// The SQL expression for the number of the pins of `{item}` that count.
-pub(crate) const COUNT_PINS: &str = "(SELECT COUNT(p.pinned_at) FROM pins p WHERE p.id = {item}
-    AND (p.holder = (SELECT o.run FROM archive_runs o WHERE o.singleton = 1)
-        OR (SELECT COALESCE(f.finished_at, 0) FROM flows f WHERE f.flow_id = p.holder) = 0))";
 
 /// What the database has to prove the spends of a transaction.
 #[derive(Debug)]
@@ -212,6 +200,13 @@ impl Store {
         Ok(pruned)
     }
 
+    /// Returns the paths of the archive files that have not been imported. It reads all tombstones.
+    pub async fn unimported_archives(&self) -> Result<Vec<String>, Error> {
+        let sql =
+            "SELECT file FROM archives WHERE id IN (SELECT archive FROM archived_transactions)";
+        self.fetch_all(OPERATION, sql, values![], |row| row.text(0)).await
+    }
+
     /// Returns the open run of archiving.
     pub async fn open_archive_run(&self) -> Result<Option<RunId>, Error> {
         let decode = |row: &Row| Ok(RunId(row.array(0, "run of archiving")?));
@@ -279,12 +274,5 @@ impl Store {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(crate) fn statements() -> Vec<&'static BatchStatement> {
-    vec![
-        &READ_VISIBILITIES,
-        &READ_STATES,
-        &READ_TOMBSTONES,
-        &READ_SPENDS,
-        &READ_PRUNED,
-        &READ_UNAVAILABLE,
-    ]
+    vec![&READ_VISIBILITIES, &READ_STATES, &READ_TOMBSTONES, &READ_SPENDS, &READ_UNAVAILABLE]
 }

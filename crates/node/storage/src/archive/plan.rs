@@ -1,7 +1,7 @@
 //! Decides which transactions can be archived, and in which order.
 //!
-//! A transaction is *pinned* if it must stay for its own sake. It can be archived if neither it nor
-//! any descendant is pinned. Kahn's algorithm finds these transactions, children before parents.
+//! A transaction is *retained* if it must stay for its own sake. It can be archived if neither it nor
+//! any descendant is retained. Kahn's algorithm finds these transactions, children before parents.
 //! Pruning in that order leaves every stored transaction its whole backchain, wherever it stops.
 //!
 //! The graph may not fit in memory, so it is kept in a temporary SQLite database. SQLite unlinks
@@ -33,9 +33,9 @@ const PLANNING: &str = "planning the archive in a temporary file (set TMPDIR to 
 /// The tables of the temporary database, whose cache has 32 MiB:
 ///
 /// * `nodes` has the transactions that are not planned yet. `blockers` counts the children that are
-///   not planned yet, plus 1 for a pinned transaction. `size` is NULL until the transaction itself
+///   not planned yet, plus 1 for a retained transaction. `size` is NULL until the transaction itself
 ///   has been read. `items` counts the transaction and its attachments.
-/// * `edges` has the parents of the transactions that are not pinned.
+/// * `edges` has the parents of the transactions that are not retained.
 /// * `uses` has the attachments that each transaction names.
 /// * `planned` has the result, children first.
 /// * `written` has the attachments in the current file, and `kept` is used by [`ArchivePlan::keep`].
@@ -70,8 +70,8 @@ const KEEP_ANCESTORS: &str = "
     WHERE id IN (SELECT u.attachment FROM kept k CROSS JOIN uses u WHERE u.tx = k.id);";
 
 batch!(ADD_KEPT, 0, [id: Bytes], "INSERT OR IGNORE INTO kept SELECT d.id FROM {rows}");
-batch!(ADD_NODES, 0, [id: Bytes, pinned: Int, size: Int, items: Int, states: Int],
-    "INSERT INTO nodes SELECT d.id, d.pinned, d.size, d.items, d.states FROM {rows} WHERE true
+batch!(ADD_NODES, 0, [id: Bytes, retained: Int, size: Int, items: Int, states: Int],
+    "INSERT INTO nodes SELECT d.id, d.retained, d.size, d.items, d.states FROM {rows} WHERE true
      ON CONFLICT (id) DO UPDATE SET blockers = blockers + excluded.blockers, size = excluded.size,
          items = excluded.items, states = excluded.states");
 batch!(BLOCK_PARENTS, 0, [id: Bytes],
@@ -129,7 +129,7 @@ struct ListedTransaction {
     id: TxId,
     size: u64,
     states: i64,
-    is_pinned: bool,
+    is_retained: bool,
 }
 
 impl Store {
@@ -269,7 +269,7 @@ impl ArchivePlan {
     /// Returns the next page of stored transactions, in order of their ids.
     ///
     /// The query's fourth column counts the vault states that were consumed before the cutoff by a
-    /// final or archived transaction. Any other vault state pins its transaction.
+    /// final or archived transaction. Any other vault state retains its transaction.
     async fn list(&mut self, after: Vec<u8>) -> Result<Vec<ListedTransaction>, Error> {
         let sql = "SELECT t.tx_id, CAST(LENGTH(t.bytes) AS BIGINT),
                 (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = t.tx_id AND v.state IS NOT NULL),
@@ -296,7 +296,10 @@ impl ArchivePlan {
                 id: row.tx_id(0)?,
                 size: row.count(1)?,
                 states,
-                is_pinned: row.int(4)? == 0 || is_in_use || is_recent || archivable_states < states,
+                is_retained: row.int(4)? == 0
+                    || is_in_use
+                    || is_recent
+                    || archivable_states < states,
             })
         };
         let rows = self.store.fetch_rows(READING, sql, parameters).await?;
@@ -316,14 +319,14 @@ impl ArchivePlan {
             let id = &listed.id;
             let transaction = &stored.transaction;
             // An application can record an unsigned transaction, which would fail verification.
-            let is_pinned = listed.is_pinned || !transaction.missing_signers().is_empty();
+            let is_retained = listed.is_retained || !transaction.missing_signers().is_empty();
             let attachments = BTreeSet::from_iter(transaction.wire().attachments());
             let size = int(listed.size)?;
             let items = 1 + attachments.len() as i64;
-            nodes.extend(values![id, is_pinned, size, items, listed.states]);
+            nodes.extend(values![id, is_retained, size, items, listed.states]);
             for parent in dependencies_of(transaction) {
                 parents.extend(values![&parent]);
-                if !is_pinned {
+                if !is_retained {
                     edges.extend(values![id, &parent]);
                 }
             }

@@ -366,7 +366,7 @@ impl Candidate {
             granted.await?;
             record_gain(connection, fence, PartitionSet::ALL).await?;
         }
-        let schemas = self.store.schemas();
+        let schemas = self.store.written_schemas();
         schemas.mark_others_incomplete(connection).await
     }
 

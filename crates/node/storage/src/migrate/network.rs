@@ -27,6 +27,7 @@ pub(crate) async fn pending_script(connection: &mut Connection) -> Result<String
         sql: sql.into(),
         oldest_compatible: None,
         backfill_schema: None,
+        index: None,
     };
     let known = Vec::from_iter((1..).zip(VERSIONS).map(migration));
     let migrations = compare(&known, applied);

@@ -112,7 +112,7 @@ impl Store {
         let is_account = owner.account().is_some();
         let mut totals = Vec::new();
         let _permit = self.database().scan_permit().await?;
-        for (sql, values) in totals_statements(self.schemas(), owner, limit.min(MAX_ROWS))? {
+        for (sql, values) in totals_statements(&self.schemas(), owner, limit.min(MAX_ROWS))? {
             let rows = self.snapshot(async move |connection| {
                 if is_account {
                     connection.enable_custom_plans(operation).await?;

@@ -54,7 +54,7 @@ impl Search {
     ) -> Result<Supply, Error> {
         let owned = store.clone();
         let supply = store.snapshot(async move |connection| {
-            let schemas = owned.schemas();
+            let schemas = &owned.schemas();
             if self.ranges.is_none() {
                 connection.enable_custom_plans(OPERATION).await?;
             }
@@ -153,7 +153,7 @@ impl Search {
               ORDER BY quantity LIMIT {limit})"
         );
         let columns = "v.tx_id, v.idx, v.quantity";
-        let scan = filter.scan(store.schemas(), columns, &states, "l.flow_id IS NULL");
+        let scan = filter.scan(&store.schemas(), columns, &states, "l.flow_id IS NULL");
         let sql = scan + " ORDER BY v.quantity";
         let mut reader = store.reader().await?;
         let rows = reader.fetch_dynamic(OPERATION, sql, filter.into_values());

@@ -192,9 +192,12 @@ impl Committer {
             self.begin(connection).await?;
         }
         let (position, partitions) = self.progress.next_commit();
+        let schemas = self.store.schemas();
+        let written_schemas = self.store.written_schemas();
         let context = Context {
             connection: &mut *connection,
-            schemas: self.store.schemas(),
+            schemas: &schemas,
+            written_schemas: &written_schemas,
             fence: &self.fence,
             position,
             partitions,

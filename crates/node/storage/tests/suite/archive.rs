@@ -292,7 +292,7 @@ async fn pruned_transaction_changes_the_vault_only_once(
     // The second archive has the transaction without its vault state.
     let again = prune(&node, plan(&node, Timestamp::MAX).await).await;
     for archive in [again, archive] {
-        node.commit(UnitOfWork::import(archive)).await;
+        node.commit(UnitOfWork::import(Import { run: open_run(&node).await, ..archive })).await;
     }
     node.record(&received).await;
     assert_eq!(updates(Cursor::START).await, history);

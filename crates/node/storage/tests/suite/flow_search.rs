@@ -163,6 +163,8 @@ async fn history_is_searched_with_the_stored_flows_and_limited(
         (OutdatedHistory::CompletedBefore(long_ago), 6),
         (OutdatedHistory::FailuresBeyond(1), 5),
         (OutdatedHistory::FailuresBeyond(1), 5),
+        (OutdatedHistory::CompletedBeyond(2), 5),
+        (OutdatedHistory::CompletedBeyond(1), 4),
         (OutdatedHistory::CompletedBefore(later), 3),
         (OutdatedHistory::FailedBefore(later), 1),
     ] {

@@ -22,6 +22,7 @@ mod group_commit;
 mod instances;
 mod interleavings;
 mod leases;
+mod live_schemas;
 mod locks;
 mod logins;
 mod migrations;

@@ -27,6 +27,7 @@ mod overload;
 mod patroni;
 pub(crate) mod recovery;
 mod restart;
+mod routine;
 mod slow_instance;
 mod standby;
 pub(crate) mod support;

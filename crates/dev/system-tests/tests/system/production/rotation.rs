@@ -139,13 +139,80 @@ impl Rotation {
                 port = node.ports.p2p;
             }
         }
-        let mut connect = Command::new("openssl");
-        connect.args(["s_client", "-showcerts", &format!("127.0.0.1:{port}")]);
-        let output = CommandOutput::from(connect.stdin(Stdio::null()).output()?);
-        let chain = Certificate::from_pem(output.out.as_bytes()).with_context(|| output.text())?;
-        ensure!(chain.len() >= 3, "{}", output.text());
-        Ok(chain)
+        chain_on(port)
     }
+}
+
+fn chain_on(port: u16) -> Result<Vec<Certificate>> {
+    let mut connect = Command::new("openssl");
+    connect.args(["s_client", "-showcerts", &format!("127.0.0.1:{port}")]);
+    let output = CommandOutput::from(connect.stdin(Stdio::null()).output()?);
+    let chain = Certificate::from_pem(output.out.as_bytes()).with_context(|| output.text())?;
+    ensure!(chain.len() >= 3, "{}", output.text());
+    Ok(chain)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts a production network"]
+async fn running_instances_share_renewed_certificates() -> Result<()> {
+    let _machine = machine::shared();
+    let mut rotation = Rotation::start(Engine::Postgres, Mode::HotHot).await?;
+    let first = chain_on(rotation.node("PartyB-2").ports.p2p)?;
+    let identity = rotation.identity_in_map("PartyA", "PartyB").await?;
+    let node = rotation.production.network.node("PartyB-1");
+    rotation.production.operator.register(node, &["--renew"]).await?;
+    within(TIMEOUT, "every instance and the peer have the new certificates", async || {
+        for node in rotation.production.network.instances("PartyB") {
+            ensure!(chain_on(node.ports.p2p)?[1] != first[1], "{}", node.tail());
+        }
+        ensure!(rotation.identity_in_map("PartyA", "PartyB").await? != identity);
+        Ok(())
+    })
+    .await?;
+    // The second instance has written them to its own key stores.
+    rotation.restart("PartyB").await?;
+    ensure!(chain_on(rotation.node("PartyB-2").ports.p2p)?[1] != first[1]);
+    rotation.finish().await
+}
+
+/// Restarts the services and the only node with their clocks ahead by `offset`.
+async fn restart_in_future(production: &mut Production, offset: &'static str) -> Result<()> {
+    let Production { network, operator, .. } = production;
+    network.terminate().await?;
+    operator.process.signal(Signal::TERM)?;
+    operator.process.wait_or_kill(TIMEOUT).await?;
+    operator.clock = Some(offset);
+    operator.start().await?;
+    network.node("Notary").clock = Some(offset);
+    network.node("Notary").start().await.map(drop)
+}
+
+/// The TLS certificate is valid for 3,650 days, and that of the node CA for 7,300.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts a production network three times"]
+async fn node_renews_its_certificates_before_they_expire() -> Result<()> {
+    const NODE_CA_IS_DUE: &str = "+7230d";
+    let _machine = machine::shared();
+    let mut production = Production::launch(Engine::Sqlite, &[NodeSpec::single("Notary")]).await?;
+    let port = production.network.node("Notary").ports.p2p;
+    let first = chain_on(port)?;
+    let is_renewed = async |index: usize| chain_on(port).is_ok_and(|it| it[index] != first[index]);
+    restart_in_future(&mut production, "+3600d").await?;
+    within(TIMEOUT, "the TLS certificate is renewed", async || is_renewed(0).await).await?;
+
+    restart_in_future(&mut production, NODE_CA_IS_DUE).await?;
+    let Production { network, operator, .. } = &mut production;
+    let node = network.node("Notary");
+    let id = operator.pending_request().await.with_context(|| node.tail())?;
+    let warns = async || node.get("/healthz").await.unwrap().1.contains("certificate-renewal");
+    within(TIMEOUT, "health shows the pending request", async || warns().await).await?;
+    let mut approve =
+        quorate_command(&operator.directory, &["network", "requests", "approve", &id]);
+    quorate_testkit::clock::shift(&mut approve, NODE_CA_IS_DUE);
+    run(&mut approve)?;
+    let is_done = async || is_renewed(1).await && !warns().await;
+    within(TIMEOUT, "the node CA is renewed", is_done).await.with_context(|| node.tail())?;
+    production.network.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -33,6 +33,8 @@ pub(crate) struct Operator {
     pub(crate) operations_port: u16,
     /// The number of the newest root, whose files are in `root-<number>`.
     root: u32,
+    /// The offset of the clock of its processes, in libfaketime syntax.
+    pub(crate) clock: Option<&'static str>,
 }
 
 impl Operator {
@@ -62,6 +64,7 @@ impl Operator {
             port,
             operations_port,
             root,
+            clock: None,
         })
     }
 
@@ -113,6 +116,9 @@ impl Operator {
     /// Starts the process unless it is running, and waits until it is ready.
     pub(crate) async fn start(&mut self) -> Result<()> {
         let mut serve = quorate_command(&self.directory, &["network", "serve"]);
+        if let Some(offset) = self.clock {
+            quorate_testkit::clock::shift(&mut serve, offset);
+        }
         self.process.spawn(&mut serve)?;
         let ready = within(TIMEOUT, "the network services are ready", async || {
             let (status, body) = http::get(self.operations_port, "/readyz").await?;

@@ -269,3 +269,37 @@ fn hard_fail_keys_refer_to_the_node() {
         assert!(format!("{:?}", findings.warnings).contains("in node.conf"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn link_follows_its_stores_to_a_new_ca() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = LinkFiles {
+        key_store: directory.path().join("keys.json"),
+        key_store_password: Secret::new("password"),
+        trust_store: directory.path().join("trust.json"),
+        trust_store_password: Secret::new("password"),
+        has_own_keys: true,
+    };
+    let now = UnixTime(Clock::system().now_seconds());
+    let generate = |organisation| {
+        let name = X500Name::new(organisation, "London", "GB").unwrap();
+        let party = link_keys::generate(&name, std::slice::from_ref(&name), now).unwrap().remove(0);
+        link_keys::save(&party, (&files.key_store, "password"), (&files.trust_store, "password"))
+            .unwrap();
+        party
+    };
+    generate("Bridge");
+    let link = files.open(now).unwrap();
+    let party = link.party.clone();
+    let tasks = Tasks::new("test");
+    link.follow("the link", Metrics::new(), Clock::system(), &tasks);
+    let pause = quorate_runtime::reload::POLL_INTERVAL * 3;
+
+    let renewed = generate("Bridge");
+    tokio::time::sleep(pause).await;
+    generate("Another Bridge");
+    tokio::time::sleep(pause).await;
+    assert_eq!(party.identity().path(), renewed.identity().path());
+    assert_eq!(party.trust().roots(), renewed.trust().roots());
+    assert!(tasks.stop(pause).await.is_clean());
+}

@@ -59,7 +59,7 @@ pub(super) async fn balances(
         pools.extend(found);
     }
     let pools = node.with_apps(|node| {
-        let read = |state: &_| node.applications.read_holding(state);
+        let read = |state: &_| node.applications().read_holding(state);
         Vec::from_iter(pools.into_iter().map(|it| (it.sample.as_ref().and_then(read), it)))
     });
     // An asset has one pool for each notary.
@@ -118,7 +118,8 @@ pub(super) async fn details(
         states.extend(page.map_while(|index| wire.output(index)));
     }
     let read = |node: &Queries| {
-        let reader = StateReader::new(&node.applications);
+        let applications = node.applications();
+        let reader = StateReader::new(&applications);
         states.into_iter().map(|it| reader.to_api_state(it)).collect()
     };
     Ok(api::TransactionDetails { status, recorded_at, signed, states: node.with_apps(read).await? })
@@ -209,7 +210,7 @@ fn outline(node: &Queries, wire: &WireTransaction) -> api::TransactionOutline {
     let parents = distinct(used.map(|state| state.tx));
     let kinds = distinct(wire.commands().iter().map(|command| &command.kind)).into_iter();
     let outputs = wire.outputs().iter().take(MAX_OUTLINE_OUTPUTS);
-    let holdings = outputs.filter_map(|state| node.applications.read_holding(state));
+    let holdings = outputs.filter_map(|state| node.applications().read_holding(state));
     let holdings = holdings.map(|it| to_api_holding(it.quantity.into(), it));
     api::TransactionOutline {
         commands: kinds.take(MAX_OUTLINE_COMMANDS).cloned().collect(),

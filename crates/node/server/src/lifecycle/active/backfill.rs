@@ -1,4 +1,5 @@
-//! Fills new application tables and columns from the vault when an instance becomes active.
+//! Fills new application tables and columns from the vault when an instance becomes active, and in the
+//! background after an installation.
 //!
 //! During a rolling upgrade of a hot-hot node, older instances keep recording states without those
 //! rows. The tables are then filled twice: at once, and again when the last older instance has left.
@@ -10,7 +11,10 @@ use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::migrate::{self, Backfill};
 use quorate_storage::{Store, Writer, lease};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
+use crate::cordapps::SwitchProgress;
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::membership::compatibility::Compatibility;
@@ -19,7 +23,7 @@ use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
 /// The interval between checks whether a table is incomplete and can be completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Fills the tables. In hot-hot, also spawns a task in `tasks` that keeps them complete.
+/// Fills the tables, and spawns a task in `tasks` that keeps them complete.
 pub(crate) async fn fill_tables(
     prepared: &PreparedNode,
     writer: &Writer,
@@ -31,14 +35,13 @@ pub(crate) async fn fill_tables(
         store: prepared.store.clone(),
         writer: writer.clone(),
         ours: Compatibility::of(prepared),
+        apps: prepared.app_loader.progress(),
     };
-    tables.fill().await?;
-    if writer.fence().is_shared() {
-        let shutdown = tasks.shutdown().clone();
-        tasks.spawn("backfill", async move {
-            shutdown.run(tables.keep_complete()).await;
-        });
-    }
+    tables.fill(Pace::Full).await?;
+    let shutdown = tasks.shutdown().clone();
+    tasks.spawn("backfill", async move {
+        shutdown.run(tables.keep_complete()).await;
+    });
     Ok(())
 }
 
@@ -46,50 +49,87 @@ struct Tables {
     store: Store,
     writer: Writer,
     ours: Compatibility,
+    apps: watch::Receiver<SwitchProgress>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    Full,
+    /// Each page is followed by a pause of the same length.
+    Half,
 }
 
 impl Tables {
-    async fn fill(&self) -> Result<(), NodeError> {
+    async fn fill(&self, pace: Pace) -> Result<(), NodeError> {
         let mut backfill = Backfill::new(&self.store).await?;
         if backfill.is_empty() {
             return Ok(());
         }
-        let mut is_final = !self.has_older_instance().await?;
+        let mut ours = self.ours.clone();
+        ours.set_schemas(&backfill.schemas());
+        let mut is_final = !self.has_older_instance(&ours).await?;
+        if !is_final && pace == Pace::Half {
+            return Ok(());
+        }
         if is_final {
             self.writer.commit(backfill.exclude_older_releases()).await?;
             // An older instance may have joined meanwhile. Either this second check finds it, or
             // its own schema check finds the exclusion and fails.
-            is_final = !self.has_older_instance().await?;
+            is_final = !self.has_older_instance(&ours).await?;
         }
         if !is_final {
             backfill = backfill.provisional();
         }
-        while let Some(unit) = backfill.next_unit().await? {
+        backfill.log();
+        loop {
+            let started = Instant::now();
+            let Some(unit) = backfill.next_unit().await? else { return Ok(()) };
             self.writer.commit(unit).await?;
+            if pace == Pace::Half {
+                sleep(started.elapsed()).await;
+            }
         }
-        Ok(())
     }
 
-    async fn keep_complete(&self) {
+    async fn keep_complete(mut self) {
+        let mut has_failed = false;
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // Under an exclusive lease, only an installation can make a table incomplete.
+            let polls = has_failed || self.writer.fence().is_shared();
+            tokio::select! {
+                () = sleep(POLL_INTERVAL), if polls => {}
+                _ = self.apps.changed() => {}
+            }
             let attempt = async {
-                match self.has_older_instance().await? {
-                    true => Ok(()),
-                    false => self.fill().await,
+                match self.is_longest_active().await? {
+                    true => self.fill(Pace::Half).await,
+                    false => Ok(()),
                 }
             };
-            if let Err(error) = attempt.await {
+            let result = attempt.await;
+            has_failed = result.is_err();
+            if let Err(error) = result {
                 let error = error_chain(&error);
                 tracing::warn!(error, "cannot complete the application tables, retrying");
             }
         }
     }
 
-    async fn has_older_instance(&self) -> Result<bool, NodeError> {
-        let leases = lease::all(&self.store, LEASE_RESOURCE).await?;
-        let active = leases.iter().filter(|lease| !lease.released);
-        let mut profiles = active.filter_map(Profile::of);
-        Ok(profiles.any(|other| self.ours.has_newer_schemas_than(&other.compatibility)))
+    /// One instance suffices for the work in the background.
+    async fn is_longest_active(&self) -> Result<bool, NodeError> {
+        let own = self.writer.fence().generation();
+        Ok(self.other_instances().await?.iter().all(|lease| lease.generation > own))
+    }
+
+    async fn has_older_instance(&self, ours: &Compatibility) -> Result<bool, NodeError> {
+        let others = self.other_instances().await?;
+        let mut profiles = others.iter().filter_map(Profile::of);
+        Ok(profiles.any(|other| ours.has_newer_schemas_than(&other.compatibility)))
+    }
+
+    async fn other_instances(&self) -> Result<Vec<lease::Lease>, NodeError> {
+        let mut leases = lease::all(&self.store, LEASE_RESOURCE).await?;
+        leases.retain(|it| !it.released && it.generation != self.writer.fence().generation());
+        Ok(leases)
     }
 }

@@ -101,7 +101,7 @@ impl StartedMessaging {
 fn network_view_builder(
     prepared: &PreparedNode,
 ) -> impl Fn(&NetworkSnapshot) -> NetworkView + use<> {
-    let codes = prepared.applications.contract_codes();
+    let codes = prepared.applications().contract_codes();
     let timeout = prepared.configuration.flow_timeout.clone();
     let app_settings = prepared.configuration.app_settings.clone();
     let grants = prepared.configuration.cordapps.grants.clone();
@@ -198,7 +198,7 @@ impl<'a> Startup<'a> {
     /// Creates the flow state machine. It has no partitions yet.
     pub(crate) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
         let configuration = &self.prepared.configuration;
-        let applications = &self.prepared.applications;
+        let applications = self.prepared.applications();
         let build_view = network_view_builder(self.prepared);
         let mut machine = Machine::new(
             Arc::clone(&applications.registry),
@@ -262,7 +262,7 @@ impl<'a> Startup<'a> {
             .http_effects
             .iter()
             .fold(host, |host, effect| host.with_effect(&effect.name(), Arc::new(effect.clone())));
-        let host = host.with_app_effects(&prepared.applications.effects);
+        let host = host.with_app_effects(&prepared.applications().effects);
         let failing = failing_deposits_gauge(&prepared.metrics);
         let depositor = self.deposit_context().map(|it| Depositor::new(it, core.clone(), failing));
         let host = host.refusing_states(!vault_role::takes_states(&prepared.configuration));
@@ -356,7 +356,7 @@ impl<'a> Startup<'a> {
         let network = &self.prepared.network;
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
         key_succession_query::serve(&mut queries, network.clone());
-        transfer::serve(&mut queries, &self.prepared.applications, store);
+        transfer::serve(&mut queries, self.prepared.live_applications(), store);
         notary_evidence::serve(&mut queries, store, Some(&self.writer), network);
         if let Some(server) = self.deposit_server() {
             server.register(&mut queries);

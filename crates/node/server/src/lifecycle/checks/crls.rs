@@ -89,7 +89,7 @@ pub(crate) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
         "quorate_crl_expiration_timestamp",
         "Unix time at which the first CRL of this node's CAs expires, or 0 if none is held.",
     );
-    let keys = prepared.p2p_keys();
+    let live_keys = prepared.certificates.subscribe();
     let policy = prepared.configuration.crl_policy;
     let warnings = warnings.clone();
     let clock = prepared.clock.clone();
@@ -99,6 +99,7 @@ pub(crate) fn monitor(prepared: &PreparedNode, warnings: &Warnings, tasks: &Task
         let mut version = 0;
         let mut logged = None;
         loop {
+            let keys = std::sync::Arc::clone(&live_keys.borrow());
             if version != keys.trust().crl_version() {
                 version = keys.trust().crl_version();
                 revoked.set(revoked_certificates(keys.trust()).try_into().unwrap_or(i64::MAX));

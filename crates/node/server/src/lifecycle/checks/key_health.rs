@@ -22,7 +22,7 @@ const PROBE_MESSAGE: &[u8] = b"Quorate HSM health check v1\0";
 
 /// Shows whether the node's keys are usable.
 pub(crate) struct KeyHealth {
-    keys: NodeKeys,
+    keys: watch::Receiver<Arc<NodeKeys>>,
     clock: Clock,
     /// Why the last test signature failed.
     hsm_failure: watch::Receiver<Option<String>>,
@@ -30,7 +30,12 @@ pub(crate) struct KeyHealth {
 
 impl KeyHealth {
     /// Spawns a task that tests the HSMs, if any key is in one.
-    pub(crate) fn start(keys: &NodeKeys, clock: &Clock, tasks: &Tasks) -> Self {
+    pub(crate) fn start(
+        live: watch::Receiver<Arc<NodeKeys>>,
+        clock: &Clock,
+        tasks: &Tasks,
+    ) -> Self {
+        let keys = Arc::clone(&live.borrow());
         // The TLS key may be in another HSM than the identity keys.
         let keys_to_test = [keys.legal_identity().key(), keys.tls().key()].into_iter();
         let remote: Arc<[_]> = keys_to_test.filter(|it| it.is_remote()).cloned().collect();
@@ -43,18 +48,19 @@ impl KeyHealth {
                 }
             });
         }
-        Self { keys: keys.clone(), clock: clock.clone(), hsm_failure }
+        Self { keys: live, clock: clock.clone(), hsm_failure }
     }
 
     /// Returns the reason why the keys are unusable now, if there is one.
     pub(crate) fn failure(&self) -> Option<NodeError> {
         let now = UnixTime(self.clock.now_seconds());
-        let expires_at = self.keys.expires_at();
+        let keys = Arc::clone(&self.keys.borrow());
+        let expires_at = keys.expires_at();
         if now > expires_at {
             return Some(NodeError::CertificateExpired(expires_at));
         }
         let hsm_failure = self.hsm_failure.borrow().clone().map(NodeError::CannotSign);
-        super::crls::own_failure(&self.keys, now).or(hsm_failure)
+        super::crls::own_failure(&keys, now).or(hsm_failure)
     }
 }
 
@@ -83,7 +89,7 @@ mod tests {
         let ca = CertificateAuthority::generate(&name("Some Network"), scheme, now).unwrap();
         let keys = NodeKeys::generate(&ca, &name("PartyA"), scheme, now).unwrap();
         let (clock, time) = Clock::manual(keys.expires_at().0 * 1_000_000);
-        let health = KeyHealth::start(&keys, &clock, &Tasks::new(""));
+        let health = KeyHealth::start(watch::channel(Arc::new(keys)).1, &clock, &Tasks::new(""));
         assert!(health.failure().is_none());
         time.advance(Duration::from_secs(1));
         assert_eq!(health.failure().unwrap().reason().code, "keys");

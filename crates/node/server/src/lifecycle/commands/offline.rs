@@ -69,12 +69,12 @@ impl OfflineNode {
     async fn open_with(options: NodeOptions, takes_port: bool) -> Result<Self, NodeError> {
         let messaging = options.tasks.child("offline");
         let node = open_for_command(options).await?;
-        let mut prepared = node.prepared;
+        let prepared = node.prepared;
         let holder = node.holder;
         // A restored database may predate a package whose contracts the recovery needs. The store
         // keeps its schemas, because the installation fills the new tables.
         let applications = Box::pin(prepared.app_loader.preview(&prepared.store)).await?;
-        prepared.applications = Arc::new(applications);
+        prepared.app_loader.run(Arc::new(applications));
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
         key_succession_query::serve(&mut router, prepared.network.clone());

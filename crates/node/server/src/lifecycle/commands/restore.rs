@@ -82,6 +82,15 @@ pub enum RecoveryError {
          node recover` without --fetch-only"
     )]
     NotReset,
+    /// An automatic recovery has found no loss of commits to recover from.
+    #[error("the database is no longer quarantined because of lost commits")]
+    NotNeeded,
+    /// An automatic recovery would follow one whose result the operator has not checked.
+    #[error(
+        "the previous recovery is not acknowledged, so the node does not recover by itself again; find \
+         out why the database keeps losing commits, and run `quorate node recover`"
+    )]
+    Unacknowledged,
     /// The node's key store and the network's key successions do not match.
     #[error(
         "the network's key successions do not match this node's identity keys; ask the network's \
@@ -187,6 +196,32 @@ pub async fn under_quarantine<T, E: From<RecoveryError>>(
     with_lease(node, Some(reason), work).await
 }
 
+/// Quarantines the database of a running node, so that its instances release the lease.
+pub async fn stop_instances(node: &OfflineNode, reason: &str) -> Result<(), RecoveryError> {
+    // The reason of a rollback must come first, because it requires a reset.
+    check_marks(node).await?;
+    Ok(node.prepared.store.quarantine(reason).await?)
+}
+
+/// Like [`under_quarantine`], but only for a database that is quarantined because it has
+/// [lost commits](quorate_storage::is_loss_of_commits).
+pub async fn after_loss_of_commits<T, E: From<RecoveryError>>(
+    node: &OfflineNode,
+    work: impl AsyncFnOnce(Writer) -> Result<T, E>,
+) -> Result<T, E> {
+    hold_lease(node, Quarantine::LossOfCommits, work).await
+}
+
+/// The quarantine under which a command works.
+#[derive(Clone, Copy)]
+enum Quarantine<'a> {
+    None,
+    /// The command sets it with this reason.
+    Own(&'a str),
+    /// It must still exist when the command has the lease.
+    LossOfCommits,
+}
+
 /// Takes the lease of the node's own database, runs `work` with a writer, and releases the lease.
 ///
 /// With a `quarantine_reason`, this is [`under_quarantine`]. Without one, it sets no quarantine,
@@ -194,6 +229,14 @@ pub async fn under_quarantine<T, E: From<RecoveryError>>(
 pub async fn with_lease<T, E: From<RecoveryError>>(
     node: &OfflineNode,
     quarantine_reason: Option<&str>,
+    work: impl AsyncFnOnce(Writer) -> Result<T, E>,
+) -> Result<T, E> {
+    hold_lease(node, quarantine_reason.map_or(Quarantine::None, Quarantine::Own), work).await
+}
+
+async fn hold_lease<T, E: From<RecoveryError>>(
+    node: &OfflineNode,
+    quarantine: Quarantine<'_>,
     work: impl AsyncFnOnce(Writer) -> Result<T, E>,
 ) -> Result<T, E> {
     let store = &node.prepared.store;
@@ -210,14 +253,28 @@ pub async fn with_lease<T, E: From<RecoveryError>>(
     check_marks(node).await?;
     let fence = acquire(store, candidate, wait_interval).await?;
     let writing = async {
-        if let Some(reason) = quarantine_reason {
-            let quarantined = store.quarantine(reason).await;
-            quarantined.map_err(RecoveryError::from)?;
+        match quarantine {
+            Quarantine::None => {}
+            Quarantine::Own(reason) => {
+                store.quarantine(reason).await.map_err(RecoveryError::from)?
+            }
+            Quarantine::LossOfCommits => {
+                let reason = store.quarantine_status().await.map_err(RecoveryError::from)?;
+                if !reason.is_some_and(|it| quorate_storage::is_loss_of_commits(&it)) {
+                    return Err(RecoveryError::NotNeeded.into());
+                }
+                // An interrupted recovery may have stored the warning itself.
+                let is_resumed = is_reset(store).await.map_err(RecoveryError::from)?;
+                let findings = Findings::load(store).await.map_err(RecoveryError::from)?;
+                if findings.warning.is_some() && !is_resumed {
+                    return Err(RecoveryError::Unacknowledged.into());
+                }
+            }
         }
         let relevance = relevance(node);
-        let (writer, service) = match quarantine_reason {
-            Some(_) => store.recovery_writer(fence.clone(), relevance),
-            None => store.writer(fence.clone(), relevance),
+        let (writer, service) = match quarantine {
+            Quarantine::None => store.writer(fence.clone(), relevance),
+            _ => store.recovery_writer(fence.clone(), relevance),
         };
         // The writer service exits when the writer is dropped.
         tokio::join!(Box::pin(work(writer)), Box::pin(service.run())).0

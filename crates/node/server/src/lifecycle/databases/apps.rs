@@ -1,24 +1,29 @@
 //! Keeps an instance on the applications that the database lists.
 //!
-//! The applications are fixed for a lease term. An instance checks the list after it has acquired a
-//! term, and polls it in every role. After a change it loads the new packages while it still serves,
-//! stops its services, and begins a new term. In hot-hot it then waits until no instance is active
-//! with an older list, so that no flow or message reaches an instance that lacks its code.
+//! An instance checks the list after it has acquired a lease term, and polls it in every role. A standby, or an
+//! instance that is starting, switches between two terms. In hot-hot it then waits until every active instance
+//! can run the new packages. A serving instance [switches in stages](crate::lifecycle::active).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_node_config::NodeConfiguration;
-use quorate_node_flow_runner::applications::Applications;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, Error as StoreError, Store, Topic, Writer, migrate};
+use quorate_storage::{
+    CommitError, Error as StoreError, SchemaError, Store, Topic, Writer, migrate,
+};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::cordapps::{AppLoader, Refusal};
 use crate::error::NodeError;
 use crate::lifecycle::notary::retry_while_locked;
 use crate::lifecycle::prepared::PreparedNode;
+
+/// How long an instance that is becoming active waits for the migration of a new package. It then
+/// serves without the package, and installs it in the background.
+const STARTUP_MIGRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Loads the stored packages, and checks or migrates the schema as `configuration` requires. Returns
 /// `store` with the applications' schemas.
@@ -26,16 +31,16 @@ pub(crate) async fn open(
     configuration: &NodeConfiguration,
     loader: &AppLoader,
     store: &Store,
-) -> Result<(Store, Arc<Applications>), NodeError> {
+) -> Result<Store, NodeError> {
     loader.load(store).await?;
     loop {
         let applications = loader.switch();
         let store = store.with_schemas(applications.schemas.clone())?;
         let Err(error) = prepare_schema(configuration, &store).await else {
-            return Ok((store, applications));
+            return Ok(store);
         };
         // Another instance may have installed a package with a newer schema meanwhile.
-        if !matches!(check(loader, &store, &applications).await, Err(NodeError::AppsChanged)) {
+        if !matches!(check(loader, &store).await, Err(NodeError::AppsChanged)) {
             return Err(error.into());
         }
     }
@@ -52,7 +57,15 @@ async fn prepare_schema(
     if !configuration.database.run_migration {
         return migrate::check_current(store).await;
     }
-    for migration in retry_while_locked(|| migrate::execute(store)).await? {
+    let migrated = match migrate::check_current(store).await {
+        // Another instance may hold the lock for hours, while it builds an index for a new package.
+        Ok(()) => match migrate::execute(store).await {
+            Err(StoreError::Schema(SchemaError::Locked { .. })) => Vec::new(),
+            migrated => migrated?,
+        },
+        Err(_) => retry_while_locked(|| migrate::execute(store)).await?,
+    };
+    for migration in migrated {
         tracing::info!(
             component = migration.component,
             version = migration.version,
@@ -62,8 +75,8 @@ async fn prepare_schema(
     Ok(())
 }
 
-async fn check(loader: &AppLoader, store: &Store, running: &Applications) -> Result<(), NodeError> {
-    match loader.load(store).await?.applications.catalog == running.catalog {
+async fn check(loader: &AppLoader, store: &Store) -> Result<(), NodeError> {
+    match loader.has_started(&loader.load(store).await?) {
         true => Ok(()),
         false => Err(NodeError::AppsChanged),
     }
@@ -73,38 +86,40 @@ impl PreparedNode {
     /// Fails with [`NodeError::AppsChanged`] if the database lists other packages than this instance
     /// runs. They are then loaded and ready for [`Self::switch_apps`]. Cancellation-safe.
     pub(crate) async fn check_apps(&self) -> Result<(), NodeError> {
-        check(&self.app_loader, &self.store, &self.applications).await
+        check(&self.app_loader, &self.store).await
     }
 
-    /// Returns whether a read-only instance should switch: the packages have changed, and an active
-    /// instance has filled their tables. Cancellation-safe.
-    pub(crate) async fn has_backfilled_apps(&self) -> Result<bool, NodeError> {
-        let latest = self.app_loader.load(&self.store).await?.applications;
-        if latest.catalog == self.applications.catalog {
-            return Ok(false);
+    /// Switches a read-only instance to other packages, once an active instance has filled their tables.
+    /// Cancellation-safe.
+    pub(crate) async fn follow_backfilled_apps(&self) -> Result<(), NodeError> {
+        let latest = self.app_loader.load(&self.store).await?;
+        if !self.app_loader.has_started(&latest) {
+            let schemas = latest.applications.schemas.clone();
+            migrate::check_backfilled(&self.store.with_schemas(schemas.clone())?).await?;
+            self.store.query_with_schemas(schemas)?;
+            tracing::info!(apps = ?latest.applications.names, "switched to the installed applications");
+            self.app_loader.start(latest);
         }
-        let store = self.store.with_schemas(latest.schemas.clone())?;
-        Ok(migrate::check_backfilled(&store).await.is_ok())
+        Ok(())
     }
 
     /// Switches to the applications that were loaded last. No service may be running.
     pub(crate) fn switch_apps(&mut self) -> Result<(), NodeError> {
-        self.applications = self.app_loader.switch();
-        self.store = self.store.with_schemas(self.applications.schemas.clone())?;
-        tracing::info!(apps = ?self.applications.names, "switched to the installed applications");
+        let applications = self.app_loader.switch();
+        self.store = self.store.with_schemas(applications.schemas.clone())?;
+        tracing::info!(apps = ?applications.names, "switched to the installed applications");
         Ok(())
     }
 }
 
-/// Installs the packages in an active instance's directory, and detects changes of the stored list.
+/// Installs the packages in an active instance's directory.
 pub(crate) struct AppWatcher {
     loader: Arc<AppLoader>,
-    running: Arc<Applications>,
     store: Store,
     writer: Writer,
     runs_migrations: bool,
     settings: watch::Receiver<u64>,
-    interval: std::time::Duration,
+    interval: Duration,
 }
 
 impl AppWatcher {
@@ -112,17 +127,19 @@ impl AppWatcher {
     /// [`NodeError::AppsChanged`], so that no service starts without them.
     pub(crate) async fn new(prepared: &PreparedNode, writer: &Writer) -> Result<Self, NodeError> {
         let configuration = &prepared.configuration;
-        let running = &prepared.applications;
+        let running = prepared.applications();
         let watcher = Self {
             loader: Arc::clone(&prepared.app_loader),
-            running: Arc::clone(running),
             store: prepared.store.clone(),
             writer: writer.clone(),
             runs_migrations: configuration.database.run_migration,
             settings: writer.changes(Topic::Settings),
             interval: configuration.cordapps.poll_interval,
         };
-        match watcher.poll().await {
+        let installed = watcher.poll(STARTUP_MIGRATION_TIMEOUT).await;
+        // Check after a failure too, because other instances may be waiting for this one to switch.
+        prepared.check_apps().await?;
+        match installed {
             // The polling task repeats the attempt and logs the error.
             Err(NodeError::Commit(CommitError::Rejected(_))) => {}
             polled => polled?,
@@ -143,21 +160,16 @@ impl AppWatcher {
         Ok(watcher)
     }
 
-    /// Spawns the polling task. The result is notified once, when new applications are loaded.
-    /// `wake` makes it poll at once.
-    pub(crate) fn spawn(mut self, wake: Arc<Notify>, tasks: &Tasks) -> Arc<Notify> {
-        let changed = Arc::new(Notify::new());
-        let signal = Arc::clone(&changed);
+    /// Spawns the polling task. It notifies `polled` after each poll.
+    pub(crate) fn spawn(mut self, polled: Arc<Notify>, tasks: &Tasks) {
         let shutdown = tasks.shutdown().clone();
         let watch = async move {
             loop {
                 tokio::select! {
                     () = sleep(self.interval) => {}
-                    () = wake.notified() => {}
                     Ok(()) = self.settings.changed() => {}
                 }
-                match self.poll().await {
-                    Err(NodeError::AppsChanged) => return signal.notify_one(),
+                match self.poll(Duration::MAX).await {
                     Err(error) if !error.can_clear() => {
                         let error = error_chain(&error);
                         tracing::warn!(error, "cannot check for new packages, retrying");
@@ -165,27 +177,29 @@ impl AppWatcher {
                     // The health checks report an outage of the database.
                     _ => {}
                 }
+                polled.notify_one();
             }
         };
         tasks.spawn("package watcher", async move {
             shutdown.run(watch).await;
         });
-        changed
     }
 
-    async fn poll(&self) -> Result<(), NodeError> {
-        let prepare = |store| self.prepare_database(store);
-        let installed = Box::pin(self.loader.install(&self.store, &self.writer, prepare)).await;
-        // Check after a failure too, because other instances may be waiting for this one to switch.
-        check(&self.loader, &self.store, &self.running).await?;
-        installed
+    async fn poll(&self, migration_timeout: Duration) -> Result<(), NodeError> {
+        let prepare = |store| self.prepare_database(store, migration_timeout);
+        Box::pin(self.loader.install(&self.store, &self.writer, prepare)).await
     }
 
     /// Makes the database ready for a new package, whose schemas `store` has.
-    async fn prepare_database(&self, store: Store) -> Result<(), Refusal> {
+    async fn prepare_database(&self, store: Store, limit: Duration) -> Result<(), Refusal> {
         match migrate::check_current(&store).await {
             Err(_) if self.runs_migrations => {
-                retry_while_locked(|| migrate::execute_without_backfill(&store)).await?;
+                let migrating = retry_while_locked(|| migrate::execute_without_backfill(&store));
+                let unfinished = || SchemaError::Locked {
+                    holder: "a migration that is still running".to_owned(),
+                    command_args: store.command_args().to_owned(),
+                };
+                timeout(limit, migrating).await.unwrap_or_else(|_| Err(unfinished().into()))?;
             }
             checked => checked?,
         }

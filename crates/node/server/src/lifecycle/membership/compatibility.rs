@@ -6,8 +6,10 @@
 //! upgrade. Whether a release can use the database schema is left to `quorate_storage::migrate`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_identity::SecureHash;
+use quorate_ledger::schema::MappedSchema;
 use quorate_node_config::CordappsConfiguration;
 use quorate_node_keys::describe_identity;
 use semver::Version;
@@ -32,10 +34,14 @@ pub(crate) struct Compatibility {
     schemas: BTreeMap<String, usize>,
 }
 
+fn count_versions(schemas: &[MappedSchema]) -> BTreeMap<String, usize> {
+    schemas.iter().map(|schema| (schema.name.to_owned(), schema.versions.len())).collect()
+}
+
 impl Compatibility {
     pub(crate) fn of(prepared: &PreparedNode) -> Self {
         let keys = &prepared.keys;
-        let applications = &prepared.applications;
+        let applications = Arc::clone(&prepared.app_loader.progress().borrow().written);
         let notary = prepared.configuration.notary.as_ref().map(|notary| {
             let identity = keys.notary_service().unwrap_or(keys.legal_identity());
             let kind = match notary.service.validating {
@@ -49,16 +55,19 @@ impl Compatibility {
             format!("the {kind} notary {identity}{channel}")
         });
         let built_in = applications.built_in.iter();
-        let schemas = applications.schemas.iter();
-        let schemas = schemas.map(|schema| (schema.name.to_owned(), schema.versions.len()));
         Self {
             release: prepared.instance_info.release.clone(),
             mode: prepared.configuration.mode().to_string(),
             identity: describe_identity(keys.legal_identity()),
             notary,
             apps: built_in.map(|app| (app.name().to_owned(), app.version())).collect(),
-            schemas: schemas.collect(),
+            schemas: count_versions(&applications.schemas),
         }
+    }
+
+    /// Replaces the schemas whose tables the instance fills.
+    pub(crate) fn set_schemas(&mut self, schemas: &[MappedSchema]) {
+        self.schemas = count_versions(schemas);
     }
 
     /// Checks that this instance may run beside the instance `other_name`.

@@ -17,14 +17,13 @@ use crate::lifecycle::databases::quarantine::Database;
 use crate::lifecycle::prepared::PreparedNode;
 use crate::lifecycle::rpc_tls;
 
-const RENEW: &str = "Run `quorate node renew-certificates`, copy `certificates/` to the other \
-    instances, restart them one at a time, and distribute the new node info.";
-const REQUEST_FROM_CA: &str =
-    "Request new certificates for the same keys from the network's CA. The node cannot renew them.";
+const RENEW: &str = "Run `quorate node renew-certificates` on one instance. Without the network \
+    services, also distribute the new node info.";
+const REQUEST_FROM_CA: &str = "Request new certificates for the same keys from the network's CA. With \
+    the network services, the node asks for them by itself, and the network's operator must approve that.";
 const REPLACE_RPC: &str = "Get a new RPC certificate, make the clients trust it, and then replace the \
     files of `rpcSettings.ssl`. The instance reloads them, with the password that it has.";
-const REPLACE_LINK: &str =
-    "Generate new keys for the link, install them on the node and its bridges, and restart them.";
+const REPLACE_LINK: &str = "Generate new keys for the link, and install them on the node and its bridges. They reload them.";
 
 /// A certificate path that this instance has loaded.
 #[derive(Clone, Copy)]
@@ -34,10 +33,11 @@ struct Certificate {
     remedy: &'static str,
 }
 
-/// The facts about an instance that do not change while it runs.
+/// The sources of an instance's assessment.
+#[derive(Clone)]
 pub(super) struct Assessor {
-    certificates: Vec<Certificate>,
-    /// The one certificate that can be replaced meanwhile.
+    keys: tokio::sync::watch::Receiver<std::sync::Arc<quorate_identity::NodeKeys>>,
+    link: Option<quorate_identity::TlsParty>,
     rpc_certificate: Option<Credentials>,
     /// How to end the quarantine of the node's database, and of the notary workers' shared one.
     quarantine_remedies: [&'static str; 2],
@@ -46,44 +46,62 @@ pub(super) struct Assessor {
 
 impl Assessor {
     pub(super) fn new(prepared: &PreparedNode) -> Self {
-        let keys = &prepared.keys;
-        let link = prepared.bridge_link.as_ref();
-        let expiry = |identity: &Identity| identity.path().expires_at();
-        let ca = expiry(keys.node_ca()).min(keys.root().validity().not_after);
-        // A renewal does not help a certificate that expires with its CA.
-        let renewable = |identity: &Identity| Some(expiry(identity)).filter(|it| *it < ca);
-        let certificates = [
-            ("CA", Some(ca), REQUEST_FROM_CA),
-            ("legal identity", renewable(keys.legal_identity()), RENEW),
-            ("P2P TLS", renewable(keys.tls()), RENEW),
-            ("notary service", keys.notary_service().map(expiry), REQUEST_FROM_CA),
-            ("firewall link", link.map(|it| expiry(it.identity())), REPLACE_LINK),
-        ];
-        let certificates = certificates.into_iter().filter_map(|(purpose, expires, remedy)| {
-            expires.map(|expires| Certificate { purpose, expires, remedy })
-        });
         let databases = [Database::Own, Database::SharedNotary];
         Self {
-            certificates: certificates.collect(),
+            keys: prepared.certificates.subscribe(),
+            link: prepared.bridge_link.as_ref().map(|link| link.party.clone()),
             rpc_certificate: prepared.rpc_tls.as_ref().map(|tls| tls.credentials.clone()),
             quarantine_remedies: databases.map(|it| prepared.quarantine_remedy(it)),
             map_service: prepared.map_service.clone(),
         }
     }
 
-    /// Returns the purpose and the expiry time of each certificate.
-    pub(super) fn expiry_times(&self) -> impl Iterator<Item = (&'static str, UnixTime)> {
-        self.certificates().map(|it| (it.purpose, it.expires))
+    /// Exports the expiry time of each certificate, now and after each reload of the key stores.
+    pub(super) fn export_expiry_times(
+        &self,
+        metrics: quorate_runtime::Metrics,
+        tasks: &quorate_runtime::Tasks,
+    ) {
+        let mut this = self.clone();
+        let mut exported = BTreeSet::<&str>::new();
+        let mut export = move |this: &Self| {
+            let current = Vec::from_iter(this.certificates());
+            // The others now expire with their CA, which comes first.
+            for purpose in &exported {
+                metrics.set_certificate_expiry(purpose, current[0].expires.0);
+            }
+            for Certificate { purpose, expires, .. } in current {
+                metrics.set_certificate_expiry(purpose, expires.0);
+                exported.insert(purpose);
+            }
+        };
+        export(&this);
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn("certificate expiry", async move {
+            while let Some(Ok(())) = shutdown.run(this.keys.changed()).await {
+                export(&this);
+            }
+        });
     }
 
     fn certificates(&self) -> impl Iterator<Item = Certificate> {
+        let keys = std::sync::Arc::clone(&self.keys.borrow());
+        let expiry = |identity: &Identity| identity.path().expires_at();
+        let ca = expiry(keys.node_ca()).min(keys.root().validity().not_after);
+        // A renewal does not help a certificate that expires with its CA.
+        let renewable = |identity: &Identity| Some(expiry(identity)).filter(|it| *it < ca);
         let rpc = self.rpc_certificate.as_ref().and_then(Credentials::expires_at);
-        let rpc = rpc.map(|expires| Certificate {
-            purpose: rpc_tls::PURPOSE,
-            expires,
-            remedy: REPLACE_RPC,
-        });
-        self.certificates.iter().copied().chain(rpc)
+        let certificates = [
+            ("CA", Some(ca), REQUEST_FROM_CA),
+            ("legal identity", renewable(keys.legal_identity()), RENEW),
+            ("P2P TLS", renewable(keys.tls()), RENEW),
+            ("notary service", keys.notary_service().map(expiry), REQUEST_FROM_CA),
+            ("firewall link", self.link.as_ref().map(|it| expiry(&it.identity())), REPLACE_LINK),
+            (rpc_tls::PURPOSE, rpc, REPLACE_RPC),
+        ];
+        certificates.into_iter().filter_map(|(purpose, expires, remedy)| {
+            expires.map(|expires| Certificate { purpose, expires, remedy })
+        })
     }
 
     /// Sets the health, summary and warnings. `failure` is from this instance's readiness report.

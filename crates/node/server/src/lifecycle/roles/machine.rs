@@ -45,7 +45,7 @@ pub(super) enum StopReason {
     Placement,
     /// Other instances are better placed.
     Yielded(YieldCause),
-    /// A package was installed or retired. The instance keeps its lease.
+    /// The instance cannot switch to other applications within its term. It keeps its lease.
     Reload,
     /// The instance has lost the lease or can no longer write.
     Failed(Arc<NodeError>),

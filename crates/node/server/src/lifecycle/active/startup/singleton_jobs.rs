@@ -28,6 +28,7 @@ use quorate_storage::Store;
 
 use super::{Startup, signing_keys};
 use crate::api::operations::ActiveOperations;
+use crate::lifecycle::active::renewal::Renewal;
 use crate::lifecycle::warnings::Warning;
 
 /// Submits the archive job of a maintenance window. The window does not wait for it.
@@ -55,6 +56,7 @@ impl Startup<'_> {
         let jobs = self.core.child("singletons");
         self.start_maintenance(&jobs);
         self.start_archiver(&jobs);
+        self.start_renewal(&jobs);
         self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
         self.start_deliveries(operations, &jobs);
@@ -132,6 +134,23 @@ impl Startup<'_> {
         jobs.spawn("archiver", archiver.run(on_failure));
     }
 
+    fn start_renewal(&self, jobs: &Tasks) {
+        let prepared = self.prepared;
+        if prepared.configuration.network_services.is_none() {
+            return;
+        }
+        let renewal = Renewal {
+            configuration: Arc::new(prepared.configuration.clone()),
+            keys: prepared.certificates.subscribe(),
+            clock: prepared.clock.clone(),
+            warning: prepared.warnings.scoped("certificate-renewal"),
+        };
+        let shutdown = jobs.shutdown().clone();
+        jobs.spawn("certificate renewal", async move {
+            shutdown.run(renewal.run()).await;
+        });
+    }
+
     fn start_system_flows(&self, flows: &Arc<NodeFlows>, jobs: &Tasks) {
         let prepared = self.prepared;
         let system_flows = SystemFlows {
@@ -150,9 +169,7 @@ impl Startup<'_> {
     fn start_scheduler(&self, flows: &DriverHandle, jobs: &Tasks) {
         let prepared = self.prepared;
         let delay = scheduling_delay_gauge(&prepared.metrics);
-        if !scheduler::is_needed(&prepared.applications.schemas) {
-            return;
-        }
+        let mut applications = prepared.live_applications();
         let own_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
         let scheduler = Scheduler {
             store: prepared.store.clone(),
@@ -164,7 +181,12 @@ impl Startup<'_> {
         };
         let shutdown = jobs.shutdown().clone();
         jobs.spawn_essential("scheduler", async move {
-            shutdown.run(scheduler.run()).await;
+            let schedule = async {
+                let _ =
+                    applications.wait_for(|it| scheduler::is_needed(&it.schemas)).await.map(drop);
+                scheduler.run().await
+            };
+            shutdown.run(schedule).await;
         });
     }
 

@@ -1,0 +1,87 @@
+//! Recoveries and stops that need one command, or none.
+
+use anyhow::{Result, ensure};
+use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
+use quorate_testkit::machine;
+use quorate_testkit::poll::within;
+use quorate_testkit::postgres::ReplicationMode;
+use serde_json::json;
+use tokio::task::block_in_place;
+
+use super::support::consistency::{audit, wait_until_idle};
+use super::support::network::{Network, with_peers};
+use super::support::payments::Payer;
+use super::support::{TIMEOUT, ensure_contains};
+use crate::command::CommandOutput;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: promotes a lagging standby, and waits for a recovery"]
+async fn hot_hot_node_recovers_by_itself_once() -> Result<()> {
+    let _machine = machine::shared();
+    let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 2)
+        .with_replica(ReplicationMode::Asynchronous)
+        .with_config("database.autoRecoverAfter = 0s");
+    let mut network = Network::launch(Engine::Postgres, &with_peers(bank)).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyB", 1).await?;
+    let (primary, replica) = network.node("PartyB-1").servers()?;
+    block_in_place(|| replica.catch_up_with(&primary))?;
+    replica.cut_replication();
+    let mut settled = vec![payer.pay(1, 100).await?];
+    wait_until_idle(&network).await?;
+    block_in_place(|| network.fail_over_database("PartyB"))?;
+
+    let reports =
+        || network.instances("PartyB").filter(|it| it.log().contains("recovery: O=PartyA")).count();
+    within(TIMEOUT * 2, "an instance has recovered the node", async || reports() > 0).await?;
+    // A session fails if it starts before the payer has the recovery's reset.
+    wait_until_idle(&network).await?;
+    settled.push(payer.pay(2, 200).await?);
+    assert_eq!(reports(), 1);
+    payer.verify_results(&settled).await?;
+    let client = network.client("PartyB")?;
+    within(TIMEOUT, "the payee has both payments", async || {
+        let balances = client.start_flow("cash.Balance", json!({})).await?.result(TIMEOUT).await?;
+        ensure!(balances[0]["total"] == "3.00", "{balances}");
+        Ok(())
+    })
+    .await?;
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_takes_a_running_node_over() -> Result<()> {
+    let _machine = machine::shared();
+    let mut network =
+        Network::launch(Engine::Sqlite, &with_peers(NodeSpec::single("PartyB"))).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyB", 1).await?;
+    let mut settled = vec![payer.pay(1, 100).await?];
+    let node = network.node("PartyB");
+    let refused = block_in_place(|| node.run(&["recover", "--fetch-only"])).unwrap_err();
+    ensure_contains(&refused.to_string(), &["--take-over"])?;
+    block_in_place(|| node.run(&["recover", "--fetch-only", "--take-over"]))?;
+    settled.push(payer.pay(2, 200).await?);
+    audit(&network, &[(&payer, &settled)]).await?;
+    network.finish().await
+}
+
+/// A flow waits for a stopped peer, so neither instance can finish draining.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for two timeouts"]
+async fn timeout_of_one_stop_does_not_cancel_another() -> Result<()> {
+    let _machine = machine::shared();
+    let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 2);
+    let mut network = Network::launch(Engine::Postgres, &with_peers(bank)).await?;
+    let payer = Payer::new(&network, "PartyB", "PartyA", 1).await?;
+    network.node("PartyA").kill()?;
+    let payment = json!({ "amount": "1", "currency": "GBP", "recipient": payer.recipient });
+    network.client("PartyB")?.start_flow("cash.Payment", payment).await?;
+    let stops = [("PartyB-1", "8"), ("PartyB-2", "2")].map(|(label, seconds)| {
+        let mut stop = network.node(label).command(&["stop", "--timeout", seconds]);
+        tokio::task::spawn_blocking(move || stop.output().map(CommandOutput::from))
+    });
+    for (label, stop) in ["PartyB-1", "PartyB-2"].into_iter().zip(stops) {
+        let output = stop.await??;
+        ensure!(network.node(label).wait_for_exit().await?.success(), "{}", output.text());
+    }
+    network.finish().await
+}
