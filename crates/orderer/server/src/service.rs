@@ -319,7 +319,8 @@ impl Orderer {
         if options.metrics.provider == MetricsProvider::Statsd {
             statsd::start(tasks, &options.metrics.statsd, metrics.clone());
         }
-        let (running, metrics) = (registrar.clone(), metrics.maintenance.clone());
+        let running = registrar.clone();
+        let metrics = metrics.maintenance.clone();
         expiries.follow_renewals(tls, move |certificates| {
             maintenance::set_certificate_metrics(&certificates, &metrics);
             state.store(Arc::new(OverviewState { registrar: Some(running.clone()), certificates }));

@@ -61,7 +61,9 @@ impl WatchedFiles {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let is_due = retry_at.is_some_and(|at| at <= Instant::now());
-                let (paths, reload, previous) = (paths.clone(), reload.clone(), known.clone());
+                let paths = paths.clone();
+                let reload = reload.clone();
+                let previous = known.clone();
                 let change = blocking("reloading files", move || {
                     let current = fingerprint(&paths);
                     (is_due || current != previous).then(|| (current, reload()))
@@ -111,7 +113,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let link = directory.path().join("current");
         let publish = |content: &str| {
-            let (file, next) = (directory.path().join(content), directory.path().join("next"));
+            let file = directory.path().join(content);
+            let next = directory.path().join("next");
             fs::write(&file, content).unwrap();
             symlink(file, &next).unwrap();
             fs::rename(next, &link).unwrap();
@@ -121,7 +124,8 @@ mod tests {
         // This change precedes the watch, and cannot be parsed.
         publish("x");
         let (sender, mut loaded) = mpsc::unbounded_channel();
-        let (tasks, path) = (Tasks::new("test"), link.clone());
+        let tasks = Tasks::new("test");
+        let path = link.clone();
         files.watch(&tasks, "the number", move || {
             let text = fs::read_to_string(&path).unwrap();
             sender.send(text.clone()).unwrap();

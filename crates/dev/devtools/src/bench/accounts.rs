@@ -28,7 +28,9 @@ pub(super) async fn create(
     progress::announce(&format!("creating {count} accounts on each node"));
     let mut tasks = JoinSet::new();
     for first in 0..CONCURRENCY as u32 {
-        let (payer, payee, with) = (payer.clone(), payee.clone(), payer_name.clone());
+        let payer = payer.clone();
+        let payee = payee.clone();
+        let with = payer_name.clone();
         tasks.spawn(async move {
             for number in (first..count).step_by(CONCURRENCY) {
                 let name = name(number);

@@ -66,7 +66,8 @@ async fn read_groups<K: FungibleKind>(
     unit: Option<K::Unit>,
     notaries: Vec<X500Name>,
 ) -> Result<Vec<Group>, FlowError> {
-    let (schema, unit_column) = (K::NAMES.schema, K::NAMES.unit_column);
+    let schema = K::NAMES.schema;
+    let unit_column = K::NAMES.unit_column;
     let equals = |column, value: String| Criteria::column(schema, column, Cmp::Equal, value);
     let mut criteria = equals(OWNER_KEY, owner).and(Criteria::Notaries(notaries));
     if let Some(unit) = unit {

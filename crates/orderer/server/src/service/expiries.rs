@@ -35,7 +35,9 @@ impl Expiries {
         for (role, expiry) in &enrollment {
             track_expiry(role, *expiry, clock, tasks);
         }
-        let (clock, tasks, tls_tasks) = (clock.clone(), tasks.clone(), tasks.child(TLS_GROUP));
+        let tls_tasks = tasks.child(TLS_GROUP);
+        let tasks = tasks.clone();
+        let clock = clock.clone();
         let mut expiries = Self { enrollment, tls: Vec::new(), tls_tasks, clock, tasks };
         expiries.add(tls.certificate_expiries());
         expiries

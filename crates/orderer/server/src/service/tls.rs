@@ -194,7 +194,8 @@ impl TlsConfigs {
     pub(super) fn follow_files(&self, renewed: &Arc<Notify>, clock: &Clock, tasks: &Tasks) {
         for files in self.files.clone() {
             let subject = format!("the certificate of {}", files.section);
-            let (renewed, clock) = (Arc::clone(renewed), clock.clone());
+            let renewed = Arc::clone(renewed);
+            let clock = clock.clone();
             let watched = files.watched.clone();
             watched
                 .watch(tasks, subject, move || files.reload(&clock).map(|()| renewed.notify_one()));
@@ -310,7 +311,8 @@ impl Loader<'_> {
         key: &Path,
         key_change: KeyChange,
     ) -> Result<Credentials, OrdererError> {
-        let (certificate, key) = (certificate.to_owned(), key.to_owned());
+        let certificate = certificate.to_owned();
+        let key = key.to_owned();
         let watched = WatchedFiles::new([certificate.clone(), key.clone()]);
         let credentials = read_credentials(section, &certificate, &key)?;
         self.files.push(KeyPairFiles {
