@@ -32,6 +32,7 @@ mod orderer;
 mod orderer_harness;
 mod production;
 mod sdk;
+mod soak;
 mod watchdog;
 
 use std::path::Path;
