@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use quorate_devtools::local_orderers::ChannelSpec;
 use quorate_orderer_admin::status::{OrdererOverview, RaftOverview};
 use quorate_testkit::directory;
 use quorate_testkit::poll::{until, within};
@@ -30,7 +31,9 @@ pub(super) enum OrdererFault {
 impl Orderer {
     pub(super) async fn check(self, fault: OrdererFault, outcome: Outcome) -> Result<()> {
         let Outcome::NotReady(cause) = outcome else { unreachable!("{outcome:?} is for nodes") };
-        let mut network = Network::start(3, 3, &SETTINGS).await;
+        // A leader's snapshot would replace the entries that contradict it, and so repair the fault.
+        let settings = ChannelSpec { snapshot_bytes: 1 << 30, ..SETTINGS };
+        let mut network = Network::start(3, 3, &settings).await;
         let load = Load::start(&network, &ALL, 2, 1);
         load.wait_for_acks(5).await;
         let mut submissions = match fault {
