@@ -14,7 +14,6 @@ use prost::Message as _;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::block;
 use quorate_fabric::proto::common::{Block, Status};
-use quorate_identity::SecureHash;
 use quorate_notary::cluster::{LogBlock, LogError};
 use quorate_orderer_admin::deliver_client::{
     BlockRequest, BlockSelector, DeliverError, MAX_BLOCK_BYTES, NONCE_BYTES, RejectionStatus,
@@ -304,11 +303,7 @@ impl Reader {
             // A block in a ledger is committed, so it is safe to read without a leader. Otherwise
             // every election would end all streams.
             best_effort: true,
-            tls_certificate_hash: channel
-                .tls
-                .credentials
-                .as_ref()
-                .map(|credentials| *SecureHash::sha256(&credentials.certificate()).as_bytes()),
+            tls_certificate_hash: connection.client.client_certificate_hash(),
             ..SeekRequest::new(&channel.name, SeekTarget::Number(start), SeekTarget::Number(stop))
         };
         let nonce: [u8; NONCE_BYTES] = channel.entropy.bytes();

@@ -13,7 +13,6 @@ use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::Status;
-use quorate_identity::SecureHash;
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::timeout;
@@ -233,6 +232,12 @@ impl DeliverClient {
         Some(&server.public_key)
     }
 
+    /// Returns the hash that binds a Deliver request to this connection. Returns `None` without a
+    /// client certificate.
+    pub fn client_certificate_hash(&self) -> Option<[u8; 32]> {
+        self.link.client_certificate_hash
+    }
+
     /// Returns a gRPC client on this connection, for sending many envelopes or receiving many
     /// blocks on one stream. Responses are limited to `max_response_bytes`. Calls end when this
     /// client's tasks stop.
@@ -308,14 +313,10 @@ impl DeliverClient {
         position: SeekTarget,
         request: BlockRequest,
     ) -> Result<StoredBlock, DeliverError> {
-        let tls = self.context.tls.as_ref();
-        let credentials = tls.and_then(|tls| tls.credentials.as_ref());
         let request = SeekRequest {
             fail_if_not_ready: !request.wait,
             best_effort: request.best_effort,
-            tls_certificate_hash: credentials.map(|client_credentials| {
-                *SecureHash::sha256(&client_credentials.certificate()).as_bytes()
-            }),
+            tls_certificate_hash: self.client_certificate_hash(),
             ..SeekRequest::new(channel, position, position)
         };
         let nonce: [u8; NONCE_BYTES] = self.context.entropy.bytes();

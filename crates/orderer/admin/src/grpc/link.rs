@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_identity::SecureHash;
 use quorate_identity::mutual_tls::{CertificateSummary, ClientTls, failure_text};
 use quorate_runtime::{Tasks, net, proxy};
 use rustls_pki_types::ServerName;
@@ -17,6 +18,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tonic::body::Body;
 use tonic::codegen::{StdError, http};
 
@@ -78,6 +81,9 @@ pub struct Link {
     requests: http2::SendRequest<Body>,
     /// Details of the server's certificate, or `None` without TLS.
     pub server: Option<Arc<CertificateSummary>>,
+    /// The SHA-256 hash of the client certificate of this connection, if it has one. A Deliver
+    /// request must state this hash, even if the certificate has been renewed since.
+    pub client_certificate_hash: Option<[u8; 32]>,
     origin: http::Uri,
     /// A channel without messages, which closes when the [`Driver`] ends or is dropped.
     driver_alive: watch::Receiver<()>,
@@ -159,6 +165,15 @@ where
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
+/// Makes `config` present the current client certificate even if a reload replaces it during the
+/// handshake. Returns the certificate's hash.
+fn pin_client_certificate(config: &mut ClientConfig) -> Option<[u8; 32]> {
+    let certified = config.client_auth_cert_resolver.resolve(&[], &[])?;
+    let hash = *SecureHash::sha256(certified.cert.first()?.as_ref()).as_bytes();
+    config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
+    Some(hash)
+}
+
 /// Connects to an orderer, through `HTTPS_PROXY` if it applies, and performs the TLS and HTTP/2
 /// handshakes. Dropping the future cancels the attempt.
 pub async fn dial(
@@ -172,12 +187,14 @@ pub async fn dial(
         .await
         .map_err(|error| to_error(format!("dial tcp {destination}: {error}")))?;
     configure_socket(&tcp).map_err(|error| to_error(error.to_string()))?;
+    let mut client_certificate_hash = None;
     let (socket, server): (Box<dyn Socket>, _) = match tls {
         None => (Box::new(tcp), None),
         Some(tls) => {
             let name = ServerName::try_from(host.to_owned())
                 .map_err(|error| to_error(format!("{host}: {error}")))?;
-            let (config, rejection) = tls.handshake_config(&destination.public_keys);
+            let (mut config, rejection) = tls.handshake_config(&destination.public_keys);
+            client_certificate_hash = pin_client_certificate(Arc::make_mut(&mut config));
             let stream = TlsConnector::from(config)
                 .connect(name, ReadAheadStream::new(tcp))
                 .await
@@ -213,7 +230,7 @@ pub async fn dial(
         let _alive = alive;
         connection.await.map_err(|error| to_error(error_text(&error)))
     });
-    let link = Link { requests, server, origin, driver_alive };
+    let link = Link { requests, server, client_certificate_hash, origin, driver_alive };
     Ok((link, driver))
 }
 

@@ -16,7 +16,6 @@ use quorate_fabric::proto::common::{Block, ChannelHeader, HeaderType, Status};
 use quorate_fabric::proto::orderer::{
     SeekInfo, SeekNewest, SeekPosition, SeekSpecified, seek_info, seek_position,
 };
-use quorate_identity::SecureHash;
 use quorate_identity::mutual_tls::{ClientTls, Roots};
 use quorate_identity::x509::Pool;
 use quorate_orderer_admin::grpc::{
@@ -336,7 +335,7 @@ impl Puller {
         (start, stop): (seek_position::Type, BlockNumber),
         next: BlockNumber,
     ) -> Result<PullSession, PullError> {
-        let request = self.request(start, stop)?;
+        let request = self.request(&link, start, stop)?;
         let (requests, keep_open) = single_request_stream(request);
         let options = &self.context.options;
         let mut client = AtomicBroadcastClient::new(link, options.max_message_size);
@@ -355,10 +354,11 @@ impl Puller {
         }
     }
 
-    /// Builds a signed seek request for the blocks from `start` to `stop`, bound to this orderer's
-    /// TLS certificate.
+    /// Builds a signed seek request for the blocks from `start` to `stop`, bound to the client
+    /// certificate of `link`.
     fn request(
         &self,
+        link: &Link,
         start: seek_position::Type,
         stop: BlockNumber,
     ) -> Result<RawEnvelope, PullError> {
@@ -371,8 +371,6 @@ impl Puller {
             ..SeekInfo::default()
         };
         let now = self.context.clock.now_micros();
-        let tls = self.context.tls.as_ref();
-        let certificate = tls.and_then(|tls| tls.credentials.as_ref());
         let header = ChannelHeader {
             r#type: HeaderType::DeliverSeekInfo.into(),
             channel_id: self.channel.clone(),
@@ -380,10 +378,7 @@ impl Puller {
                 seconds: now.div_euclid(1_000_000),
                 nanos: i32::try_from(now.rem_euclid(1_000_000) * 1_000).unwrap_or(0),
             }),
-            tls_cert_hash: certificate.map_or_else(Vec::new, |credentials| {
-                let hash = SecureHash::sha256(&credentials.certificate());
-                hash.as_bytes().to_vec()
-            }),
+            tls_cert_hash: link.client_certificate_hash.map_or_else(Vec::new, Vec::from),
             ..ChannelHeader::default()
         };
         let nonce: [u8; NONCE_BYTES] = self.context.entropy.bytes();

@@ -299,6 +299,18 @@ async fn puller_skips_orderer_that_pruned_the_block() {
     assert!(!puller.may_be_faster_than(&with, 1, SLOW_BATCH_THRESHOLD));
 }
 
+/// The fake orderer compares the hash in each request with the connection's certificate.
+#[tokio::test]
+async fn request_is_bound_to_its_connection_after_a_renewal() {
+    let tasks = Tasks::new("");
+    let (address, _) = serve(1, honest(), &tasks).await;
+    let puller = puller(&tasks, &[&address]);
+    let probed = puller.probe(BlockNumber::ZERO).await.unwrap();
+    let tls = puller.context.tls.as_ref().unwrap();
+    tls.credentials.as_ref().unwrap().replace(&orderer(2), (tls.clock)()).unwrap();
+    puller.fetch_block(&probed[0], BlockNumber::ZERO).await.unwrap();
+}
+
 /// `General.TLS` may be disabled if the cluster has its own listener. Blocks are still pulled from
 /// the general listener.
 #[tokio::test]
