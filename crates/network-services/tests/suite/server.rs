@@ -7,6 +7,7 @@ use quorate_runtime::Clock;
 use quorate_runtime::http_client::HttpClient;
 use quorate_storage::{Store, migrate};
 use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::support::{
@@ -96,21 +97,28 @@ async fn token_is_required_and_unsupported_features_say_so() {
 }
 
 #[tokio::test]
-async fn https_uses_the_configured_certificate() {
+async fn https_uses_the_configured_certificate_and_reloads_it() {
     let database = Database::sqlite();
-    let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let certificate = database.directory.path().join("tls.pem");
-    std::fs::write(&certificate, generated.cert.pem()).unwrap();
-    std::fs::write(certificate.with_extension("key"), generated.signing_key.serialize_pem())
-        .unwrap();
+    // Returns a client that trusts only the new certificate.
+    let replace_certificate = || {
+        let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        std::fs::write(&certificate, generated.cert.pem()).unwrap();
+        std::fs::write(certificate.with_extension("key"), generated.signing_key.serialize_pem())
+            .unwrap();
+        HttpClient::new(Duration::from_secs(30), Some(&certificate)).unwrap()
+    };
+    let client = replace_certificate();
     let configuration = database.configure("ssl { certificatePath = tls.pem, keyPath = tls.key }");
     let instance =
         Instance::start(&configuration.unwrap(), signers_of(&new_ca()), &Clock::system())
             .await
             .unwrap();
-    let client = HttpClient::new(Duration::from_secs(30), Some(&certificate)).unwrap();
-    let url = format!("https://{}/network-map/my-hostname", instance.address);
-    assert_eq!(client.get(&url.parse().unwrap(), 100).await.unwrap(), b"127.0.0.1");
+    let url = format!("https://{}/network-map/my-hostname", instance.address).parse().unwrap();
+    assert_eq!(client.get(&url, 100).await.unwrap(), b"127.0.0.1");
+
+    let client = replace_certificate();
+    until("the new certificate is presented", async || client.get(&url, 100).await).await;
 }
 
 #[tokio::test]
