@@ -69,6 +69,7 @@ mod payments;
 mod peer_queries;
 mod read_only;
 mod releases;
+mod renewal;
 mod replaced_keys;
 mod restored_clients;
 mod revocation;

@@ -1,17 +1,21 @@
-//! A network map service that a test controls, and that can be hostile.
+//! A network map service and doorman that a test controls, and that can be hostile.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use axum::body::Bytes;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
-use quorate_identity::{CertificateAuthority, Identity, SecureHash, UnixTime, X500Name};
+use axum::routing::{get, post};
+use quorate_identity::{
+    CertificateAuthority, CertificatePath, Csr, Identity, SecureHash, UnixTime, X500Name,
+};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::{
     MapReceipt, NetworkMapContent, SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo,
     SignedParametersAck,
 };
+use quorate_node_network::services::zip_chain;
 use quorate_runtime::Clock;
 use quorate_testkit::poll::until;
 
@@ -39,6 +43,10 @@ pub(crate) struct Served {
     pub(crate) receipts: Vec<MapReceipt>,
     /// Faults by path below `/network-map`. The path of the map itself is empty.
     pub(crate) faults: BTreeMap<String, Fault>,
+    /// The certificates for each submitted CSR. The index is the ID of the request.
+    pub(crate) certificates: Vec<CertificatePath>,
+    /// Whether the doorman rejects all requests. Otherwise it approves them at once.
+    pub(crate) rejects: bool,
     requests: Vec<String>,
 }
 
@@ -124,9 +132,15 @@ impl MapServer {
             acknowledged: Vec::new(),
             receipts: Vec::new(),
             faults: BTreeMap::new(),
+            certificates: Vec::new(),
+            rejects: false,
             requests: Vec::new(),
         })));
-        let router = axum::Router::new().fallback(handle).with_state(server.clone());
+        let router = axum::Router::new()
+            .route("/certificate", post(submit))
+            .route("/certificate/{id}", get(decide))
+            .fallback(handle)
+            .with_state(server.clone());
         tokio::spawn(async { axum::serve(listener, router).await });
         (server, world)
     }
@@ -154,6 +168,26 @@ impl MapServer {
         let expected = self.requests("") + count;
         until("the nodes have polled", async || self.requests("") >= expected).await;
     }
+}
+
+async fn submit(State(server): State<MapServer>, body: Bytes) -> String {
+    let csr = Csr::parse(&body).unwrap();
+    let ca = CertificateAuthority::development();
+    let path = ca.doorman().certify(csr.role(), csr.name(), csr.public_key(), now());
+    let mut state = server.state();
+    state.certificates.push(path.unwrap());
+    (state.certificates.len() - 1).to_string()
+}
+
+async fn decide(
+    State(server): State<MapServer>,
+    Path(id): Path<usize>,
+) -> Result<Vec<u8>, StatusCode> {
+    let state = server.state();
+    if state.rejects {
+        return Err(StatusCode::UNAUTHORIZED);
+    }
+    Ok(zip_chain(&state.certificates[id]))
 }
 
 async fn handle(

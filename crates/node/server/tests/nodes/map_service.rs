@@ -39,6 +39,16 @@ pub(crate) fn keys_in(directory: &Path) -> NodeKeys {
     load_or_create(&load_configuration(directory).key_options(), now()).unwrap()
 }
 
+pub(crate) fn save_keys(directory: &Path, keys: &NodeKeys) {
+    let configuration = load_configuration(directory);
+    keys.save(
+        &configuration.certificates_directory,
+        configuration.key_store_password.expose(),
+        configuration.trust_store_password.expose(),
+    )
+    .unwrap();
+}
+
 /// Returns the node info of a member that never runs.
 fn member(ca: &CertificateAuthority, organisation: &str) -> SignedNodeInfo {
     let keys = NodeKeys::generate(ca, &name(organisation), SCHEME, now()).unwrap();
@@ -505,18 +515,8 @@ async fn cache_outlives_the_root_of_its_signer() {
     let old = other_ca();
     let directory = world.directory("PartyA");
     let keys = keys_in(&directory);
-    let configuration = load_configuration(&directory);
-    let save = |keys: &NodeKeys| {
-        let passwords = [&configuration.key_store_password, &configuration.trust_store_password];
-        keys.save(
-            &configuration.certificates_directory,
-            passwords[0].expose(),
-            passwords[1].expose(),
-        )
-        .unwrap();
-    };
     let both = TrustStore::new(vec![keys.root().clone(), old.root().clone()]).unwrap();
-    save(&keys.clone().with_trust(both));
+    save_keys(&directory, &keys.clone().with_trust(both));
     server.change(|it| it.signer = old.network_map().clone());
     let hash = propose(&server, |_| {});
     flag_day(&server);
@@ -526,7 +526,7 @@ async fn cache_outlives_the_root_of_its_signer() {
     wait_until_stored(&server, &world, "PartyA").await;
     a.stop().await;
 
-    save(&keys);
+    save_keys(&directory, &keys);
     server.fail("", Fault::Unavailable);
     let a = world.start("PartyA").await;
     let client = a.client().await;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{CertificatePath, Csr, NodeKeys, UnixTime};
+use quorate_identity::{CertRole, CertificatePath, Csr, NodeKeys, UnixTime};
 use quorate_node_config::NodeConfiguration;
 use quorate_node_keys::registration::{Mode, Registration, RegistrationError};
 use quorate_node_keys::renewal::{Issuer, due};
@@ -12,6 +12,7 @@ use quorate_node_keys::{NodeKeysError, renew_certificates};
 use quorate_node_network::doorman::{DoormanClient, DoormanError, RequestStatus};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::{TaskFailure, blocking, error_chain};
+use quorate_storage::Store;
 use tokio::sync::watch;
 
 use crate::lifecycle::warnings::{ScopedWarning, Warning};
@@ -22,8 +23,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest interval between polls of a pending request. Each decrypts the key stores.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pause after a rejection or a renewal, so that the network's operator gets at most one request a day.
+/// The shortest interval between two requests for a certificate, and the pause after a rejection or a renewal.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// The settings with the time and the ID of the last request that any instance has submitted.
+const NODE_REQUEST_SETTING: &str = "nodeCertificateRequest";
+const NOTARY_REQUEST_SETTING: &str = "notaryCertificateRequest";
 
 const PENDING_REMEDY: &str = "Ask the network's operator to approve the request.";
 const FAILURE_REMEDY: &str =
@@ -39,6 +44,10 @@ enum RenewalError {
     Doorman(#[from] DoormanError),
     #[error(transparent)]
     Task(#[from] TaskFailure),
+    #[error(transparent)]
+    Store(#[from] quorate_storage::Error),
+    #[error("request {id} is unknown or outdated, and the node submits at most one a day")]
+    Outdated { id: String },
     #[error("the network's operator has rejected request {id}: {reason}")]
     Rejected { id: String, reason: String },
 }
@@ -57,6 +66,7 @@ struct Submission {
 pub(crate) struct Renewal {
     pub(crate) configuration: Arc<NodeConfiguration>,
     pub(crate) keys: watch::Receiver<Arc<NodeKeys>>,
+    pub(crate) store: Store,
     pub(crate) clock: Clock,
     pub(crate) warning: ScopedWarning,
 }
@@ -130,15 +140,11 @@ impl Renewal {
         let doorman = DoormanClient::new(services.expect("the job needs a doorman"))?;
         let mut pending = None;
         let mut replies = Vec::new();
+        // This writes the pending key store, so a node with read-only keys submits nothing.
         for (index, submission) in self.submissions().await?.into_iter().enumerate() {
             let id = match submission.id {
                 Some(id) => id,
-                None => {
-                    let id = doorman.submit(&submission.csr).await?;
-                    tracing::info!(id, "asked the doorman to renew a certificate");
-                    self.set_request_id(index, Some(id.clone())).await?;
-                    id
-                }
+                None => self.submit(&doorman, index, &submission.csr).await?,
             };
             match doorman.status(&id).await? {
                 RequestStatus::Approved(reply) if self.is_renewal(&reply) => replies.push(reply),
@@ -151,7 +157,7 @@ impl Renewal {
                 }
                 RequestStatus::Approved(_) | RequestStatus::Unknown => {
                     self.set_request_id(index, None).await?;
-                    pending = Some(Outcome::Pending { id, interval: CHECK_INTERVAL });
+                    return Err(RenewalError::Outdated { id });
                 }
             }
         }
@@ -159,6 +165,33 @@ impl Renewal {
             Some(pending) => Ok(pending),
             None => self.install(replies).await.map(|()| Outcome::Renewed),
         }
+    }
+
+    /// Submits `csr` and returns the ID of its request. Within [`REQUEST_INTERVAL`] of the last submission
+    /// it returns that one's ID instead, so that restarts and failovers cause no further requests.
+    async fn submit(
+        &self,
+        doorman: &DoormanClient,
+        index: usize,
+        csr: &Csr,
+    ) -> Result<String, RenewalError> {
+        let setting = match csr.role() {
+            CertRole::ServiceIdentity => NOTARY_REQUEST_SETTING,
+            _ => NODE_REQUEST_SETTING,
+        };
+        let now = self.now().0;
+        let last = self.store.setting(setting).await?;
+        if let Some((time, id)) = last.as_deref().and_then(|it| it.split_once(' '))
+            && time.parse().is_ok_and(|time| now.abs_diff(time) < REQUEST_INTERVAL.as_secs())
+        {
+            return Ok(id.to_owned());
+        }
+        // The doorman returns the same ID while the request is pending, so a crash here is harmless.
+        let id = doorman.submit(csr).await?;
+        tracing::info!(id, "asked the doorman to renew a certificate");
+        self.store.replace_setting(setting, last, format!("{now} {id}")).await?;
+        self.set_request_id(index, Some(id.clone())).await?;
+        Ok(id)
     }
 
     /// The approval of a request from before another instance's renewal is outdated.

@@ -142,6 +142,7 @@ impl Startup<'_> {
         let renewal = Renewal {
             configuration: Arc::new(prepared.configuration.clone()),
             keys: prepared.certificates.subscribe(),
+            store: prepared.store.clone(),
             clock: prepared.clock.clone(),
             warning: prepared.warnings.scoped("certificate-renewal"),
         };
