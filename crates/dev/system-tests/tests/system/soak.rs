@@ -1,4 +1,5 @@
 //! Payments at a steady rate through a hot-hot node and a notary cluster, during every routine task.
+//! The nodes run in production mode, with a doorman and a network map service.
 //!
 //! | Variable | Default | Meaning |
 //! |---|---|---|
@@ -30,6 +31,8 @@ use tokio::task::block_in_place;
 
 use crate::faults::support::payments::{CURRENCY, Load, Payer};
 use crate::faults::support::{TIMEOUT, ensure_contains};
+use crate::production::registration::register_all;
+use crate::production::support::Operator;
 
 const MAX_LATENCY: Duration = Duration::from_secs(3);
 
@@ -84,6 +87,7 @@ async fn balance(client: &Client) -> Result<i64> {
 
 struct Soak {
     cluster: LocalNotaryCluster,
+    operator: Operator,
     notes: [TestApp; 2],
     directory: TestDir,
 }
@@ -98,7 +102,7 @@ impl Soak {
         let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 3);
         let mut cluster = LocalNotaryCluster::prepare(&NetworkSpec {
             program: crate::quorate,
-            directory: Some(directory.path().to_owned()),
+            directory: Some(directory.path().join("network")),
             keep: false,
             engine: Engine::Postgres,
             durable: true,
@@ -107,9 +111,18 @@ impl Soak {
                 bank.with_replica(ReplicationMode::Synchronous),
             ],
         })?;
+        let mut operator = Operator::new(&directory.path().join("operator"), "")?;
+        operator.start().await?;
+        let signer = quorate_test_apps::key(0).public().hash();
+        let signers = format!("cordapps.signers.notes = [\"{signer}\"]");
+        block_in_place(|| register_all(&cluster.network, &operator, &signers))?;
         cluster.start().await?;
         cluster.network.wait_until_balanced("PartyB").await?;
-        Ok(Self { cluster, notes, directory })
+        for node in &cluster.network.nodes {
+            let knows_all = async || node.run(&["ping"]).is_ok_and(|it| it.contains("4 of 4"));
+            within(TIMEOUT, "the node reaches all others", knows_all).await?;
+        }
+        Ok(Self { cluster, operator, notes, directory })
     }
 
     fn node(&mut self, label: &str) -> &mut LocalNode {
@@ -147,7 +160,9 @@ impl Soak {
                 ensure_contains(&self.command(&archive)?, &["Wrote "])
             }
             Task::RenewCertificates => {
-                self.command(&["renew-certificates"])?;
+                self.operator
+                    .register(self.cluster.network.node(SURVIVORS[0]), &["--renew"])
+                    .await?;
                 for node in self.cluster.network.instances("PartyB") {
                     let is_reloaded = async || node.log().contains("reloaded the key stores");
                     within(TIMEOUT, "the instance has the new certificates", is_reloaded).await?;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
-use quorate_devtools::local_network::{Engine, NetworkSpec, NodeSpec};
+use quorate_devtools::local_network::{Engine, LocalNetwork, NetworkSpec, NodeSpec};
 use quorate_devtools::local_notary_cluster::LocalNotaryCluster;
 use quorate_devtools::process::Process;
 use quorate_identity::node_keys::{KeyPurpose, NODE_KEY_STORE, SSL_KEY_STORE};
@@ -18,7 +18,7 @@ use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_node_keys::{deposit_key, load_or_create};
 use quorate_testkit::poll::within;
 use quorate_testkit::test_dir::TestDir;
-use quorate_testkit::{machine, softhsm};
+use quorate_testkit::{directory, machine, softhsm};
 
 use super::support::{Operator, PASSWORD, Production, Traffic, wait_for_members};
 use crate::command::{CommandOutput, quorate_command};
@@ -460,6 +460,43 @@ async fn revoked_member_pays_again_with_replaced_keys() -> Result<()> {
     traffic.finish(production.network).await
 }
 
+/// Turns a bootstrapped network with a notary cluster into one whose nodes have registered with
+/// `operator`. `extra` is appended to each `node.conf`.
+pub(crate) fn register_all(network: &LocalNetwork, operator: &Operator, extra: &str) -> Result<()> {
+    let issuers = Vec::from_iter(network.nodes.iter().map(|node| node.name.to_string()));
+    let mut has_notary = false;
+    for node in &network.nodes {
+        // Discard everything that the bootstrapper wrote.
+        let old = node.directory.with_extension("old");
+        fs::rename(&node.directory, &old)?;
+        let settings = format!(
+            "{}\nbuiltInApps = [cash]\napps.quorate.acceptedIssuers.cash = {issuers:?}\n{extra}",
+            fs::read_to_string(old.join("node.conf"))?
+        );
+        let member = Member::new(node.directory.clone(), &settings)?.of(operator)?;
+        if !node.is_first {
+            let first = network.instances(node.organisation).next().context("no instance")?;
+            directory::copy(&first.directory.join("certificates"), &member.0.join("certificates"))?;
+            continue;
+        }
+        let is_worker = fs::rename(old.join("ordering"), member.0.join("ordering")).is_ok();
+        if is_worker && has_notary {
+            member.register("").assert_failure(&["409", "--notary-key"]);
+            member.join(operator, WITH_NOTARY_KEY);
+            continue;
+        }
+        member.join(operator, "");
+        if is_worker {
+            assert!(member.0.join("certificates/new-notary-key").exists());
+            member.run(EXPORT_NOTARY_KEY).assert_success(&[]);
+            let info = member.run("node generate-node-info").out;
+            operator.run(&["parameters", "set", "--notary", info.trim()]).assert_success(&[]);
+            has_notary = true;
+        }
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: starts a notary cluster"]
 async fn notary_cluster_joins_through_the_doorman() -> Result<()> {
@@ -474,30 +511,7 @@ async fn notary_cluster_joins_through_the_doorman() -> Result<()> {
         durable: false,
         nodes: ["PartyA", "PartyB"].map(NodeSpec::single).into(),
     })?;
-    let issuer = cluster.network.node("PartyA").name.to_string();
-    let mut has_notary = false;
-    for node in &cluster.network.nodes {
-        // Discard everything that the bootstrapper wrote.
-        let old = dir.path().join(node.name.organisation());
-        fs::rename(&node.directory, &old)?;
-        let settings = fs::read_to_string(old.join("node.conf"))?
-            + &format!("\nbuiltInApps = [cash]\napps.quorate.acceptedIssuers.cash = [{issuer:?}]");
-        let member = Member::new(node.directory.clone(), &settings)?.of(&operator)?;
-        let is_worker = fs::rename(old.join("ordering"), member.0.join("ordering")).is_ok();
-        if is_worker && has_notary {
-            member.register("").assert_failure(&["409", "--notary-key"]);
-            member.join(&operator, WITH_NOTARY_KEY);
-            continue;
-        }
-        member.join(&operator, "");
-        if is_worker {
-            assert!(member.0.join("certificates/new-notary-key").exists());
-            member.run(EXPORT_NOTARY_KEY).assert_success(&[]);
-            let info = member.run("node generate-node-info").out;
-            operator.run(&["parameters", "set", "--notary", info.trim()]).assert_success(&[]);
-            has_notary = true;
-        }
-    }
+    register_all(&cluster.network, &operator, "")?;
     cluster.start().await?;
     for label in ["PartyA", "PartyB"] {
         let party = Member(cluster.network.node(label).directory.clone());
