@@ -115,7 +115,7 @@ impl Applications {
     ) -> Result<Self, AppError> {
         let mut this = Self { retirements: catalog.retirements(), ..Self::default() };
         let all = catalog.entries();
-        let catalog = &catalog.limited_to(started);
+        let catalog = &catalog.filtered(|it| started.find(&it.name, it.version).is_some());
         let mut registry = FlowRegistry::new();
         let mut contracts = ContractRegistry::new();
         let standard: Arc<dyn App> = Arc::new(StandardApp);

@@ -121,11 +121,21 @@ impl Catalog {
         true
     }
 
-    /// Returns this list without the packages that `earlier` lacks.
-    pub(crate) fn limited_to(&self, earlier: &Self) -> Self {
-        let mut limited = self.clone();
-        limited.entries.retain(|it| earlier.find(&it.name, it.version).is_some());
-        limited
+    /// Returns this list with only the entries that satisfy `keep`.
+    #[must_use]
+    pub fn filtered(&self, keep: impl Fn(&Entry) -> bool) -> Self {
+        let mut filtered = self.clone();
+        filtered.entries.retain(keep);
+        filtered
+    }
+
+    /// Returns the version that is still being installed, if `version` is the only one that new flows
+    /// can use until then. `started` lists the packages whose installation is complete.
+    pub fn awaited_successor(&self, name: &str, version: u32, started: &Self) -> Option<u32> {
+        let usable = self.entries.iter().filter(|it| it.name == name && !it.retired);
+        let (ready, pending): (Vec<u32>, Vec<u32>) =
+            usable.map(|it| it.version).partition(|it| started.find(name, *it).is_some());
+        pending.last().copied().filter(|_| ready == [version])
     }
 
     /// Returns the contract codes all of whose packages are retired, each with its earliest deadline.
@@ -146,11 +156,11 @@ impl Catalog {
 mod tests {
     use super::*;
 
-    #[test]
-    fn earliest_deadline_applies_once_all_packages_are_retired() {
+    /// Returns versions of one application that share their contracts.
+    fn catalog_of(versions: &[u32]) -> Catalog {
         let code = SecureHash::sha256(b"code");
         let mut catalog = Catalog::default();
-        for version in [1, 2] {
+        for &version in versions {
             catalog.insert(Entry {
                 name: "iou".into(),
                 version,
@@ -161,6 +171,25 @@ mod tests {
                 upgrade_deadline: None,
             });
         }
+        catalog
+    }
+
+    #[test]
+    fn only_the_last_started_version_awaits_its_successor() {
+        let started = catalog_of(&[1, 2]);
+        let mut catalog = catalog_of(&[1, 2, 3]);
+        assert_eq!(catalog.awaited_successor("iou", 2, &started), None);
+        catalog.retire("iou", 1, None);
+        let awaited = [1, 2, 3].map(|version| catalog.awaited_successor("iou", version, &started));
+        assert_eq!(awaited, [None, Some(3), None]);
+        assert_eq!(catalog.awaited_successor("iou", 2, &catalog), None);
+        catalog.retire("iou", 3, None);
+        assert_eq!(catalog.awaited_successor("iou", 2, &started), None);
+    }
+
+    #[test]
+    fn earliest_deadline_applies_once_all_packages_are_retired() {
+        let mut catalog = catalog_of(&[1, 2]);
         for (version, deadline, expected, revision) in [
             (1, Some(5), None, 4),
             (2, Some(7), Some(5), 6),

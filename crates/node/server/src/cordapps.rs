@@ -10,6 +10,7 @@
 
 mod admission;
 mod directory;
+pub(crate) mod started;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -188,13 +189,17 @@ impl AppLoader {
     }
 
     /// Returns the applications to run until the switch to `target` is complete.
-    pub(crate) async fn stage(&self, target: &AppSet) -> Result<Arc<Applications>, NodeError> {
+    pub(crate) async fn stage(
+        &self,
+        store: &Store,
+        target: &AppSet,
+    ) -> Result<Arc<Applications>, NodeError> {
         let built_in = self.built_in.clone();
         let target = target.clone();
-        let started = Arc::clone(&lock(&self.started).applications);
+        // A retirement may rely on a version that only another instance has started so far.
+        let started = started::read(store, &target.applications.catalog).await?;
         let stage = move || {
-            let catalog = &target.applications.catalog;
-            Applications::staged(&built_in, catalog, &target.loaded, &started.catalog)
+            Applications::staged(&built_in, &target.applications.catalog, &target.loaded, &started)
         };
         Ok(Arc::new(blocking("stage applications", stage).await??))
     }

@@ -76,6 +76,19 @@ async fn generation(node: &LocalNode) -> Result<u64> {
     node.readiness().await?.1["generation"].as_u64().context("the instance is active")
 }
 
+/// Keeps every backfill from marking its table as complete, until [`RELEASE_BACKFILLS`].
+const HOLD_BACKFILLS: &str =
+    "CREATE RULE held AS ON UPDATE TO quorate_migrations DO INSTEAD NOTHING";
+const RELEASE_BACKFILLS: &str = "DROP RULE held ON quorate_migrations";
+
+/// Waits until the database lists a package with this version.
+async fn wait_until_stored(database: &mut NodeDatabase, version: u32) {
+    let sql = format!(
+        r#"UPDATE settings SET value = value WHERE name = 'apps' AND value LIKE '%"version":{version},%'"#
+    );
+    until("the package is stored", async || database.execute(&sql).await.unwrap() > 0).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()> {
     let cash = || TestApp::new("apps/cash");
@@ -99,12 +112,34 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
     fs::remove_dir_all(&directory)?;
     node.start().await?;
     assert_eq!(generation(node).await?, before + 1, "a normal start has one term");
-    run(&client, "cash.Issue", issue).await?;
+    run(&client, "cash.Issue", issue.clone()).await?;
     let code = cash().package().contract_code().context("cash has contracts")?;
     assert_eq!(count(&client, Criteria::ContractCodes(vec![code])).await?, 1);
     assert_eq!(count(&client, Criteria::column("cash", "amount", Cmp::Equal, 500_i64)).await?, 2);
     let listed = app_command(node, RPC_USER, &["list"])?;
     ensure_contains(&listed, &["(superseded, built in)", "cash 7 (current)", &code.to_string()])?;
+
+    // While an upgrade waits for its table, flows continue on the version that it replaces.
+    let mut database = NodeDatabase::open(&node.database).await?;
+    let flip_mark =
+        "UPDATE quorate_migrations SET applied_at = -applied_at WHERE component = 'app:cash'
+         AND version = 1";
+    database.execute(flip_mark).await?;
+    database.execute(HOLD_BACKFILLS).await?;
+    cash().version(9).write_to(&directory);
+    wait_until_stored(&mut database, 9).await;
+    until("the backfill runs", async || node.log().contains("backfilling an application")).await;
+    run(&client, "cash.Issue", issue.clone()).await?;
+    wait_for_version(&client, 7).await?;
+    let refusal = client.retire_app("cash".to_owned(), 7, None).await.unwrap_err();
+    ensure_contains(&refusal.to_string(), &["version 9 of 'cash' is still being installed"])?;
+    database.execute(RELEASE_BACKFILLS).await?;
+    database.execute(&format!("{flip_mark} AND applied_at < 0")).await?;
+    drop(database);
+    wait_for_version(&client, 9).await?;
+    client.retire_app("cash".to_owned(), 7, None).await?;
+    run(&client, "cash.Issue", issue).await?;
+    assert_eq!(generation(node).await?, before + 1, "an upgrade needs no new term");
     network.finish().await
 }
 

@@ -30,6 +30,7 @@ use super::queries::{
 };
 use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
+use crate::cordapps::started;
 
 /// The maximum number of users that the error about an ambiguous client id lists.
 const MAX_NAMED_USERS: u32 = 10;
@@ -637,6 +638,17 @@ impl Operations<Caller> for ActiveOperations {
         upgrade_deadline: Option<Timestamp>,
     ) -> RpcResult<()> {
         let mut catalog = Catalog::read(&self.queries.store).await.map_err(store_error)?;
+        let ready = started::read(&self.queries.store, &catalog).await.map_err(store_error)?;
+        if let Some(successor) = catalog.awaited_successor(&name, version, &ready) {
+            let message = format!(
+                "version {successor} of '{name}' is still being installed, so new flows need \
+                 version {version}"
+            );
+            let remedy = format!(
+                "wait until `quorate app list` shows version {successor}, or retire that version first"
+            );
+            return Err(RpcError::new(ErrorCode::Conflict, message).with_remedy(remedy));
+        }
         if !catalog.retire(&name, version, upgrade_deadline) {
             let message =
                 format!("no package has version {version} of the application '{name:.64}'");

@@ -17,7 +17,7 @@ use quorate_storage::{Error as StoreError, SchemaError, Store, Topic, Writer, le
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::cordapps::{AppLoader, AppSet, Stages};
+use crate::cordapps::{AppLoader, AppSet, Stages, started};
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -111,7 +111,7 @@ impl AppSwitch {
         if !written.schemas.iter().all(|it| stays_usable(it, &applications.schemas)) {
             return Err(NodeError::AppsChanged);
         }
-        let staged = self.loader.stage(&target).await?;
+        let staged = self.loader.stage(&self.store, &target).await?;
         let hashes = |apps: &Applications| BTreeSet::from_iter(apps.packages().map(|it| it.hash()));
         // A retirement must not restart a backfill.
         if hashes(&written) != hashes(&applications) {
@@ -128,13 +128,15 @@ impl AppSwitch {
         self.flows.set_applications(registry, applications.contract_codes()).await;
         self.loader.complete_query_stage(revision);
         let may_start = || self.have_others(move |it| it.queried >= revision);
-        // After another change, the others may skip this stage, and wait for this instance instead.
-        let is_latest = self.wait_until(&target, may_start).await?;
+        if !self.wait_until(&target, may_start).await? {
+            return Ok(false);
+        }
 
+        started::record(&self.store, &self.writer, &applications).await?;
         self.run(&applications).await;
         self.loader.start(target);
         tracing::info!(apps = ?applications.names, "switched to the installed applications");
-        Ok(is_latest)
+        Ok(true)
     }
 
     async fn run(&self, applications: &Applications) {

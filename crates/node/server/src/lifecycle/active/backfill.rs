@@ -14,7 +14,7 @@ use quorate_storage::{Store, Writer, lease};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::cordapps::SwitchProgress;
+use crate::cordapps::{SwitchProgress, started};
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::membership::compatibility::Compatibility;
@@ -38,6 +38,7 @@ pub(crate) async fn fill_tables(
         apps: prepared.app_loader.progress(),
     };
     tables.fill(Pace::Full).await?;
+    started::record(&prepared.store, writer, &prepared.applications()).await?;
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("backfill", async move {
         shutdown.run(tables.keep_complete()).await;
@@ -82,11 +83,11 @@ impl Tables {
         }
         backfill.log();
         loop {
-            let started = Instant::now();
+            let page_began = Instant::now();
             let Some(unit) = backfill.next_unit().await? else { return Ok(()) };
             self.writer.commit(unit).await?;
             if pace == Pace::Half {
-                sleep(started.elapsed()).await;
+                sleep(page_began.elapsed()).await;
             }
         }
     }

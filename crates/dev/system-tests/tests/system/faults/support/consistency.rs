@@ -104,7 +104,7 @@ impl NodeDatabase {
         self.query_integer("SELECT COUNT(*) FROM inbox").await
     }
 
-    pub(crate) async fn execute(&mut self, sql: &'static str) -> Result<u64> {
+    pub(crate) async fn execute(&mut self, sql: &str) -> Result<u64> {
         self.connection.execute(sql, &[]).await
     }
 
