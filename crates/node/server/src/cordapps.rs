@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_flow::App;
-use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::schema::{MappedSchema, SchemaChange};
 use quorate_node_config::NodeConfiguration;
 use quorate_node_flow_runner::applications::{
     Applications, LiveApplications, LoadedPackage, LoadedPackages,
@@ -25,7 +25,8 @@ use quorate_node_flow_runner::applications::{
 use quorate_node_flow_runner::catalog::{Catalog, Entry};
 use quorate_rpc::api::{AppStatus, InstalledApps, RejectedPackage};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
-use quorate_storage::{CommitError, RejectionError, Store, Writer};
+use quorate_storage::migrate::{self, MigrationState};
+use quorate_storage::{CommitError, Error as StoreError, RejectionError, Store, Writer};
 use quorate_wasm::package::Package;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -63,16 +64,50 @@ pub(crate) struct Stages {
 #[derive(Clone)]
 pub(crate) struct SwitchProgress {
     pub(crate) stages: Stages,
-    /// The applications whose tables its commits fill.
+    /// The applications for which it has completed the first stage.
     pub(crate) written: Arc<Applications>,
+    /// The schemas whose tables its commits fill. See [`Self::schemas_for`].
+    pub(crate) schemas: Vec<MappedSchema>,
 }
 
 impl SwitchProgress {
-    fn complete(set: &AppSet) -> Self {
-        let revision = set.applications.catalog.revision();
-        let stages = Stages { written: revision, queried: revision };
-        Self { stages, written: Arc::clone(&set.applications) }
+    /// Returns the progress of an instance that has changed its applications while it served nobody.
+    fn between_terms(set: &AppSet) -> Self {
+        Self {
+            stages: Stages { written: set.applications.catalog.revision(), queried: 0 },
+            written: Arc::clone(&set.applications),
+            schemas: set.applications.schemas.clone(),
+        }
     }
+
+    /// Returns the schemas of `next`, and the current ones that it lacks because a package has failed to load.
+    /// Running flows and other instances still query those tables.
+    pub(crate) fn schemas_for(&self, next: &Applications) -> Vec<MappedSchema> {
+        let is_lost = |old: &&MappedSchema| next.schemas.iter().all(|it| it.name != old.name);
+        next.schemas.iter().chain(self.schemas.iter().filter(is_lost)).cloned().collect()
+    }
+}
+
+/// Returns whether queries with `old` stay correct while commits use `new`. They do not if a selection
+/// index changes, because the old and the new keys share their columns.
+pub(crate) fn stay_usable(old: &[MappedSchema], new: &[MappedSchema]) -> bool {
+    let sets_index = |change: &SchemaChange| matches!(change, SchemaChange::SetSelectionIndex(_));
+    old.iter().all(|old| {
+        let successor = new.iter().find(|it| it.name == old.name);
+        let added = successor.and_then(|it| it.versions.get(old.versions.len()..));
+        let has_index = old.versions.iter().any(sets_index);
+        added.is_some_and(|added| !(has_index && added.iter().any(sets_index)))
+    })
+}
+
+/// Returns whether the tables of `schemas` exist and are filled. Later versions of them are ignored.
+pub(crate) async fn are_filled(
+    store: &Store,
+    schemas: Vec<MappedSchema>,
+) -> Result<bool, StoreError> {
+    let migrations = migrate::status(&store.with_schemas(schemas)?).await?;
+    let mut states = migrations.iter().map(|it| it.state);
+    Ok(!states.any(|it| matches!(it, MigrationState::Pending | MigrationState::BackfillPending(_))))
 }
 
 /// The inputs and the result of the last scan of the directory.
@@ -91,8 +126,8 @@ pub struct AppLoader {
     configuration: NodeConfiguration,
     built_in: Vec<Arc<dyn App>>,
     latest: Mutex<AppSet>,
-    /// The last set to which the process has switched completely.
-    started: Mutex<AppSet>,
+    /// The last catalog to which the process has switched completely, unless it has deferred a part of it.
+    started: Mutex<Option<Catalog>>,
     running: watch::Sender<Arc<Applications>>,
     progress: watch::Sender<SwitchProgress>,
     scan: Mutex<Scan>,
@@ -114,8 +149,8 @@ impl AppLoader {
             built_in: built_in.to_vec(),
             latest: Mutex::new(set.clone()),
             running: watch::Sender::new(Arc::clone(&set.applications)),
-            progress: watch::Sender::new(SwitchProgress::complete(&set)),
-            started: Mutex::new(set),
+            progress: watch::Sender::new(SwitchProgress::between_terms(&set)),
+            started: Mutex::new(Some(set.applications.catalog.clone())),
             scan: Mutex::default(),
         }))
     }
@@ -159,20 +194,25 @@ impl AppLoader {
     /// Records that the process now runs the result of the last [`Self::load`], and returns it.
     pub(crate) fn switch(&self) -> Arc<Applications> {
         let latest = lock(&self.latest).clone();
-        let applications = Arc::clone(&latest.applications);
-        self.start(latest);
-        applications
+        self.progress.send_replace(SwitchProgress::between_terms(&latest));
+        self.start(&latest);
+        latest.applications
     }
 
     /// Records that the process has switched to `set` completely.
-    pub(crate) fn start(&self, set: AppSet) {
-        self.progress.send_replace(SwitchProgress::complete(&set));
+    pub(crate) fn start(&self, set: &AppSet) {
         self.run(Arc::clone(&set.applications));
-        *lock(&self.started) = set;
+        *lock(&self.started) = Some(set.applications.catalog.clone());
     }
 
     pub(crate) fn has_started(&self, set: &AppSet) -> bool {
-        lock(&self.started).applications.catalog == set.applications.catalog
+        lock(&self.started).as_ref() == Some(&set.applications.catalog)
+    }
+
+    /// Returns whether commits fill a table of a package that has failed to load.
+    pub(crate) fn has_leftover_schemas(&self) -> bool {
+        let progress = self.progress.borrow();
+        progress.schemas.len() > progress.written.schemas.len()
     }
 
     /// Replaces the applications that the process's services use.
@@ -208,6 +248,7 @@ impl AppLoader {
         self.run(staged);
         self.progress.send_modify(|progress| {
             progress.stages.written = target.applications.catalog.revision();
+            progress.schemas = progress.schemas_for(&target.applications);
             progress.written = Arc::clone(&target.applications);
         });
     }
@@ -227,7 +268,7 @@ impl AppLoader {
 
     /// Lists the running applications and the rejected packages.
     pub(crate) fn list(&self) -> InstalledApps {
-        let failures = lock(&self.started).failures.clone();
+        let failures = lock(&self.latest).failures.clone();
         InstalledApps {
             apps: self.running.borrow().list(&self.configuration.cordapps.grants),
             rejected: [failures, lock(&self.scan).rejected.clone()].concat(),
@@ -474,13 +515,31 @@ pub async fn required_schemas(
     let files = loader.files().await?;
     let failures = set.failures.clone();
     // A file that contradicts the applied migrations must not prevent the others.
-    let check = |store: Store| async move {
-        Ok(quorate_storage::migrate::dry_run(&store).await.map(drop)?)
-    };
+    let check = |store: Store| async move { Ok(migrate::dry_run(&store).await.map(drop)?) };
     let (plan, scan) = loader.admit(set, store, files, check).await?;
     Ok(RequiredSchemas {
         has_new_packages: plan.catalog != scan.catalog,
         schemas: plan.schemas,
         rejected: [failures, scan.rejected].concat(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schema_outlasts_a_package_that_fails_to_load() {
+        let cash: Arc<dyn App> = Arc::new(quorate_cash::CashApp);
+        let applications = Arc::new(Applications::install(&[cash]).unwrap());
+        let set = AppSet { applications, loaded: LoadedPackages::new(), failures: Vec::new() };
+        let progress = SwitchProgress::between_terms(&set);
+        let without = Applications::default();
+        assert!(!stay_usable(&progress.schemas, &without.schemas));
+        for next in [&without, set.applications.as_ref()] {
+            let schemas = progress.schemas_for(next);
+            assert_eq!(schemas.len(), progress.schemas.len());
+            assert!(stay_usable(&progress.schemas, &schemas));
+        }
+    }
 }

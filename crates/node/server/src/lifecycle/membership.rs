@@ -236,7 +236,7 @@ impl Membership {
         let progress = self.apps.borrow().clone();
         if progress.stages != self.profile.apps {
             self.profile.apps = progress.stages;
-            self.profile.compatibility.set_schemas(&progress.written.schemas);
+            self.profile.compatibility.set_schemas(&progress.schemas);
             self.candidate.set_profile(self.profile.encode());
             self.is_profile_changed = true;
         }

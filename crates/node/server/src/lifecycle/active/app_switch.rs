@@ -7,17 +7,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_ledger::schema::{MappedSchema, SchemaChange};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::driver::DriverHandle;
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Error as StoreError, SchemaError, Store, Topic, Writer, lease, migrate};
+use quorate_storage::{Error as StoreError, Store, Topic, Writer, lease};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::cordapps::{AppLoader, AppSet, Stages, started};
+use crate::cordapps::{AppLoader, AppSet, Stages, are_filled, started, stay_usable};
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -26,16 +25,6 @@ use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
 const STAGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Returns whether queries with `old` stay correct while commits use `new`. They do not if a stored
-/// package has failed to load, or if the selection index changes, whose keys share their columns.
-fn stays_usable(old: &MappedSchema, new: &[MappedSchema]) -> bool {
-    let sets_index = |change: &SchemaChange| matches!(change, SchemaChange::SetSelectionIndex(_));
-    let successor = new.iter().find(|it| it.name == old.name);
-    let added = successor.and_then(|it| it.versions.get(old.versions.len()..));
-    added
-        .is_some_and(|added| !(old.versions.iter().any(sets_index) && added.iter().any(sets_index)))
-}
 
 pub(crate) struct AppSwitch {
     loader: Arc<AppLoader>,
@@ -97,38 +86,39 @@ impl AppSwitch {
     async fn catch_up(&self) -> Result<(), NodeError> {
         loop {
             let target = self.loader.load(&self.store).await?;
-            if self.loader.has_started(&target) || self.switch_to(target).await? {
+            if self.loader.has_started(&target) || self.switch_to(&target).await? {
                 return Ok(());
             }
         }
     }
 
     /// Returns `false` if the list has changed again meanwhile.
-    async fn switch_to(&self, target: AppSet) -> Result<bool, NodeError> {
+    async fn switch_to(&self, target: &AppSet) -> Result<bool, NodeError> {
         let applications = Arc::clone(&target.applications);
         let revision = applications.catalog.revision();
-        let written = Arc::clone(&self.loader.progress().borrow().written);
-        if !written.schemas.iter().all(|it| stays_usable(it, &applications.schemas)) {
+        let progress = self.loader.progress().borrow().clone();
+        let schemas = progress.schemas_for(&applications);
+        if !stay_usable(&progress.schemas, &schemas) {
             return Err(NodeError::AppsChanged);
         }
-        let staged = self.loader.stage(&self.store, &target).await?;
+        let staged = self.loader.stage(&self.store, target).await?;
         let hashes = |apps: &Applications| BTreeSet::from_iter(apps.packages().map(|it| it.hash()));
         // A retirement must not restart a backfill.
-        if hashes(&written) != hashes(&applications) {
-            self.store.write_with_schemas(applications.schemas.clone()).await?;
+        if hashes(&progress.written) != hashes(&applications) {
+            self.store.write_with_schemas(schemas.clone()).await?;
         }
         self.run(&staged).await;
-        self.loader.complete_write_stage(&target, Arc::clone(&staged));
-        if !self.wait_until(&target, || self.may_query(revision)).await? {
+        self.loader.complete_write_stage(target, Arc::clone(&staged));
+        if !self.wait_until(target, || self.may_query(revision)).await? {
             return Ok(false);
         }
 
-        self.store.query_with_schemas(applications.schemas.clone())?;
+        self.store.query_with_schemas(schemas)?;
         let registry = Arc::clone(&staged.registry);
         self.flows.set_applications(registry, applications.contract_codes()).await;
         self.loader.complete_query_stage(revision);
         let may_start = || self.have_others(move |it| it.queried >= revision);
-        if !self.wait_until(&target, may_start).await? {
+        if !self.wait_until(target, may_start).await? {
             return Ok(false);
         }
 
@@ -154,7 +144,6 @@ impl AppSwitch {
         let mut log_at = Instant::now() + LOG_INTERVAL;
         loop {
             let ready = is_ready().await;
-            // A later package's schema can be the reason for an error.
             let listed = self.loader.load(&self.store).await;
             if listed.is_ok_and(|it| it.applications.catalog != target.applications.catalog) {
                 return Ok(false);
@@ -179,11 +168,7 @@ impl AppSwitch {
             return Ok(false);
         }
         // During a rolling upgrade, a built-in application's table stays incomplete.
-        let packaged = self.loader.packaged_schemas();
-        match migrate::check_backfilled(&self.store.with_schemas(packaged)?).await {
-            Err(StoreError::Schema(SchemaError::NotCurrent { .. })) => Ok(false),
-            checked => checked.map(|()| true),
-        }
+        are_filled(&self.store, self.loader.packaged_schemas()).await
     }
 
     /// Returns whether all other active instances satisfy `has_reached`. They revoke a lease that lapses.

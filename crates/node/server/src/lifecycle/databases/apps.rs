@@ -76,7 +76,8 @@ async fn prepare_schema(
 }
 
 async fn check(loader: &AppLoader, store: &Store) -> Result<(), NodeError> {
-    match loader.has_started(&loader.load(store).await?) {
+    // Between two terms, the instance drops a leftover schema. Another instance may complete a later version of it.
+    match loader.has_started(&loader.load(store).await?) && !loader.has_leftover_schemas() {
         true => Ok(()),
         false => Err(NodeError::AppsChanged),
     }
@@ -98,7 +99,7 @@ impl PreparedNode {
             migrate::check_backfilled(&self.store.with_schemas(schemas.clone())?).await?;
             self.store.query_with_schemas(schemas)?;
             tracing::info!(apps = ?latest.applications.names, "switched to the installed applications");
-            self.app_loader.start(latest);
+            self.app_loader.start(&latest);
         }
         Ok(())
     }
