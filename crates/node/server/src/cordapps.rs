@@ -253,6 +253,17 @@ impl AppLoader {
         });
     }
 
+    /// Returns to the end of the first stage. No service may be running.
+    pub(crate) fn defer(&self, staged: Arc<Applications>) {
+        self.run(staged);
+        self.progress.send_modify(|progress| progress.stages.queried = 0);
+        *lock(&self.started) = None;
+    }
+
+    pub(crate) fn is_deferred(&self) -> bool {
+        lock(&self.started).is_none()
+    }
+
     pub(crate) fn complete_query_stage(&self, revision: usize) {
         self.progress.send_modify(|progress| progress.stages.queried = revision);
     }

@@ -4,7 +4,8 @@
 //! the tables itself, whereas a manually run SQL script can only mark them as needing a backfill.
 //! The next instance to become active runs [`Backfill`](crate::migrate::Backfill) under its fence
 //! before any other work, so states that an older release recorded after the migration also get
-//! their rows. A process that acquires the node's lease without an application marks that
+//! their rows. Only the tables of a package that no flow has used yet are filled in the background.
+//! A process that acquires the node's lease without an application marks that
 //! application's tables again.
 //!
 //! A table that is marked as complete therefore has a row for every state that it maps.
@@ -23,7 +24,7 @@ use crate::selection_index::IndexEntry;
 use crate::sql::{Connection, Value, batch, values};
 
 /// Number of vault states that are read at a time to fill an application's table with their rows.
-const PAGE_SIZE: u32 = 500;
+pub(crate) const PAGE_SIZE: u32 = 500;
 
 /// A page also ends when its rows have this many values, because a state can have many child rows.
 const MAX_PAGE_VALUES: usize = 50_000;

@@ -227,7 +227,7 @@ impl Store {
     }
 
     /// Makes the queries and selections of this store and its clones use `schemas`, whose tables must be filled.
-    /// They must include a version of each earlier schema.
+    /// While queries run, they must include a version of each earlier schema.
     ///
     /// # Errors
     /// Like [`Self::with_schemas`].

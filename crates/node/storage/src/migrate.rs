@@ -563,6 +563,13 @@ fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
     schemas
 }
 
+/// Returns whether the vault is so small that a [`Backfill`] needs only one page for each table.
+pub async fn is_backfill_short(store: &Store) -> Result<bool, Error> {
+    let sql = "SELECT idx FROM vault_states LIMIT 1 OFFSET $1";
+    let rows = store.fetch_rows("sizing a backfill", sql, values![backfill::PAGE_SIZE]);
+    Ok(rows.await?.is_empty())
+}
+
 /// Fills newly migrated application tables with rows for the existing vault states, page by page.
 /// It can be interrupted at any point, and the next run then starts again from the first state.
 /// The tables also stay marked as incomplete if an instance acquires the lease meanwhile.

@@ -144,6 +144,61 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn joining_instance_does_not_start_a_pending_package() -> Result<()> {
+    let app = TestApp::new("apps/cash").version(7);
+    drop(app.package());
+    let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 2).with_config("builtInApps = []");
+    let mut network = network_of(Engine::Postgres, bank)?;
+    let first = network.node("PartyB-1");
+    first.start().await?;
+    let mut database = NodeDatabase::open(&first.database).await?;
+    database.execute(HOLD_BACKFILLS).await?;
+    app.write_to(first.directory.join("cordapps"));
+    wait_until_stored(&mut database, 7).await;
+
+    let joining = network.node("PartyB-2");
+    joining.start().await?;
+    let client = joining.client().await?;
+    let listed = client.installed_apps().await?;
+    ensure!(listed.apps.iter().all(|it| it.package.is_none()), "{listed:?}");
+    database.execute(RELEASE_BACKFILLS).await?;
+    drop(database);
+    wait_for_version(&client, 7).await?;
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: compiles the notes application"]
+async fn node_serves_after_a_crash_during_a_backfill() -> Result<()> {
+    let [first, second] = [1, 2].map(notes);
+    let mut network = network_of(Engine::Postgres, NodeSpec::single("PartyA"))?;
+    network.node("Notary").start().await?;
+    let node = network.node("PartyA");
+    first.write_to(node.directory.join("cordapps"));
+    node.start().await?;
+    let client = node.client().await?;
+    // A backfill of one page would run before the node serves.
+    for _ in 0..6 {
+        run(&client, "notes.Write", json!({ "texts": vec!["early"; 100] })).await?;
+    }
+    let mut database = NodeDatabase::open(&node.database).await?;
+    database.execute(HOLD_BACKFILLS).await?;
+    second.write_to(node.directory.join("cordapps"));
+    wait_until_stored(&mut database, 2).await;
+    node.kill()?;
+    node.start().await?;
+    assert_eq!(write(&client, "during the backfill").await?, 1);
+
+    node.kill()?;
+    database.execute(RELEASE_BACKFILLS).await?;
+    drop(database);
+    node.start().await?;
+    wait_for_version(&client, 2).await?;
+    assert_eq!(count_migrated(&client).await?, 601);
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: compiles the notes application"]
 async fn manual_standby_still_waits_after_an_installation() -> Result<()> {
     let app = notes(1);

@@ -247,19 +247,34 @@ impl Membership {
         self.candidate.next_term(fence).await
     }
 
-    /// Returns whether another instance has an active lease and an older list of packages. Revokes
-    /// lapsed leases, so that a lost instance does not count for ever.
-    pub(crate) async fn has_member_with_older_apps(&mut self) -> Result<bool, StoreError> {
+    /// Returns whether an instance with an active lease has completed `stage` only for an older list of
+    /// packages. Revokes lapsed leases, so that a lost instance does not count for ever.
+    pub(crate) async fn has_member_behind(
+        &mut self,
+        stage: fn(Stages) -> usize,
+    ) -> Result<bool, StoreError> {
         let members = self.observe().await?;
-        let ours = self.profile.apps.written;
+        let ours = stage(self.profile.apps);
         let active = members.iter().filter(|member| !member.lease.released);
-        let has_older = active
+        let is_behind = active
             .filter_map(|member| Profile::of(&member.lease))
-            .any(|other| other.apps.written < ours);
-        if has_older {
+            .any(|other| stage(other.apps) < ours);
+        if is_behind {
             self.revoke_lapsed(&members).await?;
         }
-        Ok(has_older)
+        Ok(is_behind)
+    }
+
+    /// Returns whether the services of another instance run.
+    pub(crate) async fn has_serving_member(&mut self) -> Result<bool, StoreError> {
+        let members = self.observe().await?;
+        Ok(members.iter().any(|it| !self.is_own(&it.lease) && state_of(it) == State::Active))
+    }
+
+    /// Publishes the stages of a switch while this instance is still starting.
+    pub(crate) async fn publish_stages(&mut self, fence: &Fence) -> Result<(), StoreError> {
+        self.follow_apps();
+        lease::set_profile(&self.store, fence, &self.profile.encode()).await
     }
 
     pub(crate) fn pending_revocation(&self) -> PendingRevocation {

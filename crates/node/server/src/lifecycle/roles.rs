@@ -43,6 +43,7 @@ use super::active::rpc_servers::{
 use super::active::startup::STOP_TIMEOUT;
 use super::active::{ActiveNode, ServiceTasks};
 use super::control::READ_ONLY;
+use super::databases::apps::EntryStage;
 use super::databases::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use super::instance::Node;
 use super::membership::Membership;
@@ -52,6 +53,7 @@ use super::placement::{self, YieldCause};
 use super::prepared::PreparedNode;
 use super::warnings::Warning;
 use crate::api::read_only::ReadOnlyOperations;
+use crate::cordapps::Stages;
 use crate::error::NodeError;
 use crate::metrics::{RoleMetrics, reset_active_gauges};
 
@@ -366,26 +368,46 @@ impl Roles<'_> {
         next.ok().and_then(Result::ok).flatten()
     }
 
-    /// Checks that this instance and all other active ones run the packages that the database lists.
-    /// Waits for those that have yet to switch.
+    /// Checks that this instance has the packages that the database lists, and passes the barriers of a
+    /// switch that is in progress.
     async fn agree_on_apps(
         &self,
         fence: &Fence,
         membership: &mut Membership,
     ) -> Result<(), NodeError> {
+        self.prepared.check_apps().await?;
+        if !fence.is_shared() {
+            return self.prepared.enter_switch(false).await.map(drop);
+        }
+        self.wait_for_members(membership, |it| it.written).await?;
+        let others_serve = membership.has_serving_member().await?;
+        let entry = self.prepared.enter_switch(others_serve).await?;
+        if entry != EntryStage::Start {
+            membership.publish_stages(fence).await?;
+        }
+        if entry == EntryStage::Query {
+            self.wait_for_members(membership, |it| it.queried).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all active instances have completed `stage` for this instance's packages.
+    async fn wait_for_members(
+        &self,
+        membership: &mut Membership,
+        stage: fn(Stages) -> usize,
+    ) -> Result<(), NodeError> {
         let mut is_logged = false;
-        loop {
-            self.prepared.check_apps().await?;
-            if !fence.is_shared() || !membership.has_member_with_older_apps().await? {
-                return Ok(());
-            }
+        while membership.has_member_behind(stage).await? {
             if !std::mem::replace(&mut is_logged, true) {
                 tracing::info!(
                     "waiting until the other instances have switched to the new packages"
                 );
             }
             sleep(poll_interval(&self.prepared.configuration.mutual_exclusion)).await;
+            self.prepared.check_apps().await?;
         }
+        Ok(())
     }
 
     /// Resets the database of a notary cluster's worker if it has lost commits.

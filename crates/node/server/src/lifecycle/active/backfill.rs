@@ -23,7 +23,8 @@ use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
 /// The interval between checks whether a table is incomplete and can be completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Fills the tables, and spawns a task in `tasks` that keeps them complete.
+/// Fills the tables, unless the instance has deferred the new packages. Spawns a task in `tasks` that
+/// keeps them complete.
 pub(crate) async fn fill_tables(
     prepared: &PreparedNode,
     writer: &Writer,
@@ -31,14 +32,18 @@ pub(crate) async fn fill_tables(
 ) -> Result<(), NodeError> {
     // A newer release may have completed its tables since the standby's last check.
     migrate::check_current(&prepared.store).await?;
-    let tables = Tables {
+    let mut tables = Tables {
         store: prepared.store.clone(),
         writer: writer.clone(),
         ours: Compatibility::of(prepared),
         apps: prepared.app_loader.progress(),
     };
-    tables.fill(Pace::Full).await?;
-    started::record(&prepared.store, writer, &prepared.applications()).await?;
+    if prepared.app_loader.is_deferred() {
+        tables.apps.mark_changed();
+    } else {
+        tables.fill(Pace::Full).await?;
+        started::record(&prepared.store, writer, &prepared.applications()).await?;
+    }
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("backfill", async move {
         shutdown.run(tables.keep_complete()).await;
@@ -116,10 +121,12 @@ impl Tables {
         }
     }
 
-    /// One instance suffices for the work in the background.
+    /// One instance suffices for the work in the background. An instance that is starting may be waiting for that work.
     async fn is_longest_active(&self) -> Result<bool, NodeError> {
         let own = self.writer.fence().generation();
-        Ok(self.other_instances().await?.iter().all(|lease| lease.generation > own))
+        let others = self.other_instances().await?;
+        let mut serving = others.iter().filter(|it| Profile::of(it).is_none_or(|it| it.ready));
+        Ok(serving.all(|lease| lease.generation > own))
     }
 
     async fn has_older_instance(&self, ours: &Compatibility) -> Result<bool, NodeError> {

@@ -1,13 +1,14 @@
 //! Keeps an instance on the applications that the database lists.
 //!
 //! An instance checks the list after it has acquired a lease term, and polls it in every role. A standby, or an
-//! instance that is starting, switches between two terms. In hot-hot it then waits until every active instance
-//! can run the new packages. A serving instance [switches in stages](crate::lifecycle::active).
+//! instance that is starting, switches between two terms. It then waits for the same barriers as a serving
+//! instance, which [switches in stages](crate::lifecycle::active), or serves at once and joins that switch.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node_config::NodeConfiguration;
+use quorate_node_flow_runner::catalog::Catalog;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{
@@ -16,7 +17,7 @@ use quorate_storage::{
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::cordapps::{AppLoader, Refusal};
+use crate::cordapps::{AppLoader, Refusal, are_filled, started, stay_usable};
 use crate::error::NodeError;
 use crate::lifecycle::notary::retry_while_locked;
 use crate::lifecycle::prepared::PreparedNode;
@@ -36,7 +37,7 @@ pub(crate) async fn open(
     loop {
         let applications = loader.switch();
         let store = store.with_schemas(applications.schemas.clone())?;
-        let Err(error) = prepare_schema(configuration, &store).await else {
+        let Err(error) = prepare_schema(configuration, &store, &applications.catalog).await else {
             return Ok(store);
         };
         // Another instance may have installed a package with a newer schema meanwhile.
@@ -49,6 +50,7 @@ pub(crate) async fn open(
 async fn prepare_schema(
     configuration: &NodeConfiguration,
     store: &Store,
+    catalog: &Catalog,
 ) -> Result<(), StoreError> {
     if configuration.read_only {
         // Migration is left to the instances that write to the database.
@@ -58,6 +60,8 @@ async fn prepare_schema(
         return migrate::check_current(store).await;
     }
     let migrated = match migrate::check_current(store).await {
+        // The activation decides whether a new package's backfill can run in the background.
+        Ok(()) if started::read(store, catalog).await? != *catalog => Vec::new(),
         // Another instance may hold the lock for hours, while it builds an index for a new package.
         Ok(()) => match migrate::execute(store).await {
             Err(StoreError::Schema(SchemaError::Locked { .. })) => Vec::new(),
@@ -83,7 +87,49 @@ async fn check(loader: &AppLoader, store: &Store) -> Result<(), NodeError> {
     }
 }
 
+/// Where an instance that is becoming active stands in the switch to the listed packages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EntryStage {
+    /// It serves with the started packages, and switches to the others in the background.
+    Write,
+    /// It fills the tables before it serves. It must wait until the other instances query them too.
+    Query,
+    /// All packages are started.
+    Start,
+}
+
 impl PreparedNode {
+    /// Decides how this instance enters a switch that may be in progress. It must hold its lease, and no service may
+    /// be running. `others_serve` says whether another instance serves already. Cancellation-safe.
+    pub(crate) async fn enter_switch(&self, others_serve: bool) -> Result<EntryStage, NodeError> {
+        let loader = &self.app_loader;
+        let target = loader.load(&self.store).await?;
+        if !loader.has_started(&target) {
+            return Err(NodeError::AppsChanged);
+        }
+        let catalog = &target.applications.catalog;
+        if started::read(&self.store, catalog).await? == *catalog {
+            loader.complete_query_stage(catalog.revision());
+            return Ok(EntryStage::Start);
+        }
+        let staged = loader.stage(&self.store, &target).await?;
+        // A node with a small vault starts with all its packages.
+        let is_worthwhile = others_serve || !migrate::is_backfill_short(&self.store).await?;
+        // The other instances may query the new tables only once they are filled. So this check comes last.
+        let defers = is_worthwhile
+            && stay_usable(&staged.schemas, &target.applications.schemas)
+            && are_filled(&self.store, staged.schemas.clone()).await?
+            && !are_filled(&self.store, loader.packaged_schemas()).await?;
+        if !defers {
+            loader.complete_query_stage(catalog.revision());
+            return Ok(EntryStage::Query);
+        }
+        self.store.query_with_schemas(staged.schemas.clone())?;
+        loader.defer(staged);
+        tracing::info!("serving without the new packages until their tables are filled");
+        Ok(EntryStage::Write)
+    }
+
     /// Fails with [`NodeError::AppsChanged`] if the database lists other packages than this instance
     /// runs. They are then loaded and ready for [`Self::switch_apps`]. Cancellation-safe.
     pub(crate) async fn check_apps(&self) -> Result<(), NodeError> {
@@ -128,7 +174,7 @@ impl AppWatcher {
     /// [`NodeError::AppsChanged`], so that no service starts without them.
     pub(crate) async fn new(prepared: &PreparedNode, writer: &Writer) -> Result<Self, NodeError> {
         let configuration = &prepared.configuration;
-        let running = prepared.applications();
+        let running = Arc::clone(&prepared.app_loader.progress().borrow().written);
         let watcher = Self {
             loader: Arc::clone(&prepared.app_loader),
             store: prepared.store.clone(),
@@ -139,7 +185,10 @@ impl AppWatcher {
         };
         let installed = watcher.poll(STARTUP_MIGRATION_TIMEOUT).await;
         // Check after a failure too, because other instances may be waiting for this one to switch.
-        prepared.check_apps().await?;
+        if prepared.app_loader.load(&prepared.store).await?.applications.catalog != running.catalog
+        {
+            return Err(NodeError::AppsChanged);
+        }
         match installed {
             // The polling task repeats the attempt and logs the error.
             Err(NodeError::Commit(CommitError::Rejected(_))) => {}
