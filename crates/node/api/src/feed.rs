@@ -116,7 +116,7 @@ async fn open(server: &ServerState, caller: &Caller, method: Method) -> RpcResul
 /// incarnation. A cursor before the first update belongs to every incarnation.
 pub fn check_cursor(cursor: VaultCursor, incarnation: u64) -> RpcResult<VaultCursor> {
     if cursor.incarnation == incarnation || cursor.position == 0 {
-        return Ok(VaultCursor::new(incarnation, cursor.position));
+        return Ok(VaultCursor { incarnation, ..cursor });
     }
     let message = format!(
         "cursor {cursor} is from before this node's database was restored: updates before it may \

@@ -345,12 +345,14 @@ async fn vault_track(
     caller: Caller,
     request: proto::VaultTrackRequest,
 ) -> Reply<Feed<proto::VaultUpdate>> {
-    let cursor = api::VaultCursor::new(request.incarnation, request.cursor);
+    let cursor =
+        api::VaultCursor::new(request.incarnation, request.cursor).with_revision(request.revision);
     let after = (!request.from_now).then_some(cursor);
     let (start, updates) = feed::vault(server, caller, after).await?;
     let position = proto::VaultUpdate {
         cursor: start.position,
         incarnation: start.incarnation,
+        revision: start.revision,
         position_only: true,
         ..Default::default()
     };

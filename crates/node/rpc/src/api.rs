@@ -541,15 +541,24 @@ pub struct VaultCursor {
     pub incarnation: u64,
     /// The position among the updates of that incarnation.
     pub position: u64,
+    /// Identifies the updates after `position` if archiving had changed them when the node issued the
+    /// cursor. Otherwise it is 0.
+    pub revision: u64,
 }
 
 impl VaultCursor {
     /// The cursor before the first vault update of any incarnation.
     pub const START: Self = Self::new(0, 0);
 
-    /// Creates a cursor from its two parts.
+    /// Creates a cursor with revision 0.
     pub const fn new(incarnation: u64, position: u64) -> Self {
-        Self { incarnation, position }
+        Self { incarnation, position, revision: 0 }
+    }
+
+    /// Returns the cursor with another revision.
+    #[must_use]
+    pub const fn with_revision(self, revision: u64) -> Self {
+        Self { revision, ..self }
     }
 }
 
@@ -565,9 +574,12 @@ impl JsonSchema for VaultCursor {
 
 impl fmt::Display for VaultCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.incarnation {
-            0 => write!(f, "{}", self.position),
-            incarnation => write!(f, "{incarnation}-{}", self.position),
+        match *self {
+            Self { incarnation: 0, position, revision: 0 } => write!(f, "{position}"),
+            Self { incarnation, position, revision: 0 } => write!(f, "{incarnation}-{position}"),
+            Self { incarnation, position, revision } => {
+                write!(f, "{incarnation}-{position}-{revision}")
+            }
         }
     }
 }
@@ -576,8 +588,9 @@ impl FromStr for VaultCursor {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (incarnation, position) = text.split_once('-').unwrap_or(("0", text));
-        Ok(Self::new(incarnation.parse()?, position.parse()?))
+        let (incarnation, rest) = text.split_once('-').unwrap_or(("0", text));
+        let (position, revision) = rest.split_once('-').unwrap_or((rest, "0"));
+        Ok(Self::new(incarnation.parse()?, position.parse()?).with_revision(revision.parse()?))
     }
 }
 

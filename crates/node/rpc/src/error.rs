@@ -29,7 +29,8 @@ pub enum ErrorCode {
     NotFound,
     /// The target of the call exists, but its current state does not allow the operation.
     Conflict,
-    /// The cursor was issued before the node's database was restored, or not by this node.
+    /// The cursor was issued before the node's database was restored, or before archiving changed the
+    /// later updates, or not by this node.
     StaleCursor,
     /// An earlier attempt at the call may have taken effect, but a database restore has erased any
     /// record of it.

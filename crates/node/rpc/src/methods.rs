@@ -471,7 +471,8 @@ methods! {
     ///
     /// The returned cursor is that of the last update, or the starting cursor if there is none.
     /// Repeating a call with the same cursor returns the same updates. Returns `STALE_CURSOR` if the
-    /// node's database has been restored since the cursor was issued.
+    /// node's database has been restored since the cursor was issued, or if archiving has changed the
+    /// later updates.
     VaultTrack {
         call: fn vault_updates(
             /// Return updates after this cursor. Defaults to the latest update.

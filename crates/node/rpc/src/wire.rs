@@ -392,6 +392,7 @@ convert!(api::VaultUpdate => proto::VaultUpdate:
 |update| abridge::update(proto::VaultUpdate {
     cursor: update.cursor.position,
     incarnation: update.cursor.incarnation,
+    revision: update.cursor.revision,
     tx: update.tx.into_proto(),
     produced: update.produced.into_proto(),
     consumed: update.consumed.into_proto(),
@@ -400,7 +401,7 @@ convert!(api::VaultUpdate => proto::VaultUpdate:
     more: update.more,
 }),
 |_, update| Ok(api::VaultUpdate {
-    cursor: api::VaultCursor::new(update.incarnation, update.cursor),
+    cursor: api::VaultCursor::new(update.incarnation, update.cursor).with_revision(update.revision),
     tx: Wire::from_proto("tx", update.tx)?,
     produced: Wire::from_proto("produced", update.produced)?,
     consumed: Wire::from_proto("consumed", update.consumed)?,

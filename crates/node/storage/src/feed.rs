@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use quorate_ledger::vault::Cursor;
 use quorate_runtime::Backoff;
 use tokio::time::Instant;
 use tracing::debug;
@@ -43,6 +44,60 @@ const POSTGRES_END: &str = "SELECT MAX(block), MIN(CASE
           FROM commit_logs WHERE is_latest = 1) AS logs,
         txid_current_snapshot() AS snapshot, txid_snapshot_xmin(snapshot) AS oldest,
         LATERAL (SELECT (locker - oldest) & 4294967295 AS distance) AS widened";
+
+/// The setting with the [`FeedRevision`], as two numbers.
+const REVISION_SETTING: &str = "vaultFeedRevision";
+
+/// How often, and how far, archiving has changed the past of the vault feed (decision 0072).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FeedRevision {
+    /// The number of commits that have pruned or imported vault states.
+    number: u64,
+    /// The highest position that one of them has removed or restored.
+    horizon: u64,
+}
+
+impl FeedRevision {
+    /// Returns the number that identifies the updates after `cursor`. It changes whenever archiving
+    /// may have changed them, and is 0 as long as it has not.
+    pub fn after(self, cursor: Cursor) -> u64 {
+        if cursor.0 < self.horizon { self.number } else { 0 }
+    }
+
+    pub(crate) fn horizon(self) -> u64 {
+        self.horizon
+    }
+
+    pub(crate) async fn read(connection: &mut Connection) -> Result<Self, Error> {
+        let operation = "reading the revision of the vault feed";
+        let sql = "SELECT value FROM settings WHERE name = $1";
+        let row = connection.fetch_one(operation, sql, values![REVISION_SETTING]).await?;
+        let Some(row) = row else { return Ok(Self::default()) };
+        Self::parse(&row.text(0)?)
+            .ok_or_else(|| Error::corrupt("revision of the vault feed", "it is not two numbers"))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (number, horizon) = text.split_once(' ')?;
+        Some(Self { number: number.parse().ok()?, horizon: horizon.parse().ok()? })
+    }
+
+    /// Records that the open commit, which must exclude all writers, removes or restores positions up
+    /// to `last`. `None` means that it leaves the feed unchanged.
+    pub(crate) async fn advance(
+        connection: &mut Connection,
+        last: Option<i64>,
+    ) -> Result<(), Error> {
+        let Some(last) = last else { return Ok(()) };
+        let current = Self::read(connection).await?;
+        let number = current.number.saturating_add(1);
+        let horizon = current.horizon.max(last.unsigned_abs());
+        let sql = "INSERT INTO settings (name, value) VALUES ($1, $2)
+                   ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+        let parameters = values![REVISION_SETTING, format!("{number} {horizon}")];
+        connection.execute("revising the vault feed", sql, parameters).await.map(drop)
+    }
+}
 
 /// How far one snapshot shows the feeds.
 #[derive(Clone, Copy)]

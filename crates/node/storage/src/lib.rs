@@ -136,6 +136,7 @@ pub use distributions::{Holding, StoredDistribution};
 pub use drafts::{Draft, delete_draft, delete_outdated_drafts};
 pub use dump::{DumpError, RestoreConditions};
 pub use error::{DbMessage, Error, SchemaError};
+pub use feed::FeedRevision;
 pub use instances::{FlowChangePage, PendingRequest, StoredFlow};
 pub use lease::Fence;
 pub use logins::KnownLogin;

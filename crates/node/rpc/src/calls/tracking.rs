@@ -183,7 +183,8 @@ impl VaultTracker {
                 let first = first.ok_or_else(|| {
                     Status::unavailable("the vault update stream closed before its first message")
                 })?;
-                let start = VaultCursor::new(first.incarnation, first.cursor);
+                let start =
+                    VaultCursor::new(first.incarnation, first.cursor).with_revision(first.revision);
                 Ok(Response::new((stream, start)))
             })
             .await?;
@@ -204,12 +205,13 @@ impl VaultTracker {
 
     /// Waits indefinitely for the next vault update, reconnecting as often as needed. Fails if the
     /// node returns a permanent error, for example because the user has lost the permission.
-    /// After a restore of the node's database the error is [`ErrorCode::StaleCursor`], and the
-    /// application must query the vault again. Cancellation-safe.
+    /// After a restore of the node's database, or if archiving has changed the unread updates, the error
+    /// is [`ErrorCode::StaleCursor`], and the application must query the vault again. Cancellation-safe.
     pub async fn next(&mut self) -> Result<VaultUpdate, ClientError> {
         loop {
             let message = self.feed.next_message(self.position).await?;
-            let cursor = VaultCursor::new(message.incarnation, message.cursor);
+            let cursor = VaultCursor::new(message.incarnation, message.cursor)
+                .with_revision(message.revision);
             let is_duplicate = self.position.is_some_and(|last| cursor.position <= last.position);
             if message.position_only || is_duplicate {
                 continue;
@@ -225,6 +227,7 @@ fn track_request(position: Option<VaultCursor>) -> proto::VaultTrackRequest {
     proto::VaultTrackRequest {
         cursor: position.map_or(0, |cursor| cursor.position),
         incarnation: position.map_or(0, |cursor| cursor.incarnation),
+        revision: position.map_or(0, |cursor| cursor.revision),
         from_now: position.is_none(),
     }
 }

@@ -126,12 +126,12 @@ impl Queries {
     fn to_api_update(
         reader: &StateReader<'_>,
         update: VaultUpdate,
-        incarnation: u64,
+        cursor_at: impl Fn(Cursor) -> api::VaultCursor,
     ) -> api::VaultUpdate {
         let states =
             |states: Vec<StateAndRef>| states.into_iter().map(|s| reader.to_api_state(s)).collect();
         api::VaultUpdate {
-            cursor: api::VaultCursor::new(incarnation, update.cursor.0),
+            cursor: cursor_at(update.cursor),
             tx: update.tx,
             produced: states(update.produced),
             consumed: states(update.consumed),
@@ -153,12 +153,29 @@ impl Queries {
         let scope = scope
             .as_ref()
             .map(|accounts| updates::Scope { accounts, fresh_keys: &self.fresh_keys });
-        let batch = updates::read(&self.store, Cursor(after.position), limit, scope.as_ref());
+        let start = Cursor(after.position);
+        // A client that has received nothing yet can start with any revision.
+        let expected_revision = match after.position {
+            0 => self.store.vault_feed_revision().await.map_err(store_error)?.after(start),
+            _ => after.revision,
+        };
+        let batch = updates::read(&self.store, start, limit, scope.as_ref());
         let batch = self.limited_reads.run(caller, batch).await.map_err(store_error)?;
         // Read the incarnation last, because a read-only node keeps running through a restore.
         let incarnation = self.incarnation().await?;
         check_cursor(*after, incarnation)?;
-        let end = api::VaultCursor::new(incarnation, batch.end.0);
+        let revision = self.store.vault_feed_revision().await.map_err(store_error)?;
+        if revision.after(start) != expected_revision {
+            let message = format!("updates after cursor {after} were archived or imported");
+            return Err(RpcError::new(ErrorCode::StaleCursor, message).with_remedy(
+                "discard what you derived from the updates; then track from now and query the vault \
+                 again, or track from cursor 0 once the archive job has finished",
+            ));
+        }
+        let cursor_at = move |at: Cursor| {
+            api::VaultCursor::new(incarnation, at.0).with_revision(revision.after(at))
+        };
+        let end = cursor_at(batch.end);
         if batch.is_exhausted {
             if end.position > after.position {
                 *after = end;
@@ -170,7 +187,7 @@ impl Queries {
             let applications = node.applications();
             let reader = StateReader::new(&applications);
             let updates = batch.updates.into_iter().take_while(|_| !reader.should_end_page());
-            updates.map(|it| Self::to_api_update(&reader, it, incarnation)).collect()
+            updates.map(|it| Self::to_api_update(&reader, it, cursor_at)).collect()
         };
         let updates: Vec<_> = self.with_apps(read).await?;
         let cursor = match updates.len() == count {

@@ -13,6 +13,8 @@ use quorate_ledger::{
 };
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_archive::{ArchiveError, Job, JobState, Task};
+use quorate_rpc::api::VaultCursor;
+use quorate_rpc::{ClientError, ErrorCode, TrackFrom};
 use quorate_storage::{ArchiveFile, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, hostile};
@@ -195,6 +197,42 @@ async fn coin_returns_to_a_running_node_that_has_archived_its_history() {
     assert_eq!(ledger(&world).await[0].len(), 3, "the backchain is stored again");
     pay(&client_a, "40", "PartyB").await.unwrap();
     stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn vault_cursor_is_stale_if_archiving_changes_later_updates() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "7").await;
+    a.stop().await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    record_chain(&store, 2).await;
+    store.close().await;
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    let next = async |cursor: VaultCursor| -> Result<VaultCursor, ClientError> {
+        let mut tracker = client.vault_track(TrackFrom::Cursor(cursor)).await?;
+        Ok(tracker.next().await?.cursor)
+    };
+    let unconsumed = next(VaultCursor::START).await.unwrap();
+    let produced = next(unconsumed).await.unwrap();
+    let consumed = next(produced).await.unwrap();
+
+    let files = archive(&world, "PartyA").await;
+    assert_eq!(next(produced).await.unwrap_err().code(), Some(ErrorCode::StaleCursor));
+    let now = client.vault_track(TrackFrom::Now).await.unwrap().cursor();
+    assert_eq!(now, Some(consumed));
+    issue(&client, "8").await;
+    let latest = next(consumed).await.unwrap();
+
+    // A new replay passes the gap, until an import fills it.
+    let replayed = next(VaultCursor::START).await.unwrap();
+    assert_eq!(replayed.to_string().parse::<VaultCursor>().unwrap(), replayed);
+    assert_eq!(next(replayed).await.unwrap(), latest);
+    assert_eq!(import(&world, "PartyA", &files).await, Ok(2));
+    assert_eq!(next(replayed).await.unwrap_err().code(), Some(ErrorCode::StaleCursor));
+    assert_eq!(next(consumed).await.unwrap(), latest);
+    stop_all([a, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,7 @@ use super::{BatchError, Control};
 use crate::archived::{Import, Pruning, RunId};
 use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
+use crate::feed::FeedRevision;
 use crate::prepare::PreparedRecording;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::RejectionError;
@@ -26,7 +27,7 @@ batch!(WRITE_ATTACHMENT_TOMBSTONES, 1, [file: Bytes],
     "INSERT INTO archived_attachments (id, archive) SELECT d.file, $1 FROM {rows} WHERE true
      ON CONFLICT (id) DO UPDATE SET archive = excluded.archive");
 batch!(READ_STATES, 0, [tx: Bytes],
-    "SELECT v.tx_id, v.idx, v.status FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}
+    "SELECT v.tx_id, v.idx, v.consumed_seq FROM {rows} JOIN vault_states v ON v.tx_id = {key d.tx}
      WHERE v.state IS NOT NULL");
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
@@ -131,10 +132,13 @@ pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Resul
 
     let ids = id_rows(pruning.transactions.iter().map(|(tx, _)| tx));
     let mut states = Vec::new();
+    let mut last_position = None;
     let found = control.read(operation, &READ_STATES, &[], ids.clone());
     for row in found.await? {
         states.extend(values![row.bytes(0)?, row.int(1)?]);
+        last_position = last_position.max(row.opt_int(2)?);
     }
+    FeedRevision::advance(control.connection, last_position).await?;
     let schemas = control.schemas;
     for mapped in &schemas.mapped {
         let deleted = control.write(operation, &mapped.remove, &[], states.clone());
@@ -176,6 +180,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
     let mut transactions = Vec::new();
     let mut states = BTreeMap::new();
     let mut times = Vec::new();
+    let mut last_position = None;
     for (prepared, archived) in &recordings {
         transactions.extend(values![
             &prepared.tx,
@@ -193,6 +198,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
                 consumed: Some((state.consumed_position, state.consumed_by)),
             };
             states.insert(output.state.reference, restored);
+            last_position = last_position.max(Some(state.consumed_position));
             times.extend(values![
                 &prepared.tx,
                 state.index,
@@ -201,6 +207,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
             ]);
         }
     }
+    FeedRevision::advance(control.connection, last_position).await?;
     let generation = values![int(control.fence.generation())?];
     control.write(operation, &RESTORE_TRANSACTIONS, &generation, transactions).await?;
     let keys = states.keys().flat_map(|state| values![&state.tx, state.index]);

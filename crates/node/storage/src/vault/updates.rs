@@ -8,7 +8,7 @@ use quorate_ledger::vault::{Cursor, VaultUpdate, page_length};
 
 use crate::Store;
 use crate::error::{DriverError, Error, ErrorContext};
-use crate::feed::{FeedEnd, FeedWait, POSITIONS_PER_BLOCK, last_position};
+use crate::feed::{FeedEnd, FeedRevision, FeedWait, POSITIONS_PER_BLOCK, last_position};
 use crate::sql::{Connection, values};
 
 /// Maximum number of vault updates that one call returns.
@@ -59,7 +59,8 @@ impl Entry {
 impl Store {
     /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
     /// A caller that continues from the cursor of the last update receives every update exactly
-    /// once. Large updates shorten the result; see [`page_length`].
+    /// once, unless the [revision](Self::vault_feed_revision) changes. Large updates shorten the result;
+    /// see [`page_length`].
     ///
     /// The result is empty only if no update was committed before the call. It may therefore wait for
     /// another instance's commit in progress.
@@ -100,9 +101,16 @@ impl Store {
             });
             let (end, last) = reading.await?;
             if wait.is_complete(end).await? {
-                return Ok(Cursor(last.unwrap_or(0).unsigned_abs()));
+                // The latest updates may be archived.
+                let horizon = self.vault_feed_revision().await?.horizon();
+                return Ok(Cursor(last.unwrap_or(0).unsigned_abs().max(horizon)));
             }
         }
+    }
+
+    /// Returns the revision of the vault feed. A reader calls this after it has read updates.
+    pub async fn vault_feed_revision(&self) -> Result<FeedRevision, Error> {
+        FeedRevision::read(&mut self.reader().await?).await
     }
 
     /// Returns the highest cursor that no future vault update precedes, once the commits in progress
