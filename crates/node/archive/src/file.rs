@@ -16,7 +16,9 @@ use quorate_identity::SecureHash;
 use quorate_identity::hash::{HASH_BYTES, Hasher};
 use quorate_ledger::limits::{MAX_ATTACHMENT_BYTES, MAX_VALUE_BYTES};
 use quorate_ledger::{AttachmentId, SignaturesError, Timestamp, TxId};
-use quorate_storage::{ArchivedAttachment, ArchivedTransaction};
+use quorate_storage::{
+    ArchivedAttachment, ArchivedTransaction, FrameError, FrameReader, FrameWriter,
+};
 
 /// The first bytes of an archive. The last one is the version of the format.
 const MAGIC: [u8; 8] = *b"QRTARCH\x01";
@@ -69,10 +71,18 @@ pub enum FileError {
     Signatures(#[from] Box<SignaturesError>),
 }
 
+impl From<FrameError> for FileError {
+    fn from(error: FrameError) -> Self {
+        match error {
+            FrameError::Io(error) => Self::Io(error),
+            FrameError::Damaged { offset, reason } => Self::Damaged { offset, reason },
+        }
+    }
+}
+
 /// Writes an archive. The file is valid only after [`Encoder::finish`].
 pub(crate) struct Encoder<W> {
-    output: W,
-    hasher: Hasher,
+    frames: FrameWriter<W>,
 }
 
 impl<W: Write> Encoder<W> {
@@ -83,9 +93,7 @@ impl<W: Write> Encoder<W> {
     }
 
     pub(crate) fn without_header(output: W) -> io::Result<Self> {
-        let mut encoder = Self { output, hasher: Hasher::default() };
-        encoder.write(&MAGIC)?;
-        Ok(encoder)
+        Ok(Self { frames: FrameWriter::new(output, &MAGIC)? })
     }
 
     pub(crate) fn append(&mut self, record: &Record) -> io::Result<()> {
@@ -95,30 +103,21 @@ impl<W: Write> Encoder<W> {
     /// Ends and flushes the file, and returns its SHA-256 checksum.
     pub(crate) fn finish(mut self) -> io::Result<SecureHash> {
         self.append(&Record::End)?;
-        self.output.flush()?;
-        Ok(self.hasher.hash())
+        let checksum = self.frames.checksum();
+        self.frames.into_inner().flush()?;
+        Ok(checksum)
     }
 
     pub(crate) fn write_frame(&mut self, record: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(record.len()).map_err(io::Error::other)?;
-        self.write(&length.to_le_bytes())?;
-        self.write(record)?;
-        let hash = self.hasher.hash();
-        self.write(hash.as_bytes())
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hasher.update(bytes);
-        self.output.write_all(bytes)
+        self.frames.write_frame(record)?;
+        let hash = self.frames.checksum();
+        self.frames.write_bytes(hash.as_bytes())
     }
 }
 
 /// Reads records, and checks everything except signatures.
 pub(crate) struct Decoder<R> {
-    input: R,
-    hasher: Hasher,
-    position: u64,
-    frame_start: u64,
+    frames: FrameReader<R>,
     incomplete: Option<IncompleteAttachment>,
 }
 
@@ -131,14 +130,8 @@ struct IncompleteAttachment {
 
 impl<R: Read> Decoder<R> {
     pub(crate) fn new(input: R) -> Result<(Self, ArchiveHeader), FileError> {
-        let mut decoder = Self {
-            input,
-            hasher: Hasher::default(),
-            position: 0,
-            frame_start: 0,
-            incomplete: None,
-        };
-        if decoder.read_up_to(MAGIC.len())? != MAGIC {
+        let mut decoder = Self { frames: FrameReader::new(input), incomplete: None };
+        if decoder.frames.read_up_to(MAGIC.len())? != MAGIC {
             return Err(FileError::UnknownFormat);
         }
         let header: ArchiveHeader = decoder.read_frame()?;
@@ -157,7 +150,7 @@ impl<R: Read> Decoder<R> {
                 false => "an attachment does not match its id",
             },
             _ if self.incomplete.is_some() => "an attachment is incomplete",
-            Record::End if !self.read_up_to(1)?.is_empty() => "data follows the last record",
+            Record::End if !self.frames.read_up_to(1)?.is_empty() => "data follows the last record",
             Record::Transaction(id, archived) if archived.transaction.id() != *id => {
                 "a transaction does not match its id"
             }
@@ -191,47 +184,25 @@ impl<R: Read> Decoder<R> {
 
     /// Returns the number of bytes that have been read.
     pub(crate) fn position(&self) -> u64 {
-        self.position
+        self.frames.position()
     }
 
     /// Returns the SHA-256 checksum of the bytes that have been read.
     pub(crate) fn checksum(&self) -> SecureHash {
-        self.hasher.hash()
+        self.frames.checksum()
     }
 
     fn read_frame<T: BorshDeserialize>(&mut self) -> Result<T, FileError> {
-        self.frame_start = self.position;
-        let length = u32::try_from_slice(&self.read_exactly(size_of::<u32>())?)? as usize;
-        if length > MAX_RECORD_BYTES {
-            return Err(self.damaged("a record is too large"));
-        }
-        let record = self.read_exactly(length)?;
-        let expected = self.hasher.hash();
-        if self.read_exactly(HASH_BYTES)? != expected.as_bytes() {
+        let record = self.frames.read_frame(MAX_RECORD_BYTES)?;
+        let expected = self.frames.checksum();
+        if self.frames.read_exactly(HASH_BYTES)? != expected.as_bytes() {
             return Err(self.damaged("a record does not match its checksum"));
         }
         borsh::from_slice(&record).map_err(|_| self.damaged("a record cannot be decoded"))
     }
 
-    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
-        let bytes = self.read_up_to(length)?;
-        match bytes.len() == length {
-            true => Ok(bytes),
-            false => Err(self.damaged("the file is truncated")),
-        }
-    }
-
-    fn read_up_to(&mut self, length: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        let mut limited = self.input.by_ref().take(length as u64);
-        self.position += limited.read_to_end(&mut bytes)? as u64;
-        self.hasher.update(&bytes);
-        Ok(bytes)
-    }
-
     fn damaged(&self, reason: &'static str) -> FileError {
-        let offset = self.frame_start;
-        FileError::Damaged { offset, reason }
+        self.frames.damaged(reason).into()
     }
 }
 

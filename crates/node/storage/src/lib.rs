@@ -35,6 +35,7 @@
 //! | `sql` | One interface to both engines |
 //! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
 //! | `processes` | Inspects and kills the other processes of this host |
+//! | `framed_file` | The frames of history archives and notary snapshots |
 //! | `driver` | The PostgreSQL and SQLite drivers; TLS |
 //!
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
@@ -70,6 +71,7 @@ mod failpoints;
 mod feed;
 mod filter;
 mod forged;
+mod framed_file;
 mod instances;
 pub mod lease;
 mod logins;
@@ -137,6 +139,7 @@ pub use drafts::{Draft, delete_draft, delete_outdated_drafts};
 pub use dump::{DumpError, RestoreConditions};
 pub use error::{DbMessage, Error, SchemaError};
 pub use feed::FeedRevision;
+pub use framed_file::{FrameError, FrameReader, FrameWriter};
 pub use instances::{FlowChangePage, PendingRequest, StoredFlow};
 pub use lease::Fence;
 pub use logins::KnownLogin;

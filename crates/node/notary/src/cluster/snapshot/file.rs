@@ -12,8 +12,7 @@ use std::io::{self, Read, Write};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::SecureHash;
-use quorate_identity::hash::Hasher;
-use quorate_storage::Spends;
+use quorate_storage::{FrameError, FrameReader, FrameWriter, Spends};
 
 use crate::cluster::{RecordError, RecordKeys};
 
@@ -70,63 +69,60 @@ pub enum FileError {
     Changed,
 }
 
+impl From<FrameError> for FileError {
+    fn from(error: FrameError) -> Self {
+        match error {
+            FrameError::Io(error) => Self::Io(error),
+            FrameError::Damaged { offset, reason } => Self::Damaged { offset, reason },
+        }
+    }
+}
+
 /// Returns the associated data of the frame that follows the hashed bytes.
-fn purpose(earlier_bytes: &Hasher) -> String {
-    format!("snapshot {}", earlier_bytes.hash())
+fn purpose(earlier_bytes: SecureHash) -> String {
+    format!("snapshot {earlier_bytes}")
 }
 
 /// Writes frames.
 pub(super) struct Encoder<W> {
-    output: W,
+    frames: FrameWriter<W>,
     keys: RecordKeys,
-    hasher: Hasher,
 }
 
 impl<W: Write> Encoder<W> {
     /// Writes everything before the first page.
     pub(super) fn new(output: W, keys: RecordKeys) -> io::Result<Self> {
-        let mut encoder = Self { output, keys, hasher: Hasher::default() };
-        encoder.write(&MAGIC)?;
+        let mut encoder = Self { frames: FrameWriter::new(output, &MAGIC)?, keys };
         encoder.write_frame(&Frame::Start)?;
         Ok(encoder)
     }
 
     pub(super) fn write_frame(&mut self, frame: &Frame<'_>) -> io::Result<()> {
         let plaintext = borsh::to_vec(frame)?;
-        let sealed = self.keys.seal(&purpose(&self.hasher), plaintext);
+        let sealed = self.keys.seal(&purpose(self.frames.checksum()), plaintext);
         if sealed.len() > MAX_FRAME_BYTES {
             let reason = format!("a page of the history exceeds {MAX_FRAME_BYTES} bytes");
             return Err(io::Error::other(reason));
         }
-        self.write(&(sealed.len() as u32).to_le_bytes())?;
-        self.write(&sealed)
+        self.frames.write_frame(&sealed)
     }
 
     pub(super) fn into_parts(self) -> (W, RecordKeys) {
-        (self.output, self.keys)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hasher.update(bytes);
-        self.output.write_all(bytes)
+        (self.frames.into_inner(), self.keys)
     }
 }
 
 /// Reads and authenticates frames.
 pub(super) struct Decoder<'a, R> {
-    input: R,
+    frames: FrameReader<R>,
     keys: &'a RecordKeys,
-    hasher: Hasher,
-    position: u64,
-    frame_start: u64,
 }
 
 impl<'a, R: Read> Decoder<'a, R> {
     /// Reads everything before the first page. Also returns a hash that identifies the file.
     pub(super) fn new(input: R, keys: &'a RecordKeys) -> Result<(Self, SecureHash), FileError> {
-        let mut decoder =
-            Self { input, keys, hasher: Hasher::default(), position: 0, frame_start: 0 };
-        if decoder.read_up_to(MAGIC.len())? != MAGIC {
+        let mut decoder = Self { frames: FrameReader::new(input), keys };
+        if decoder.frames.read_up_to(MAGIC.len())? != MAGIC {
             return Err(FileError::UnknownFormat);
         }
         // Only `Start` is ever sealed at this position.
@@ -138,7 +134,7 @@ impl<'a, R: Read> Decoder<'a, R> {
             }
             error => FileError::CannotOpen(error),
         })?;
-        let id = decoder.hasher.hash();
+        let id = decoder.frames.checksum();
         Ok((decoder, id))
     }
 
@@ -149,7 +145,7 @@ impl<'a, R: Read> Decoder<'a, R> {
         let plaintext = opened.map_err(|_| self.damaged("a frame fails authentication"))?;
         let frame = borsh::from_slice::<Frame<'static>>(&plaintext);
         let frame = frame.map_err(|_| self.damaged("a frame cannot be decoded"))?;
-        if matches!(frame, Frame::End { .. }) && !self.read_up_to(1)?.is_empty() {
+        if matches!(frame, Frame::End { .. }) && !self.frames.read_up_to(1)?.is_empty() {
             return Err(self.damaged("data follows the last frame"));
         }
         Ok(frame)
@@ -157,38 +153,16 @@ impl<'a, R: Read> Decoder<'a, R> {
 
     /// Returns the number of bytes that have been read.
     pub(super) fn position(&self) -> u64 {
-        self.position
+        self.frames.position()
     }
 
     /// Returns the error for a fault in the latest frame.
     pub(super) fn damaged(&self, reason: &'static str) -> FileError {
-        let offset = self.frame_start;
-        FileError::Damaged { offset, reason }
+        self.frames.damaged(reason).into()
     }
 
     fn read_sealed(&mut self) -> Result<(String, Vec<u8>), FileError> {
-        self.frame_start = self.position;
-        let purpose = purpose(&self.hasher);
-        let length = u32::try_from_slice(&self.read_exactly(size_of::<u32>())?)? as usize;
-        if length > MAX_FRAME_BYTES {
-            return Err(self.damaged("a frame is too large"));
-        }
-        Ok((purpose, self.read_exactly(length)?))
-    }
-
-    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
-        let bytes = self.read_up_to(length)?;
-        match bytes.len() == length {
-            true => Ok(bytes),
-            false => Err(self.damaged("the file is truncated")),
-        }
-    }
-
-    fn read_up_to(&mut self, length: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        let mut limited = self.input.by_ref().take(length as u64);
-        self.position += limited.read_to_end(&mut bytes)? as u64;
-        self.hasher.update(&bytes);
-        Ok(bytes)
+        let purpose = purpose(self.frames.checksum());
+        Ok((purpose, self.frames.read_frame(MAX_FRAME_BYTES)?))
     }
 }
