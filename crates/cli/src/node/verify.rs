@@ -19,7 +19,15 @@ pub(super) async fn run(options: NodeOptions) -> Result<ExitCode> {
         report.transactions,
         report.in_flight
     );
+    show!("Archived transactions, which were not checked: {}", report.archived);
     show!("Vault states: {}", report.states);
+    if report.known_forgeries.count > 0 {
+        show!("Known forgeries, whose outputs are unspendable: {}", report.known_forgeries.count);
+        print_examples(&report.known_forgeries, ToString::to_string);
+    }
+    if report.awaits_backfill {
+        show!("NOT VERIFIED: indexes and applications' tables, until the node has backfilled them");
+    }
     if report.unverified.count > 0 {
         show!("NOT VERIFIED: {} transaction(s)", report.unverified.count);
         print_examples(&report.unverified, String::clone);

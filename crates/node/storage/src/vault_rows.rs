@@ -1,13 +1,18 @@
-//! Reads the vault's rows without interpreting them, so that they can be verified.
+//! Reads the vault's rows so that they can be verified, and compares what is derived from them.
 
-use quorate_ledger::{StateRef, TxId};
+use quorate_ledger::{StateRef, TransactionState, TxId};
 
 use crate::Store;
 use crate::error::Error;
+use crate::participants::{self, account_columns, decode_fresh_owners};
 use crate::reads::MAX_ROWS;
-use crate::sql::{Row, values};
+use crate::schemas::RowCounts;
+use crate::selection_index::IndexEntry;
+use crate::sql::{Row, Value, values};
 
 const OPERATION: &str = "reading the vault for its verification";
+
+const VAULT_TABLE: &str = "vault_states";
 
 /// A state as the vault has stored it.
 #[derive(Debug, Clone)]
@@ -18,6 +23,7 @@ pub struct VaultRow {
     pub state: Vec<u8>,
     /// Whether the vault counts it as consumed, and why.
     pub status: RowStatus,
+    fresh_owners: Option<Vec<u8>>,
 }
 
 /// Whether a vault state is consumed.
@@ -36,6 +42,14 @@ impl Store {
                        (SELECT COUNT(*) FROM vault_states WHERE produced_seq IS NOT NULL)";
         let rows = self.fetch_rows(OPERATION, sql, values![]).await?;
         rows.first().map_or(Ok((0, 0)), |row| Ok((row.count(0)?, row.count(1)?)))
+    }
+
+    /// Returns the number of transactions that are only in archives. It reads all tombstones.
+    pub async fn count_archived(&self) -> Result<u64, Error> {
+        let sql = "SELECT COUNT(*) FROM archived_transactions a
+                   WHERE NOT EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = a.tx_id)";
+        let mut counts = self.fetch_all(OPERATION, sql, values![], |row| row.count(0)).await?;
+        Ok(counts.pop().unwrap_or_default())
     }
 
     /// Returns the indexes of the outputs of `tx` that are in the vault, in ascending order.
@@ -58,10 +72,80 @@ impl Store {
         after: Option<StateRef>,
         limit: u32,
     ) -> Result<Vec<VaultRow>, Error> {
-        let sql = "SELECT tx_id, idx, state, status, consumed_by FROM vault_states
+        let sql = "SELECT tx_id, idx, state, status, consumed_by, fresh_owners FROM vault_states
                    WHERE (tx_id, idx) > ($1, $2) AND state IS NOT NULL ORDER BY tx_id, idx LIMIT $3";
         let (tx, index) = after.map_or((Vec::new(), 0), |it| (it.tx.as_bytes().to_vec(), it.index));
         self.fetch_all(OPERATION, sql, values![tx, index, limit.min(MAX_ROWS)], decode).await
+    }
+
+    /// Returns a table that lacks the values which queries, balances and coin selection need for `row`,
+    /// whose true content is `state`. The applications' tables must be
+    /// [backfilled](crate::migrate::check_backfilled).
+    ///
+    /// It checks only spendable states. It skips child tables, whose rows depend on the other outputs.
+    pub async fn table_with_wrong_row(
+        &self,
+        row: &VaultRow,
+        state: &TransactionState,
+    ) -> Result<Option<&'static str>, Error> {
+        if row.status != RowStatus::Unconsumed {
+            return Ok(None);
+        }
+        let Ok(fresh_owners) = decode_fresh_owners(row.fresh_owners.clone()) else {
+            return Ok(Some(VAULT_TABLE));
+        };
+        let schemas = self.schemas();
+        let mapped = schemas.rows(state, &fresh_owners, &mut RowCounts::default());
+        let keys = fresh_owners.with_participants(state);
+        let mut columns = vec![
+            ("state_type", Value::from(state.state_type.as_str())),
+            ("contract", Value::from(state.contract.name.as_str())),
+            ("notary", Value::from(state.notary.name.as_str())),
+            ("participants", Value::from(participants::encode(&keys))),
+        ];
+        let accounts = account_columns(&keys).map(Value::from);
+        columns.extend(["account_1", "account_2"].into_iter().zip(accounts));
+        // The states of a removed application keep their entries.
+        if mapped.index_entry.is_some() {
+            let entry = IndexEntry::columns(mapped.index_entry);
+            columns.extend(["pool_key", "subpool_key", "quantity"].into_iter().zip(entry));
+        }
+        if self.lacks_row(row.reference, VAULT_TABLE, columns).await? {
+            return Ok(Some(VAULT_TABLE));
+        }
+        for (schema, expected) in mapped.rows {
+            let table = &schemas.mapped[schema].table;
+            let columns = Vec::from_iter(table.columns.iter().map(|it| it.name).zip(expected));
+            if !table.is_child && self.lacks_row(row.reference, table.name, columns).await? {
+                return Ok(Some(table.name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether `state` is spendable, and has no row with these values in `table`. One statement
+    /// reads both, because the node may consume and prune the state at any time.
+    async fn lacks_row(
+        &self,
+        state: StateRef,
+        table: &str,
+        columns: Vec<(&str, Value)>,
+    ) -> Result<bool, Error> {
+        let mut parameters = values![&state.tx, state.index];
+        let mut conditions = String::new();
+        for (name, value) in columns {
+            parameters.push(value);
+            let number = parameters.len();
+            conditions.push_str(&format!(" AND a.\"{name}\" IS NOT DISTINCT FROM ${number}"));
+        }
+        let sql = format!(
+            "SELECT v.idx FROM vault_states v WHERE v.tx_id = $1 AND v.idx = $2 AND v.status = 0
+                 AND NOT EXISTS
+                     (SELECT 1 FROM \"{table}\" a WHERE a.tx_id = $1 AND a.idx = $2{conditions})"
+        );
+        let mut reader = self.reader().await?;
+        let rows = reader.fetch_dynamic(OPERATION, sql, parameters).await?;
+        Ok(!rows.is_empty())
     }
 }
 
@@ -70,5 +154,10 @@ fn decode(row: &Row) -> Result<VaultRow, Error> {
         (1, consumer) => RowStatus::Consumed(consumer),
         _ => RowStatus::Unconsumed,
     };
-    Ok(VaultRow { reference: row.state_ref(0)?, state: row.bytes(2)?, status })
+    Ok(VaultRow {
+        reference: row.state_ref(0)?,
+        state: row.bytes(2)?,
+        status,
+        fresh_owners: row.opt_bytes(5)?,
+    })
 }

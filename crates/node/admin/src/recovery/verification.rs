@@ -13,7 +13,9 @@ use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{NodeOptions, OfflineNode};
 use quorate_node_flow_runner::notary_status::ask_notary;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{Error, ListedTransaction, MAX_ROWS, RowStatus, Store, VaultRow};
+use quorate_storage::{
+    Error, ListedTransaction, MAX_ROWS, RowStatus, SchemaError, Store, VaultRow, migrate,
+};
 
 use super::ledger::{self, Ledger};
 use super::notaries::with_successors;
@@ -36,6 +38,13 @@ pub struct VerificationReport {
     pub transactions: u64,
     /// The number of transactions that were skipped, because they are not final yet.
     pub in_flight: u64,
+    /// The number of transactions that were not checked, because they are only in archives.
+    pub archived: u64,
+    /// The forgeries under a retired notary's key, and their descendants, whose outputs the node has
+    /// already made unspendable. They are not faults.
+    pub known_forgeries: Examples<TxId>,
+    /// Whether the indexes and the applications' tables were skipped, because a backfill is pending.
+    pub awaits_backfill: bool,
     /// The number of vault states that were checked, including consumed ones.
     pub states: u64,
     /// Descriptions of the transactions and states that are damaged or contradict each other.
@@ -49,7 +58,7 @@ pub struct VerificationReport {
 impl VerificationReport {
     /// Returns whether every check has run, whatever it has found.
     pub fn is_complete(&self) -> bool {
-        self.unverified.count == 0 && self.silent_notaries.is_empty()
+        self.unverified.count == 0 && self.silent_notaries.is_empty() && !self.awaits_backfill
     }
 }
 
@@ -68,6 +77,12 @@ pub async fn verify_ledger(
         let mut verification =
             Verification { ledger, store, report: VerificationReport::default() };
         let (transactions, states) = store.ledger_size().await?;
+        verification.report.archived = store.count_archived().await?;
+        verification.report.awaits_backfill = match Box::pin(migrate::check_backfilled(store)).await
+        {
+            Err(Error::Schema(SchemaError::NotCurrent { .. })) => true,
+            result => result.map(|()| false)?,
+        };
         Box::pin(verification.check_transactions(transactions, on_progress)).await?;
         Box::pin(verification.check_vault(states, on_progress)).await?;
         Ok(verification.report)
@@ -130,7 +145,11 @@ impl Verification<'_> {
             Err(rejection @ (Rejection::Unverified(_) | Rejection::MissingContract(_))) => {
                 self.report.unverified.add(describe(rejection))
             }
-            Err(rejection) => self.add_fault(describe(rejection)),
+            Err(rejection) => match self.ledger.forgeries.contains(id).await {
+                Ok(true) => self.report_forgery(id).await?,
+                Ok(false) => self.add_fault(describe(rejection)),
+                Err(error) => self.report.unverified.add(describe(Rejection::Unverified(error))),
+            },
         }
         let wire = stored.transaction.wire();
         let consumed = self.store.consumed_among(wire.inputs()).await?;
@@ -160,6 +179,18 @@ impl Verification<'_> {
                     StateRef::new(id, index)
                 ));
             }
+        }
+        Ok(())
+    }
+
+    /// A forgery stays in the database for ever, but is harmless once its outputs are marked.
+    async fn report_forgery(&mut self, id: TxId) -> Result<(), Error> {
+        match self.store.with_spendable_outputs(&[id]).await?.is_empty() {
+            true => self.report.known_forgeries.add(id),
+            false => self.add_fault(format!(
+                "transaction {id} is a forgery whose outputs are still spendable; start the node, \
+                 which marks them"
+            )),
         }
         Ok(())
     }
@@ -208,6 +239,11 @@ impl Verification<'_> {
         };
         if TransactionState::decode(&row.state).ok().as_ref() != Some(&output.state) {
             self.add_fault(format!("state {reference} differs from its transaction's output"));
+        }
+        if !self.report.awaits_backfill
+            && let Some(table) = self.store.table_with_wrong_row(row, &output.state).await?
+        {
+            self.add_fault(format!("state {reference} has a wrong or missing row in {table}"));
         }
         if let RowStatus::Consumed(Some(consumer)) = row.status {
             if let Some(found) = self.final_transaction(consumer).await? {

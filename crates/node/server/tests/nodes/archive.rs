@@ -25,6 +25,7 @@ use crate::ledger_recovery::{
     wait_until_idle,
 };
 use crate::notary_recovery::{self, commit};
+use crate::verification::assert_consistent;
 use crate::world::*;
 
 async fn wait_for_job(store: &Store) -> Job {
@@ -191,6 +192,7 @@ async fn coin_returns_to_a_running_node_that_has_archived_its_history() {
     wait_until_idle([&client_a, &client_b]).await;
     start_flow(&client_a, "test.Nap", json!({ "millis": 600_000 })).await;
     assert_eq!(pruned(&archive(&world, "PartyA").await), 2);
+    assert_eq!(assert_consistent(&world, "PartyA").await.archived, 2);
 
     pay(&client_b, "40", "PartyA").await.unwrap();
     until("the payee has the payment", async || balance(&client_a).await == 4_000).await;

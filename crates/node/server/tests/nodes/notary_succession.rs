@@ -21,6 +21,7 @@ use crate::ledger_recovery::recover;
 use crate::map_service::{keys_in, wait_for_warning};
 use crate::notary_recovery::{command, commit};
 use crate::notary_retirement::{retire, signed};
+use crate::verification::{assert_consistent, verify};
 use crate::world::*;
 
 async fn coin(client: &Client, amount: &str) -> StateRef {
@@ -216,12 +217,18 @@ async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
     assert_eq!(forgeries.movable.first, [genuine]);
     assert!(!report.is_complete());
     command(&world, "PartyA", acknowledge::recovery).await.unwrap().unwrap();
+    assert_contains(&verify(&world, "PartyA").await.faults.first.join("\n"), "still spendable");
 
     let a = world.start("PartyA").await;
     let client = a.client().await;
     move_to(&client, genuine, "Second").await.unwrap();
     assert_eq!(run_ok(&client, "cash.Balance", json!({})).await[0]["available"], "10.00");
+    let store = connect_store(&world.directory("PartyA")).await;
+    let is_marked = async || store.marked_forgeries(None, 1).await.unwrap().len() == 1;
+    until("the forgery is marked", is_marked).await;
+    store.close().await;
     a.stop().await;
+    assert_eq!(assert_consistent(&world, "PartyA").await.known_forgeries.count, 1);
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.is_complete() && report.notaries.forgeries.movable.count == 0, "{report:?}");
     second.stop().await;

@@ -8,11 +8,11 @@ use crate::ledger_recovery::{back_up, edit_database, put_back};
 use crate::notary_recovery::command;
 use crate::world::*;
 
-async fn verify(world: &TestNetwork, node: &str) -> VerificationReport {
+pub(crate) async fn verify(world: &TestNetwork, node: &str) -> VerificationReport {
     command(world, node, async |options| verify_ledger(options, &|_, _, _| {}).await.unwrap()).await
 }
 
-async fn assert_consistent(world: &TestNetwork, node: &str) -> VerificationReport {
+pub(crate) async fn assert_consistent(world: &TestNetwork, node: &str) -> VerificationReport {
     let report = verify(world, node).await;
     assert!(report.faults.count == 0 && report.is_complete(), "{node}: {report:?}");
     report
@@ -84,6 +84,8 @@ async fn each_kind_of_damage_is_found() {
                 .to_owned(),
             "differs from",
         ),
+        ("UPDATE vault_states SET quantity = 1".to_owned(), "row in vault_states"),
+        ("UPDATE cash_states SET currency = 'USD'".to_owned(), "row in cash_states"),
     ] {
         edit_database(&world, "PartyA", &sql).await;
         assert_contains(&verify(&world, "PartyA").await.faults.first.join("\n"), fault);
