@@ -21,8 +21,8 @@ use quorate_testkit::{assert_contains, hostile};
 use serde_json::json;
 
 use crate::ledger_recovery::{
-    delete_database, except_lost_deposits, lose_deposits, recover, rows, wait_until_delivered,
-    wait_until_idle,
+    back_up, delete_database, except_lost_deposits, lose_deposits, put_back, recover, rows,
+    wait_until_delivered, wait_until_idle,
 };
 use crate::notary_recovery::{self, commit};
 use crate::verification::assert_consistent;
@@ -35,7 +35,11 @@ async fn wait_for_job(store: &Store) -> Job {
 }
 
 /// Lets a running node perform `task`, and returns the result and the new files.
-async fn perform(world: &TestNetwork, node: &str, task: Task) -> (JobState, Vec<ArchiveFile>) {
+pub(crate) async fn perform(
+    world: &TestNetwork,
+    node: &str,
+    task: Task,
+) -> (JobState, Vec<ArchiveFile>) {
     let store = connect_store(&world.directory(node)).await;
     Job::submit(&store, task).await.unwrap();
     let job = wait_for_job(&store).await;
@@ -235,6 +239,31 @@ async fn vault_cursor_is_stale_if_archiving_changes_later_updates() {
     assert_eq!(next(replayed).await.unwrap_err().code(), Some(ErrorCode::StaleCursor));
     assert_eq!(next(consumed).await.unwrap(), latest);
     stop_all([a, notary]).await;
+}
+
+/// A deposit omits the backchain that the node had, and a restore undoes the import of that backchain.
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_names_the_archive_with_a_recovered_backchain() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client_a = a.client().await;
+    let client_b = b.client().await;
+    issue(&client_a, "100").await;
+    pay(&client_a, "100", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    let files = archive(&world, "PartyA").await;
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+
+    let a = world.start("PartyA").await;
+    assert_eq!(import(&world, "PartyA", &files).await, Ok(2));
+    pay(&client_b, "40", "PartyA").await.unwrap();
+    wait_until_idle([&a.client().await, &client_b]).await;
+    stop_all([a, b]).await;
+    put_back(&world, "PartyA", &backup);
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_eq!(report.needed_archives, BTreeSet::from([files[0].path.clone()]), "{report:?}");
+    notary.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ use quorate_ledger::{
 };
 use quorate_node::acknowledge;
 use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_archive::{JobState, Task};
 use quorate_node_bootstrap::BootstrapOptions;
 use quorate_node_network::notary_history::Export;
 use quorate_rpc::{Client, ClientError};
@@ -17,7 +18,8 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
-use crate::ledger_recovery::recover;
+use crate::archive::{archive, perform};
+use crate::ledger_recovery::{recover, rows};
 use crate::map_service::{keys_in, wait_for_warning};
 use crate::notary_recovery::{command, commit};
 use crate::notary_retirement::{retire, signed};
@@ -177,28 +179,27 @@ async fn payment_that_waits_for_a_retired_notary_ends_and_keeps_its_coin() {
     stop_all([a, second]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
-    let (world, [a, first, second]) = owner_and_two_notaries(node_spec("PartyA")).await;
+/// Makes the stopped PartyA record a payment from a coin of 10.00, of which Notary has no record.
+async fn record_forgery(world: &TestNetwork, genuine: StateRef, change: i64) {
     let [owner, stolen] = ["PartyA", "Notary"].map(|it| keys_in(&world.directory(it)));
-    let genuine = coin(&a.client().await, "10").await;
-    a.stop().await;
-    // PartyA has co-signed a payment of 3.00, and the submitter has used the stolen key.
-    let input = stored(&world, genuine.tx).await.wire().output(0).unwrap();
+    let input = stored(world, genuine.tx).await.wire().output(0).unwrap();
     let token = input.read::<Cash>().unwrap().token();
     let output = |holder: &NodeKeys, quantity| {
         let cash = token.held_by(holder.party(), quantity);
         TransactionState::new(&cash, input.state.contract.code, stolen.party())
     };
-    let wire = TransactionBuilder::new(stolen.party())
-        .add_input(genuine)
-        .add_output(output(&owner, 700))
-        .add_output(output(&stolen, 300))
+    let mut builder = TransactionBuilder::new(stolen.party()).add_input(genuine);
+    let mut states = StatesToRecord::OnlyRelevant;
+    if change > 0 {
+        builder = builder.add_output(output(&owner, change));
+        states = StatesToRecord::AllVisible;
+    }
+    let wire = builder
+        .add_output(output(&stolen, 1_000 - change))
         .add_command(cash::move_command([owner.party().owning_key]))
         .build([3; 32]);
     let transaction = signed(wire.unwrap(), &[&owner, &stolen].map(|it| it.legal_identity().key()));
     let mut unit = UnitOfWork::new();
-    let states = StatesToRecord::AllVisible;
     unit.recordings.push(Recording {
         transaction,
         states,
@@ -208,6 +209,34 @@ async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
     let store = connect_store(&world.directory("PartyA")).await;
     commit(&store, unit).await;
     store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_leaves_out_a_forgery() {
+    let (world, [a, first, second]) = owner_and_two_notaries(node_spec("PartyA")).await;
+    let genuine = coin(&a.client().await, "10").await;
+    a.stop().await;
+    record_forgery(&world, genuine, 0).await;
+    let a = world.start("PartyA").await;
+    let files = archive(&world, "PartyA").await;
+    a.stop().await;
+    retire_and_remove(&world, "Notary", first).await;
+
+    let a = world.start("PartyA").await;
+    let files = files.into_iter().map(|file| file.path.into()).collect();
+    let (state, _) = perform(&world, "PartyA", Task::Import { files }).await;
+    assert_eq!(state, JobState::Imported { transactions: 1, forgeries: 1 });
+    assert_eq!(rows(&world, "PartyA", "SELECT tx_id FROM transactions").await.len(), 1);
+    stop_all([a, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
+    let (world, [a, first, second]) = owner_and_two_notaries(node_spec("PartyA")).await;
+    let genuine = coin(&a.client().await, "10").await;
+    a.stop().await;
+    // PartyA has co-signed a payment of 3.00, and the submitter has used the stolen key.
+    record_forgery(&world, genuine, 700).await;
     retire_and_remove(&world, "Notary", first).await;
 
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
@@ -297,5 +326,7 @@ async fn state_with_a_false_conflict_is_not_reported_as_lost() {
     let a = world.start("PartyA").await;
     move_to(&a.client().await, genuine, "Second").await.unwrap();
     assert_eq!(predict().await, []);
+    // Only the successor has a record of the spend that the vault shows.
+    assert_consistent(&world, "PartyA").await;
     stop_all([a, second]).await;
 }
