@@ -8,21 +8,28 @@ use quorate_ledger::Timestamp;
 use quorate_node_archive::{Job, JobState, Task};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::Store;
+use quorate_testkit::tier;
 use tokio::time::sleep;
 
 use crate::nodes::{Node, World};
 use crate::trace::event;
-use crate::{operator, random};
+use crate::{COUNT_VARIABLE, operator, oracle, random};
 
 /// The counters that a hundred runs must increment.
 pub(crate) const COUNTERS: [&str; 3] = ["archive job", "import job", "pruning"];
 
-/// The jobs of one node span the period of faults. Later ones would only meet an idle network.
+/// The limit of one node in the default tier, which saves CPU time. These jobs span the first period
+/// of faults.
 const MAX_ARCHIVE_JOBS: u32 = 3;
+
+/// Returns whether the number of jobs is unlimited: in the full tier, and with a given number of seeds.
+pub(crate) fn is_unlimited() -> bool {
+    tier::is_full() || std::env::var_os(COUNT_VARIABLE).is_some()
+}
 
 /// Archives and imports on one node, for the rest of the run.
 pub(crate) async fn watch(world: Rc<World>, node: Rc<Node>) {
-    let mut remaining_jobs = MAX_ARCHIVE_JOBS;
+    let mut remaining_jobs = if is_unlimited() { u32::MAX } else { MAX_ARCHIVE_JOBS };
     loop {
         sleep(random::millis(1_500..=4_000)).await;
         if operator::has_quarantine_flag(&node) {
@@ -36,6 +43,11 @@ pub(crate) async fn watch(world: Rc<World>, node: Rc<Node>) {
             continue;
         }
         let is_needed = world.members().iter().any(|it| it.lacks_archived_history.get());
+        // That wait lasts an hour in an otherwise idle network. Each import reads all earlier files, so
+        // a thousand more jobs would take quadratic time.
+        if !is_needed && oracle::awaits_only_orphaned_copies(&world) {
+            continue;
+        }
         let has_tombstones = !node.database.column::<i64>(ANY_TOMBSTONE).is_empty();
         if has_tombstones && (is_needed || random::chance(100)) {
             event!("import job" => "of {}", node.name);

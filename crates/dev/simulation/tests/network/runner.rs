@@ -18,7 +18,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
 use crate::trace::{self, COUNTERS_MARK, EVENT_MARK, SIMULATED_MILLIS};
-use crate::{os, random, scenario, template};
+use crate::{archiving, os, random, scenario, template};
 
 /// The environment variables with which a runner passes its directories to a child.
 const TEMPLATES_VARIABLE: &str = "TEST_SIMULATION_TEMPLATES";
@@ -132,8 +132,10 @@ impl Runner {
         let lines = Vec::from_iter(output.lines());
         let end = lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n");
         let profile = if cfg!(debug_assertions) { "" } else { "--release " };
+        let tier = if archiving::is_unlimited() { "full" } else { "default" };
         Err(format!(
-            "{end}\nseed {seed} failed ({status}); to replay: TEST_SEED={seed} cargo test {profile}\
+            "{end}\nseed {seed} failed ({status}); to replay: TEST_TIER={tier} TEST_SEED={seed} \
+             cargo test {profile}\
              --no-default-features --test network replay_seed -- --ignored --nocapture"
         ))
     }
