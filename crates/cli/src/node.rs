@@ -142,7 +142,8 @@ enum Command {
     /// Stop the instance in the base directory, and wait until it has exited. Unfinished flows resume
     /// later, or on another instance
     Stop {
-        /// First refuse new flows on all instances, and wait up to this long for the running flows
+        /// First refuse new flows, and wait up to this long for the running ones. A hot-hot instance
+        /// hands them over instead, unless it is the last one
         #[arg(long, value_name = "SECONDS")]
         timeout: Option<u32>,
     },

@@ -312,7 +312,7 @@ pub(super) async fn invoke(
             args.expect_no_more()?;
             client.graceful_shutdown(drain, timeout_seconds).await?;
             to_result(if drain {
-                "The node will stop after its flows have finished"
+                "The instance will stop once its flows have finished or another instance can continue them"
             } else {
                 "The node is stopping"
             })

@@ -22,7 +22,7 @@ use quorate_storage::{
     UnitOfWork, Writer,
 };
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub use self::requests::Request;
 #[cfg(test)]
@@ -33,8 +33,6 @@ use super::driver::DriverHandle;
 
 /// The key of the database setting that holds the node's draining mode.
 const DRAINING_SETTING: &str = "flowsDrainingMode";
-
-const DRAINING_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The delay before a background task repeats a failed database read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -95,8 +93,10 @@ pub struct NodeFlowsContext {
     pub entropy: Entropy,
     /// Whether the drivers write their flow changes to the database.
     pub shares_changes: bool,
-    /// Publishes whether draining mode is on.
+    /// Publishes whether this instance refuses new flows, because of draining mode or a pending stop.
     pub draining: watch::Sender<bool>,
+    /// The deadline of this instance's pending stop. It is not stored, so it affects no other instance.
+    pub stop_when_drained: watch::Sender<Option<Instant>>,
 }
 
 /// Reads and controls the flows of all instances of the node.
@@ -107,11 +107,6 @@ pub struct NodeFlows {
     /// changes in the same order.
     draining_change: Mutex<()>,
     request_permits: Semaphore,
-}
-
-/// Like [`NodeFlows::clear_stored_draining`], for an instance that has lost its lease.
-pub async fn clear_draining_without_lease(store: &Store) -> Result<(), StoreError> {
-    store.acknowledge(&[(DRAINING_SETTING, None)]).await
 }
 
 /// Returns whether the node is in draining mode.
@@ -321,16 +316,15 @@ impl NodeFlows {
         }
     }
 
-    /// Subscribes to the node's draining mode.
-    pub fn draining(&self) -> watch::Receiver<bool> {
-        self.context.draining.subscribe()
-    }
-
-    /// Turns draining mode on or off for the whole node. Not cancellation-safe.
+    /// Turns draining mode on or off for the whole node. Turning it off also cancels this instance's
+    /// pending stop. Not cancellation-safe.
     pub async fn set_draining(&self, enabled: bool) -> Result<(), CommitError> {
         let changing = self.draining_change.lock().await;
         let unit = UnitOfWork::setting(DRAINING_SETTING, Some(enabled.to_string()));
         self.context.writer.commit(unit).await?;
+        if !enabled && self.context.stop_when_drained.send_replace(None).is_some() {
+            tracing::info!("draining mode was turned off, so the shutdown is cancelled");
+        }
         self.apply_draining(enabled).await;
         drop(changing);
         // The caller's next request may reach another instance. An instance that does not respond
@@ -341,23 +335,18 @@ impl NodeFlows {
         Ok(())
     }
 
-    /// Turns draining mode off for all other instances and for this one's next start.
-    pub async fn clear_stored_draining(&self) -> Result<(), CommitError> {
-        let unit = UnitOfWork::setting(DRAINING_SETTING, None);
-        self.context.writer.commit(unit).await.map(drop)
+    /// Records a pending stop, and refuses new flows on this instance only. Of several deadlines, the
+    /// earliest applies. Not cancellation-safe.
+    pub async fn drain_for_stop(&self, deadline: Instant) {
+        let _changing = self.draining_change.lock().await;
+        self.context.stop_when_drained.send_modify(|pending| {
+            *pending = Some(pending.map_or(deadline, |earlier| earlier.min(deadline)));
+        });
+        self.apply_draining(true).await;
     }
 
-    /// Turns draining mode on again if another instance's stop has ended it, and not the operator. Returns
-    /// whether it is on. Not cancellation-safe.
-    pub async fn keep_draining(&self) -> bool {
-        match self.context.store.setting(DRAINING_SETTING).await {
-            Ok(None) => self.set_draining(true).await.is_ok(),
-            Ok(Some(value)) => value == "true",
-            Err(_) => false,
-        }
-    }
-
-    async fn apply_draining(&self, enabled: bool) {
+    async fn apply_draining(&self, is_node_draining: bool) {
+        let enabled = is_node_draining || self.context.stop_when_drained.borrow().is_some();
         if *self.context.draining.borrow() != enabled {
             self.context.flows.set_draining(enabled).await;
             self.context.draining.send_replace(enabled);
@@ -376,10 +365,7 @@ impl NodeFlows {
         let mut settings = self.context.writer.changes(Topic::Settings);
         loop {
             let is_read = self.reload_draining().await.is_ok();
-            // An instance without a lease changes the setting without a notification.
-            let changed =
-                async { tokio::time::timeout(DRAINING_POLL_INTERVAL, settings.changed()).await };
-            if !is_read || matches!(changed.await, Ok(Err(_))) {
+            if !is_read || settings.changed().await.is_err() {
                 sleep(RETRY_DELAY).await;
             }
         }

@@ -199,7 +199,7 @@ impl ControlClient {
         Ok(format!("{instance} is removed; it is listed again if it starts"))
     }
 
-    /// Asks the instance to stop, after waiting for the node's flows for up to `timeout_seconds`.
+    /// Asks the instance to stop, after waiting for its flows for up to `timeout_seconds`.
     /// Returns its process id, if this process can see it.
     pub async fn stop(&self, timeout_seconds: Option<u32>) -> Result<Option<i32>, ControlError> {
         let stream = UnixStream::connect(&self.socket).await.ok();

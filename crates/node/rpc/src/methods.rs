@@ -967,8 +967,8 @@ methods! {
         http_status: 204,
     }
 
-    /// Requests a shutdown of this instance. With `drain`, the node first rejects new flows and
-    /// waits for the flows of all its instances to finish.
+    /// Requests a shutdown of this instance. With `drain`, it first rejects new flows and waits for
+    /// the running ones, unless another hot-hot instance can continue them.
     ///
     /// Returns once the node has accepted the request, not once it has stopped. The client does not
     /// retry the call, because a retry could stop the instance that has taken over.

@@ -175,8 +175,7 @@ impl Soak {
             Task::Verify => self.command(&["verify"]).map(drop),
             Task::RemoveInstance => {
                 let node = self.node("PartyB-3");
-                // With `--timeout`, all instances would refuse new flows.
-                block_in_place(|| node.run(&["stop"]))?;
+                block_in_place(|| node.run(&["stop", "--timeout", "60"]))?;
                 ensure!(node.wait_for_exit().await?.success(), "{}", node.tail());
                 self.command(&["remove-instance", "PartyB-3"]).map(drop)
             }

@@ -312,6 +312,7 @@ impl TestNode {
             entropy: Entropy::system(),
             shares_changes: true,
             draining: tokio::sync::watch::Sender::new(false),
+            stop_when_drained: tokio::sync::watch::Sender::new(None),
         };
         NodeFlows::start(context, &self.tasks)
     }

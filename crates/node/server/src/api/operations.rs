@@ -20,7 +20,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{AttachmentContent, ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
-use quorate_storage::{CommitError, Draft, Operation, Topic, UnitOfWork, Writer};
+use quorate_storage::{CommitError, Draft, Operation, Topic, UnitOfWork, Writer, lease};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -41,9 +41,6 @@ const DRAINING_REMEDY: &str = "to turn draining mode off, run \
 
 /// The interval between checks of the number of running flows while the node drains.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long after its deadline a stop waits for the commit that ends draining mode.
-const CLEAR_DRAINING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The RPC operations of an active instance. Cheap to clone.
 #[derive(Clone)]
@@ -222,32 +219,54 @@ impl ActiveOperations {
         Some(local.max(counts.values().sum()))
     }
 
-    /// Shuts this instance down once the flows of all instances have finished or `deadline` has passed,
-    /// unless draining mode is turned off first.
-    pub(crate) async fn stop_when_drained(self, deadline: Instant) {
-        let mut draining = self.node_flows.draining();
+    /// Returns whether another hot-hot instance runs, which can continue this instance's flows.
+    async fn has_other_instance(&self) -> RpcResult<bool> {
+        if !self.node_flows.is_shared() {
+            return Ok(false);
+        }
+        let leases = lease::all(&self.queries.store, self.writer.fence().resource()).await;
+        let own = &self.queries.instance_info.instance;
+        let is_other = |it: &lease::Lease| it.is_valid_for_holder() && it.holder.instance() != *own;
+        Ok(leases.map_err(store_error)?.iter().any(is_other))
+    }
+
+    /// Returns the deadline of the pending stop, if there is one.
+    fn stop_deadline(&self) -> Option<Instant> {
+        *self.stop_when_drained.borrow()
+    }
+
+    /// Carries out pending stops until the flow driver stops, including one from an earlier lease term.
+    pub(crate) async fn stop_when_drained(self: Arc<Self>) {
+        if let Some(reason) = self.flows.tasks().shutdown().run(self.wait_until_drained()).await {
+            self.shutdown.request(reason);
+        }
+    }
+
+    /// Waits until a stop is pending, and then until the flows have finished, another hot-hot instance
+    /// can continue them, or the deadline has passed. Cancellation-safe.
+    async fn wait_until_drained(&self) -> ShutdownReason {
+        let mut requests = self.stop_when_drained.subscribe();
         let mut logged = None;
-        let mut is_cancelled = false;
-        let mut reason = ShutdownReason::OperatorAfterDrain;
         loop {
-            // Count the flows before acting on a cancellation. Another instance that waits for the
-            // same flows turns draining mode off when they have finished.
+            let Some(deadline) = self.stop_deadline() else {
+                logged = None;
+                // This cannot fail, because `self` has a sender.
+                let _ = requests.changed().await;
+                continue;
+            };
             let remaining = timeout_at(deadline, self.remaining_flows()).await.ok().flatten();
             if remaining == Some(0) {
-                break;
+                return ShutdownReason::OperatorAfterDrain;
             }
-            if std::mem::take(&mut is_cancelled) && !self.node_flows.keep_draining().await {
-                self.stop_when_drained.send_replace(None);
-                tracing::info!("draining mode was turned off, so the shutdown is cancelled");
-                return;
+            if matches!(timeout_at(deadline, self.has_other_instance()).await, Ok(Ok(true))) {
+                return ShutdownReason::Operator;
             }
             if Instant::now() >= deadline {
                 tracing::warn!(
                     remaining = logged,
                     "the timeout has passed; stopping with unfinished flows"
                 );
-                reason = ShutdownReason::Operator;
-                break;
+                return ShutdownReason::Operator;
             }
             if std::mem::replace(&mut logged, remaining) != remaining {
                 tracing::info!(
@@ -255,25 +274,8 @@ impl ActiveOperations {
                     "draining: waiting for flows to finish; `flow list` shows them"
                 );
             }
-            tokio::select! {
-                biased;
-                // An immediate shutdown was requested in the meantime.
-                () = self.shutdown.requested() => break,
-                () = self.flows.tasks().shutdown().requested() => return,
-                _ = draining.wait_for(|enabled| !enabled) => is_cancelled = true,
-                () = tokio::time::sleep(DRAIN_POLL_INTERVAL) => {}
-            }
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
-        // Clear draining mode, so that the node accepts flows after a restart.
-        let limit = deadline.max(Instant::now()) + CLEAR_DRAINING_TIMEOUT;
-        let error = match timeout_at(limit, self.node_flows.clear_stored_draining()).await {
-            Ok(cleared) => cleared.err().map(|error| error_chain(&error)),
-            Err(_) => Some("the database has not responded".to_owned()),
-        };
-        if let Some(error) = error {
-            tracing::warn!(error, "cannot clear draining mode, so it stays on after a restart");
-        }
-        self.shutdown.request(reason);
     }
 
     /// Runs `work` in its own task, so that it completes even if the caller is cancelled. This
@@ -620,7 +622,8 @@ impl Operations<Caller> for ActiveOperations {
 
     async fn diagnostics(&self, _: &Caller) -> RpcResult<api::Diagnostics> {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
-        diagnostics.stops_when_drained = self.stop_when_drained.borrow().is_some();
+        diagnostics.stops_when_drained = self.stop_deadline().is_some();
+        diagnostics.draining |= diagnostics.stops_when_drained;
         let counts = self.node_flows.counts().await.map_err(store_error)?;
         for (status, count) in counts {
             let state = to_api_flow_state(status);
@@ -668,21 +671,32 @@ impl Operations<Caller> for ActiveOperations {
         .await
     }
 
+    async fn is_flows_draining_mode(&self, caller: &Caller) -> RpcResult<bool> {
+        Ok(self.stop_deadline().is_some() || self.queries.is_flows_draining_mode(caller).await?)
+    }
+
     async fn graceful_shutdown(
         &self,
-        caller: &Caller,
+        _: &Caller,
         drain: bool,
         timeout_seconds: Option<u32>,
     ) -> RpcResult<()> {
-        if !drain {
-            self.shutdown.request(ShutdownReason::Operator);
-            return Ok(());
-        }
-        self.set_flows_draining_mode(caller, true).await?;
         let deadline =
             Instant::now() + Duration::from_secs(timeout_seconds.unwrap_or(u32::MAX).into());
-        self.stop_when_drained.send_replace(Some(deadline));
-        self.flows.tasks().spawn("drain", self.clone().stop_when_drained(deadline));
+        // A draining hot-hot instance would hold the sessions that peers open in its partitions, so it
+        // hands its flows over instead.
+        if drain && !self.has_other_instance().await? {
+            let node_flows = Arc::clone(&self.node_flows);
+            let recorded = self.run_to_completion("drain for a stop", async move {
+                node_flows.drain_for_stop(deadline).await;
+                Ok(())
+            });
+            // An instance that is stepping down may already have checked for a pending stop.
+            if recorded.await.is_ok() && self.ready().is_ok() {
+                return Ok(());
+            }
+        }
+        self.shutdown.request(ShutdownReason::Operator);
         Ok(())
     }
 }

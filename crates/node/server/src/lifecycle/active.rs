@@ -125,7 +125,7 @@ pub(crate) struct ServiceStatus {
     pub(crate) self_checks: SelfChecks,
     /// Set if the node is a worker of a notary cluster.
     pub(crate) notary_worker: Option<watch::Receiver<WorkerStatus>>,
-    /// `true` while the node is in draining mode and starts no new flows.
+    /// `true` while this instance starts no new flows, because of draining mode or a pending stop.
     pub(crate) draining: watch::Receiver<bool>,
     /// Notified if the instance cannot switch to other applications while it serves.
     pub(crate) needs_new_term: Arc<tokio::sync::Notify>,
@@ -180,7 +180,9 @@ impl<'a> ActiveNode<'a> {
         let settings = SharedSettings::start(prepared, writer, &services.core).await?;
         // The network map snapshot that flows currently see.
         let flow_snapshot = watch::Sender::new(Arc::clone(&prepared.network.borrow()));
-        let (draining, draining_rx) = watch::channel(is_draining(&prepared.store).await?);
+        let is_stopping = prepared.stop_when_drained.borrow().is_some();
+        let (draining, draining_rx) =
+            watch::channel(is_stopping || is_draining(&prepared.store).await?);
         let machine = startup.machine(&flow_snapshot.borrow(), *draining.borrow());
 
         let StartedFlows { flows, router, host, notary } =
@@ -222,6 +224,7 @@ impl<'a> ActiveNode<'a> {
             entropy: prepared.entropy.clone(),
             shares_changes: prepared.shares_flow_changes(),
             draining,
+            stop_when_drained: prepared.stop_when_drained.clone(),
         };
         // This is not a singleton job, because the file with a later proposal may exist on only one
         // instance, and that proposal withdraws the acceptance.
@@ -246,10 +249,7 @@ impl<'a> ActiveNode<'a> {
             shutdown: tasks.shutdown().root(),
             stop_when_drained: prepared.stop_when_drained.clone(),
         });
-        let resumed_stop = prepared
-            .stop_when_drained
-            .borrow()
-            .map(|it| ActiveOperations::clone(&operations).stop_when_drained(it));
+        let pending_stops = Arc::clone(&operations).stop_when_drained();
         let cluster_worker = notary.as_ref().and_then(|it| it.cluster_worker.as_ref());
         let status = ServiceStatus {
             services: services.clone(),
@@ -289,9 +289,7 @@ impl<'a> ActiveNode<'a> {
             Ownership::new(startup, notary, operations, settings, router.clone(), api, p2p);
         ownership.adopt(granted).await?;
         // The flows count as unfinished only after their adoption.
-        if let Some(stop) = resumed_stop {
-            services.core.spawn("drain", stop);
-        }
+        services.core.spawn("drain", pending_stops);
         Ok(Self { messaging, router, ownership, status })
     }
 

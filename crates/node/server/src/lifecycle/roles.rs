@@ -25,7 +25,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_identity::CertificateAuthority;
 use quorate_node_config::MutualExclusion;
-use quorate_node_flow_runner::node_flows::clear_draining_without_lease;
 use quorate_runtime::tasks::{StopReport, error_chain};
 use quorate_runtime::{Tasks, Traces};
 use quorate_storage::Fence;
@@ -335,10 +334,6 @@ impl Roles<'_> {
             tracing::info!(
                 "stopping, because the flows that this instance waited for have left it"
             );
-            let cleared = clear_draining_without_lease(&self.prepared.store);
-            if !matches!(timeout(LEAVE_TIMEOUT, cleared).await, Ok(Ok(()))) {
-                tracing::warn!("cannot clear draining mode, so it stays on");
-            }
             self.tasks.shutdown().root().request(quorate_runtime::ShutdownReason::Operator);
             return Ok(None);
         }

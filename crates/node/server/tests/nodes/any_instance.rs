@@ -200,27 +200,63 @@ async fn subscriptions_resume_on_another_instance_in_hot_warm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn draining_covers_the_flows_of_all_instances() {
+async fn draining_mode_covers_all_instances_but_a_stop_does_not() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     let [one, two] = world.start_instances("PartyA").await;
     let stopping = one.client().await;
     let other = two.client().await;
     let start = async || other.start_flow("test.Nap", json!({ "millis": 1 })).await;
-    let flow = nap(&other, 600_000).await;
-    stopping.graceful_shutdown(true, None).await.unwrap();
+    let flow = nap(&stopping, 600_000).await;
+    stopping.set_flows_draining_mode(true).await.unwrap();
     assert_eq!(start().await.unwrap_err().code(), Some(ErrorCode::Draining));
-    assert!(stopping.diagnostics().await.unwrap().stops_when_drained);
-
-    other.set_flows_draining_mode(false).await.unwrap();
-    until("the shutdown is cancelled", async || {
-        !stopping.diagnostics().await.unwrap().stops_when_drained
-    })
-    .await;
+    stopping.set_flows_draining_mode(false).await.unwrap();
 
     stopping.graceful_shutdown(true, None).await.unwrap();
-    assert!(stopping.kill_flow(flow).await.unwrap());
+    start().await.unwrap();
     one.node.wait_for_exit(TIMEOUT).await;
-    until("draining mode is off", async || start().await.is_ok()).await;
+    wait_until_balanced(&[&two]).await;
+
+    // The last instance waits for the flow, until another one can continue it.
+    other.graceful_shutdown(true, None).await.unwrap();
+    assert_eq!(start().await.unwrap_err().code(), Some(ErrorCode::Draining));
+    assert!(other.diagnostics().await.unwrap().stops_when_drained);
+    let one = world.start_instance("PartyA", 0).await;
+    two.node.wait_for_exit(TIMEOUT).await;
+    wait_until_balanced(&[&one]).await;
+    let successor = one.client().await;
+    run_ok(&successor, "test.Nap", json!({ "millis": 1 })).await;
+    assert!(successor.kill_flow(flow).await.unwrap());
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_stops_all_take_effect() {
+    let world = TestNetwork::new(vec![hot_hot()]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    nap(&one.client().await, 600_000).await;
+    tokio::try_join!(one.node.socket.stop(Some(1)), two.node.socket.stop(Some(1))).unwrap();
+    one.node.wait_for_exit(TIMEOUT).await;
+    two.node.wait_for_exit(TIMEOUT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_stop_ends_with_a_step_down_and_spares_the_successor() {
+    let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotWarm)]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let stopping = one.client().await;
+    let flow = nap(&stopping, 600_000).await;
+    one.node.socket.stop(Some(600)).await.unwrap();
+    assert!(stopping.is_flows_draining_mode().await.unwrap());
+    // A successor must not depend on this instance to clear anything, because it may crash.
+    let store = connect_store(&world.directory("PartyA")).await;
+    assert_eq!(store.setting("flowsDrainingMode").await.unwrap(), None);
+
+    two.node.socket.set_drained(Some(&one.machine), true).await.unwrap();
+    one.node.wait_for_exit(TIMEOUT).await;
+    two.wait_for_role("active").await;
+    let successor = two.client().await;
+    run_ok(&successor, "test.Nap", json!({ "millis": 1 })).await;
+    assert!(successor.kill_flow(flow).await.unwrap());
     two.stop().await;
 }
 

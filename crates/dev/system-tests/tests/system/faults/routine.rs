@@ -1,4 +1,4 @@
-//! Recoveries and stops that need one command, or none.
+//! Recoveries that need one command, or none.
 
 use anyhow::{Result, ensure};
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
@@ -12,7 +12,6 @@ use super::support::consistency::{audit, wait_until_idle};
 use super::support::network::{Network, with_peers};
 use super::support::payments::Payer;
 use super::support::{TIMEOUT, ensure_contains};
-use crate::command::CommandOutput;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: promotes a lagging standby, and waits for a recovery"]
@@ -61,27 +60,5 @@ async fn recovery_takes_a_running_node_over() -> Result<()> {
     block_in_place(|| node.run(&["recover", "--fetch-only", "--take-over"]))?;
     settled.push(payer.pay(2, 200).await?);
     audit(&network, &[(&payer, &settled)]).await?;
-    network.finish().await
-}
-
-/// A flow waits for a stopped peer, so neither instance can finish draining.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: waits for two timeouts"]
-async fn timeout_of_one_stop_does_not_cancel_another() -> Result<()> {
-    let _machine = machine::shared();
-    let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 2);
-    let mut network = Network::launch(Engine::Postgres, &with_peers(bank)).await?;
-    let payer = Payer::new(&network, "PartyB", "PartyA", 1).await?;
-    network.node("PartyA").kill()?;
-    let payment = json!({ "amount": "1", "currency": "GBP", "recipient": payer.recipient });
-    network.client("PartyB")?.start_flow("cash.Payment", payment).await?;
-    let stops = [("PartyB-1", "8"), ("PartyB-2", "2")].map(|(label, seconds)| {
-        let mut stop = network.node(label).command(&["stop", "--timeout", seconds]);
-        tokio::task::spawn_blocking(move || stop.output().map(CommandOutput::from))
-    });
-    for (label, stop) in ["PartyB-1", "PartyB-2"].into_iter().zip(stops) {
-        let output = stop.await??;
-        ensure!(network.node(label).wait_for_exit().await?.success(), "{}", output.text());
-    }
     network.finish().await
 }
