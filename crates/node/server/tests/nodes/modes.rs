@@ -433,3 +433,23 @@ async fn prefer_waits_for_the_instance_to_start() {
     node.socket.prefer(None).await.unwrap();
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_manual_standby_is_not_removed() {
+    let manual = "enterpriseConfiguration.mutualExclusionConfiguration.whenHeld = MANUAL";
+    let spec = node_spec("PartyA").in_mode(Mode::HotCold).with(manual);
+    let world = TestNetwork::new(vec![spec]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let refused = one.node.socket.remove(&two.machine).await.unwrap_err();
+    assert_contains(&refused, "is not down");
+
+    // Without the stopped instance's lease, the standby would not wait for its promotion.
+    let stopped = one.machine.clone();
+    one.stop().await;
+    let refused = two.node.socket.remove(&stopped).await.unwrap_err();
+    assert_contains(&refused, "no other has taken over");
+    two.node.socket.promote(false).await.unwrap();
+    two.wait_for_role("active").await;
+    two.node.socket.remove(&stopped).await.unwrap();
+    two.stop().await;
+}
