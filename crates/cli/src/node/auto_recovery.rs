@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use quorate_runtime::Tasks;
-use quorate_storage::{Store, is_loss_of_commits};
+use quorate_storage::{QuarantineCause, Store};
 use tokio::process::Command;
 use tokio::time::Instant;
 
@@ -24,8 +24,8 @@ pub(super) fn spawn(store: Store, delay: Duration, tasks: &Tasks) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // The health checks report an outage of the database.
-            let reason = store.quarantine_status().await.ok().flatten();
-            if !reason.is_some_and(|it| is_loss_of_commits(&it)) {
+            let cause = store.quarantine_cause().await.ok().flatten();
+            if cause != Some(QuarantineCause::LostCommits) {
                 since = None;
             } else if since.get_or_insert_with(Instant::now).elapsed() >= delay {
                 if let Err(error) = recover().await {

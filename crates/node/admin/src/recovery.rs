@@ -86,7 +86,7 @@ pub enum Start {
     IfStopped,
     /// It first makes the active instances stop serving. They resume when it has finished.
     TakingOver,
-    /// The database is quarantined, because it has [lost commits](quorate_storage::is_loss_of_commits).
+    /// The database is quarantined, because it has [lost commits](quorate_storage::QuarantineCause::LostCommits).
     IfCommitsAreLost,
 }
 

@@ -51,9 +51,6 @@ const KEY_DOMAIN: &[u8] = b"Quorate witness key v1\0";
 const POSITIONS_DOMAIN: &[u8] = b"Quorate witness positions v1\0";
 const RETIREMENT_MESSAGE: &[u8] = b"Quorate notary retirement v1\0";
 
-/// How the reason for a quarantine names a witness. The holder's name follows.
-const WITNESS_SOURCE: &str = "the witness that";
-
 /// How long an instance waits for members, and for its HSM, before it starts to send.
 const SURVEY_WAIT: Duration = Duration::from_secs(1);
 /// How long a member may take to respond to a survey. A late witness is still checked.
@@ -158,12 +155,6 @@ async fn keep_retirement(
     };
     let value = serde_json::json!(witness).to_string();
     Ok(store.acknowledge(&[(&retirement_setting(&notary), Some(value))]).await?)
-}
-
-/// Returns whether a peer's witness has caused a quarantine with this reason. Unlike a high-water
-/// mark, a thief of the node's key can forge that evidence.
-pub fn has_caused_quarantine(reason: &str) -> bool {
-    reason.starts_with(&format!("according to {WITNESS_SOURCE} "))
 }
 
 fn encode(domain: &[u8], value: &impl BorshSerialize) -> Vec<u8> {
@@ -624,7 +615,7 @@ impl Witnesses {
         if let Some(history) = &self.context.history {
             history.require(positions.pages);
         }
-        let source = format!("{WITNESS_SOURCE} {peer} holds");
+        let source = format!("the witness that {peer} holds");
         let shared = self.context.shared.as_ref().map(|it| (it.store(), &positions.shared));
         let own = (self.context.own.store(), &positions.own);
         let mut checks = Vec::from_iter(shared.into_iter().chain([own]));

@@ -200,7 +200,8 @@ impl Store {
             commit_log::close_ended(&mut connection).await?;
             feed::continue_after_dump(&mut connection).await?;
             // See `Store::has_unrecorded_rollback`.
-            let sql = "UPDATE database_state SET quarantine = $1, newest_evidence =
+            let sql =
+                "UPDATE database_state SET quarantine = $1, quarantine_cause = 0, newest_evidence =
                 CASE WHEN newest_evidence < valid_from THEN valid_from ELSE newest_evidence END";
             if connection.execute(RESTORING, sql, values![reason]).await? != 1 {
                 return Err(DumpError::Invalid("it lacks the database's state"));

@@ -160,7 +160,7 @@ pub use reads::{
 };
 pub use replica::StoredReplica;
 pub use replication::Replication;
-pub use rollback::{CoveredStore, Protection, is_loss_of_commits};
+pub use rollback::{CoveredStore, Protection, QuarantineCause};
 pub use running_time::timeout_while_running;
 pub use schedules::ScheduledState;
 pub use selection::{SelectionError, Selector};

@@ -17,7 +17,7 @@ use crate::mark::Durability;
 use crate::options::Engine;
 use crate::position::{Frontier, Position};
 use crate::prepare::{BufferedMessage, PreparedUnit};
-use crate::rollback::{MARK, WRITER};
+use crate::rollback::Source;
 use crate::sql::{Connection, Step, batch, int, values};
 use crate::{Store, commit_log};
 
@@ -303,8 +303,10 @@ impl Progress {
             return error;
         }
         let own = Frontier::from(self.committed.position.clone());
-        for (evidence, source) in [(own, WRITER), (self.store.mark_frontier(), MARK)] {
-            let verified = self.store.verify_frontier(&evidence, source).await;
+        for (evidence, source) in
+            [(own, Source::Writer), (self.store.mark_frontier(), Source::Mark)]
+        {
+            let verified = self.store.verify_evidence(&evidence, source).await;
             if let Err(cause @ (Error::Quarantined { .. } | Error::OtherOwner { .. })) = verified {
                 return cause;
             }

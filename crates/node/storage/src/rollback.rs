@@ -39,17 +39,46 @@ use crate::sql::{Connection, values};
 
 const CHECKING: &str = "checking for a rollback";
 
-/// Names the high-water mark as the source of evidence.
-pub(crate) const MARK: &str = "the high-water mark";
+/// The origin of the evidence of a commit.
+#[derive(Clone, Copy)]
+pub(crate) enum Source<'a> {
+    Mark,
+    /// A writer's memory.
+    Writer,
+    /// Another node, with a description for the operator.
+    Witness(&'a str),
+}
 
-/// Names a writer's memory as the source of evidence.
-pub(crate) const WRITER: &str = "the instance that was writing to it";
+impl<'a> Source<'a> {
+    fn description(self) -> &'a str {
+        match self {
+            Self::Mark => "the high-water mark",
+            Self::Writer => "the instance that was writing to it",
+            Self::Witness(description) => description,
+        }
+    }
 
-/// Returns whether the reason of a quarantine is that an instance has itself seen commits which the database
-/// now lacks. That excludes a peer's witness, which may stem from a thief, and an empty or foreign database.
-pub fn is_loss_of_commits(reason: &str) -> bool {
-    let prefix = |source| format!("according to {source}, the database has lost commits:");
-    [MARK, WRITER].into_iter().any(|source| reason.starts_with(&prefix(source)))
+    fn cause(self, rollback: &Rollback) -> QuarantineCause {
+        match (self, rollback) {
+            (Self::Witness(_), _) => QuarantineCause::Witness,
+            (_, Rollback::Replaced) => QuarantineCause::Other,
+            (_, Rollback::LogLost { .. } | Rollback::CommitsLost { .. }) => {
+                QuarantineCause::LostCommits
+            }
+        }
+    }
+}
+
+/// The kind of event that has quarantined a database. The discriminants are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QuarantineCause {
+    /// Any other cause, such as a command, a restored backup, or an empty or foreign database.
+    Other = 0,
+    /// An instance has itself seen commits that the database now lacks.
+    LostCommits = 1,
+    /// The database lacks a commit according to evidence that another node holds. A thief of this
+    /// node's key can forge such evidence.
+    Witness = 2,
 }
 
 /// Describes the instance that [`Store::protect`] protects against a rollback.
@@ -217,7 +246,7 @@ impl Store {
             // Read the mark before the query, because the writer may raise it past what the query
             // sees. Read it after connecting, which may have waited for a failover.
             let mark = self.mark_frontier();
-            let inspection = self.require(&mut connection, &mark, MARK).await?;
+            let inspection = self.require(&mut connection, &mark, Source::Mark).await?;
             if !is_command {
                 self.record_timeline(&mut connection, &inspection.database).await?;
             }
@@ -238,6 +267,15 @@ impl Store {
     /// # Errors
     /// Returns [`Error::Quarantined`] if this or an earlier call has quarantined the database.
     pub async fn verify_frontier(&self, evidence: &Frontier, source: &str) -> Result<(), Error> {
+        self.verify_evidence(evidence, Source::Witness(source)).await
+    }
+
+    /// Like [`verify_frontier`](Self::verify_frontier), for evidence of any origin.
+    pub(crate) async fn verify_evidence(
+        &self,
+        evidence: &Frontier,
+        source: Source<'_>,
+    ) -> Result<(), Error> {
         let mut connection = self.database().control().await?;
         let inspection = self.require(&mut connection, evidence, source).await;
         inspection.map(drop)
@@ -257,7 +295,7 @@ impl Store {
             // A read has meanwhile seen another log in the slot. The mark then covers this commit
             // only if the database that has raised it still has the commit afterwards.
             Box::pin(self.verify()).await?;
-            Box::pin(self.verify_frontier(&own, WRITER)).await?;
+            Box::pin(self.verify_evidence(&own, Source::Writer)).await?;
         }
         lock(&guard.uncovered).remove(&writer);
         Ok(())
@@ -323,6 +361,17 @@ impl Store {
         rows.await?.pop().map_or(Ok(None), |row| row.opt_text(0))
     }
 
+    /// Returns the cause that belongs to the reason in [`Self::quarantine_status`], or `None` if the
+    /// database is not quarantined.
+    pub async fn quarantine_cause(&self) -> Result<Option<QuarantineCause>, Error> {
+        let sql = "SELECT quarantine_cause FROM database_state WHERE quarantine IS NOT NULL";
+        let rows = self.fetch_rows("reading the quarantine's cause", sql, values![]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        let stored = row.count(0)?;
+        let mut known = [QuarantineCause::LostCommits, QuarantineCause::Witness].into_iter();
+        Ok(Some(known.find(|cause| *cause as u64 == stored).unwrap_or(QuarantineCause::Other)))
+    }
+
     /// Returns a number that is 0 for a new database and increases with every recorded restore. It
     /// is derived from the clock, so two restores of the same backup get different numbers.
     pub async fn incarnation(&self) -> Result<u64, Error> {
@@ -361,7 +410,7 @@ impl Store {
         &self,
         connection: &mut Connection,
         evidence: &Frontier,
-        source: &str,
+        source: Source<'_>,
     ) -> Result<Inspection, Error> {
         let Some(inspection) = self.inspect(connection, evidence).await? else {
             // There is no row for the flag. It is written once the tables exist again.
@@ -380,17 +429,20 @@ impl Store {
                 None => Ok(inspection),
             };
         };
-        let reason = format!("according to {source}, {rollback}");
+        let reason = format!("according to {}, {rollback}", source.description());
+        let cause = source.cause(rollback) as i64;
         // A recovery may have voided the evidence since the inspection. The flag is also not set
         // in a database with another id that has been used and does not name this owner.
         let sql = "UPDATE database_state SET quarantine = COALESCE(quarantine, $1),
+                       quarantine_cause = CASE WHEN quarantine IS NULL THEN $6
+                           ELSE quarantine_cause END,
                        newest_evidence = CASE WHEN newest_evidence < $2 THEN $2
                            ELSE newest_evidence END
                    WHERE valid_from <= $2 AND (quarantine IS NULL OR newest_evidence < $2)
                        AND (database_id = $3 OR NOT EXISTS (SELECT 1 FROM lease_history)
                            OR EXISTS (SELECT 1 FROM settings WHERE name = $4 AND value = $5))";
         let started = started.as_micros();
-        let parameters = values![reason.as_str(), started, database, owner_setting, ours];
+        let parameters = values![reason.as_str(), started, database, owner_setting, ours, cause];
         let operation = "quarantining the database";
         fail::fail_point!("quarantine::before_detection");
         connection.execute(operation, sql, parameters).await?;

@@ -17,7 +17,7 @@ use quorate_node::seal::{RETIRED_FILE, SealFile};
 use quorate_node::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
 use quorate_node_network::notary_history::{Export, HistoryError, write_part};
 use quorate_node_network::notary_queries::IsOpen;
-use quorate_node_network::witness::{KeepRetirement, has_caused_quarantine};
+use quorate_node_network::witness::KeepRetirement;
 use quorate_notary::cluster::snapshot::{OnProgress, SnapshotError, complete_checkpoint};
 use quorate_notary::cluster::{IndexError, SpentReader};
 use quorate_runtime::tasks::{TaskFailure, blocking, error_chain};
@@ -160,8 +160,8 @@ pub async fn retire(
     let node = Box::pin(OfflineNode::open(options)).await.map_err(RecoveryError::from)?;
     let spent = node.prepared.spent_states().ok_or(RetirementError::NotANotary)?;
     let result = Box::pin(async {
-        let quarantine = spent.store.quarantine_status().await?;
-        let is_disputed = quarantine.is_some_and(|reason| has_caused_quarantine(&reason))
+        let cause = spent.store.quarantine_cause().await?;
+        let is_disputed = cause == Some(quorate_storage::QuarantineCause::Witness)
             && node.prepared.configuration.notary_ordering().is_none();
         if !is_disputed {
             check_closed(&node, &spent).await?;

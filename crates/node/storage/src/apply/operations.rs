@@ -129,7 +129,7 @@ async fn pause_flows(control: &mut Control<'_>) -> Result<(), Error> {
 
 async fn lift_quarantine(control: &mut Control<'_>) -> Result<(), Error> {
     let operation = "lifting the quarantine";
-    let sql = "UPDATE database_state SET quarantine = NULL";
+    let sql = "UPDATE database_state SET quarantine = NULL, quarantine_cause = 0";
     control.connection.execute(operation, sql, values![]).await?;
     // A recovery has ended all flows, unless it only fetched.
     let sql = "UPDATE transactions SET abandoned = 1 WHERE status = 0

@@ -141,6 +141,7 @@ CREATE TABLE instance_requests (
 -- valid_from: lease terms that started earlier are no evidence of a rollback.
 -- newest_evidence: the start of the newest term that has proved a rollback.
 -- quarantine: why no instance may use the database, or NULL.
+-- quarantine_cause: 1 commits that an instance has seen are lost, 2 another node's evidence, else 0.
 -- timeline, synchronous: how a notary last saw the PostgreSQL server replicate.
 -- block_offset: what a commit adds to the sequence's value to get its block.
 -- flow_change_offset: what a commit adds to its block to number its flow changes and distribution
@@ -154,6 +155,7 @@ CREATE TABLE database_state (
     valid_from BIGINT NOT NULL,
     newest_evidence BIGINT NOT NULL,
     quarantine {text},
+    quarantine_cause BIGINT NOT NULL DEFAULT 0,
     timeline BIGINT,
     synchronous BIGINT NOT NULL,
     block_offset BIGINT NOT NULL DEFAULT 0,

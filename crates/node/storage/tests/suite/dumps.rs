@@ -222,7 +222,7 @@ async fn database_state_with_another_key_is_refused(#[values(Sqlite, Postgres)] 
     let store = db.store().await;
     let mut bytes = golden();
     // The row's length, the tag of `Some`, and the first byte of the key.
-    let start = [0x6b, 0, 0, 0, 1, 1];
+    let start = [0x74, 0, 0, 0, 1, 1];
     let row = bytes.windows(start.len()).position(|it| it == start).unwrap();
     bytes[row + 5] = 2;
     let before = dump(&store).await;

@@ -8,8 +8,8 @@ use quorate_ledger::Timestamp;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    CommitError, Error, Frontier, NotaryCommit, Operation, Position, Protection, Relevance, Store,
-    UnitOfWork, migrate, simulation,
+    CommitError, Error, Frontier, NotaryCommit, Operation, Position, Protection, QuarantineCause,
+    Relevance, Store, UnitOfWork, migrate, simulation,
 };
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -103,6 +103,7 @@ async fn writer_notices_lost_commits(#[values(Sqlite, Postgres)] engine: Engine)
     assert_stopped_by_quarantine(&node).await;
     let reason = node.store.quarantine_status().await.unwrap().unwrap();
     assert_contains(&reason, "ends at commit 2 but had reached commit 3");
+    assert_eq!(node.store.quarantine_cause().await.unwrap(), Some(QuarantineCause::LostCommits));
     // The flag also stops a writer that has no evidence.
     assert_stopped_by_quarantine(&start_writer(db.store().await, "b").await).await;
 }
@@ -131,6 +132,7 @@ async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: En
     ] {
         let verified = fork.store.verify_frontier(&frontier(node), "a peer").await;
         assert_contains(&quarantine_reason(verified), loss);
+        assert_eq!(fork.store.quarantine_cause().await.unwrap(), Some(QuarantineCause::Witness));
         // The flag keeps its first reason, and would stop the writers below.
         let lift = "UPDATE database_state SET quarantine = NULL";
         db.run_sql(lift).await;
@@ -243,7 +245,7 @@ async fn emptied_or_swapped_database_is_refused(#[values(Sqlite, Postgres)] engi
     assert_contains(&quarantine_reason(tableless.unwrap().verify().await), "emptied");
     let store = protected(&other, marks.path(), "a").await;
     assert_contains(&quarantine_reason(store.verify().await), "emptied");
-    assert!(store.quarantine_status().await.unwrap().is_some());
+    assert_eq!(store.quarantine_cause().await.unwrap(), Some(QuarantineCause::Other));
     other.run_sql("UPDATE database_state SET quarantine = NULL").await;
 
     // A database that another node uses is not written to, whether or not it names its owner.

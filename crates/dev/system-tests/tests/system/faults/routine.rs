@@ -1,5 +1,8 @@
 //! Recoveries that need one command, or none.
 
+use std::fs;
+use std::path::Path;
+
 use anyhow::{Result, ensure};
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
 use quorate_testkit::machine;
@@ -8,6 +11,7 @@ use quorate_testkit::postgres::ReplicationMode;
 use serde_json::json;
 use tokio::task::block_in_place;
 
+use super::recovery::lose_database;
 use super::support::consistency::{audit, wait_until_idle};
 use super::support::network::{Network, with_peers};
 use super::support::payments::Payer;
@@ -60,5 +64,37 @@ async fn recovery_takes_a_running_node_over() -> Result<()> {
     block_in_place(|| node.run(&["recover", "--fetch-only", "--take-over"]))?;
     settled.push(payer.pay(2, 200).await?);
     audit(&network, &[(&payer, &settled)]).await?;
+    network.finish().await
+}
+
+fn copy_database(from: &Path, to: &Path) -> Result<()> {
+    for entry in fs::read_dir(from)? {
+        let file = entry?.file_name();
+        if file.to_string_lossy().starts_with("persistence.db") {
+            fs::copy(from.join(&file), to.join(&file))?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_recovers_by_itself_after_losing_a_lease_term() -> Result<()> {
+    let _machine = machine::shared();
+    let spec = NodeSpec::single("PartyA").with_config("database.autoRecoverAfter = 0s");
+    let mut network = Network::new(Engine::Sqlite, &[spec])?;
+    let node = network.node("PartyA");
+    node.start().await?;
+    block_in_place(|| node.run(&["stop"]))?;
+    node.wait_for_exit().await?;
+    let old = tempfile::tempdir()?;
+    copy_database(&node.directory, old.path())?;
+    node.start().await?;
+    lose_database(node)?;
+    copy_database(old.path(), &node.directory)?;
+
+    node.spawn()?;
+    let is_recovered = async || node.log().contains("recovery: Transactions recovered");
+    within(TIMEOUT, "the node has recovered", is_recovered).await?;
+    node.wait_until_active().await?;
     network.finish().await
 }

@@ -24,7 +24,9 @@ use quorate_node_keys::succession;
 use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
-use quorate_storage::{CommitError, Fence, Operation, Relevance, Store, UnitOfWork, Writer};
+use quorate_storage::{
+    CommitError, Fence, Operation, QuarantineCause, Relevance, Store, UnitOfWork, Writer,
+};
 use tokio::time::Instant;
 
 use super::departures::Departures;
@@ -204,7 +206,7 @@ pub async fn stop_instances(node: &OfflineNode, reason: &str) -> Result<(), Reco
 }
 
 /// Like [`under_quarantine`], but only for a database that is quarantined because it has
-/// [lost commits](quorate_storage::is_loss_of_commits).
+/// [lost commits](QuarantineCause::LostCommits).
 pub async fn after_loss_of_commits<T, E: From<RecoveryError>>(
     node: &OfflineNode,
     work: impl AsyncFnOnce(Writer) -> Result<T, E>,
@@ -259,8 +261,8 @@ async fn hold_lease<T, E: From<RecoveryError>>(
                 store.quarantine(reason).await.map_err(RecoveryError::from)?
             }
             Quarantine::LossOfCommits => {
-                let reason = store.quarantine_status().await.map_err(RecoveryError::from)?;
-                if !reason.is_some_and(|it| quorate_storage::is_loss_of_commits(&it)) {
+                let cause = store.quarantine_cause().await.map_err(RecoveryError::from)?;
+                if cause != Some(QuarantineCause::LostCommits) {
                     return Err(RecoveryError::NotNeeded.into());
                 }
                 // An interrupted recovery may have stored the warning itself.
