@@ -9,8 +9,7 @@ use clap::Args;
 use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
-use quorate_node::NodeOptions;
-use quorate_node::RecoveryError;
+use quorate_node::{NodeError, NodeOptions, RecoveryError};
 use quorate_node_admin::recovery::{
     DepositReport, Examples, MemberReport, NotaryReport, OwnSignatureReport, RecoveryOptions,
     RecoveryReport, Start, StateTotals, UNDETECTABLE, recover_node,
@@ -108,7 +107,11 @@ pub(super) async fn run(
         Err(RecoveryError::NotNeeded | RecoveryError::LeaseHeld { .. }) if arguments.automatic => {
             return Ok(ExitCode::SUCCESS);
         }
-        Err(error @ RecoveryError::LeaseHeld { .. }) if !arguments.take_over => {
+        // Behind a firewall, the command needs the running instance's P2P port.
+        Err(
+            error
+            @ (RecoveryError::LeaseHeld { .. } | RecoveryError::Open(NodeError::Messaging(_))),
+        ) if !arguments.take_over && !arguments.dry_run => {
             anyhow::bail!("{error}. To recover a running node, add --take-over")
         }
         result => result?,

@@ -379,7 +379,9 @@ pub async fn recover_node(
     on_progress: OnProgress<'_>,
 ) -> Result<RecoveryReport, RecoveryError> {
     node_options.configuration.database.run_migration &= !options.dry_run;
-    let node = restore::open_unless_notary(node_options).await?;
+    let takes_over = options.start == Start::TakingOver && !options.dry_run;
+    let take_over_reason = takes_over.then(|| quarantine_reason(options));
+    let node = restore::open_unless_notary(node_options, take_over_reason).await?;
     let prepared = &node.prepared;
     let mut router = QueryRouter::new();
     let store = &prepared.store.covered();
@@ -396,6 +398,13 @@ pub async fn recover_node(
     node.close().await;
     store.close().await;
     result
+}
+
+fn quarantine_reason(options: &RecoveryOptions) -> &'static str {
+    match options.fetch_only {
+        true => "`quorate node recover --fetch-only` is running or was interrupted",
+        false => "`quorate node recover` is running or was interrupted",
+    }
 }
 
 async fn predict(
@@ -416,15 +425,9 @@ async fn recover(
     on_progress: OnProgress<'_>,
 ) -> Result<RecoveryReport, RecoveryError> {
     let store = &node.prepared.store;
-    let reason = match options.fetch_only {
-        true => "`quorate node recover --fetch-only` is running or was interrupted",
-        false => "`quorate node recover` is running or was interrupted",
-    };
+    let reason = quarantine_reason(options);
     if options.fetch_only && node.prepared.needs_recovery_for_new_key().await? {
         return Err(RecoveryError::NotReset);
-    }
-    if options.start == Start::TakingOver {
-        restore::stop_instances(node, reason).await?;
     }
     let work = async |writer: quorate_storage::Writer| {
         let has_other_reason = store.quarantine_status().await?.as_deref() != Some(reason);

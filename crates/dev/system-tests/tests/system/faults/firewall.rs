@@ -102,7 +102,7 @@ pub(crate) fn key_store_config(dir: &Path, owner: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_pass_through_firewalls() -> Result<()> {
     let _machine = machine::shared();
-    let (_keys, network, firewalls) = start_network(Engine::Sqlite).await?;
+    let (_keys, mut network, firewalls) = start_network(Engine::Sqlite).await?;
     let payer = Payer::new(&network, "PartyA", "PartyB", 2).await?;
     let load = Load::at_rate(payer.clone(), 1, Duration::from_millis(200));
     load.wait_for_payments(1).await?;
@@ -114,6 +114,13 @@ async fn payments_pass_through_firewalls() -> Result<()> {
             ensure_contains(&exported, &[&format!("# TYPE {name} ")])?;
         }
     }
+
+    // The command needs the P2P port of the running instance, because the bridges connect to it.
+    let node = network.node("PartyB");
+    let refused = node.run(&["recover", "--fetch-only"]).unwrap_err();
+    ensure_contains(&refused.to_string(), &["add --take-over"])?;
+    node.run(&["recover", "--fetch-only", "--take-over"])?;
+    node.wait_until_active().await?;
     drop(firewalls);
     network.finish().await
 }

@@ -22,6 +22,7 @@ use quorate_node_network::witness;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::Holder;
+use tokio::time::{Instant, sleep};
 
 use crate::error::NodeError;
 use crate::lifecycle::control::check_not_running;
@@ -31,6 +32,9 @@ use crate::lifecycle::prepared::PreparedNode;
 
 /// How long the peer connections of an offline node may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interval between attempts to bind a P2P port that an instance is about to close.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node that is open in a command's process. It can query peers and respond to their queries.
 pub struct OfflineNode {
@@ -68,19 +72,34 @@ impl OfflineNode {
 
     async fn open_with(options: NodeOptions, takes_port: bool) -> Result<Self, NodeError> {
         let messaging = options.tasks.child("offline");
-        let node = open_for_command(options).await?;
+        let node = Box::pin(open_with_apps(options)).await?;
+        Box::pin(Self::connect(node, messaging, takes_port, Duration::ZERO)).await
+    }
+
+    /// Starts the peer connections of a node from [`open_with_apps`] in `messaging`. Behind a firewall,
+    /// waits up to `port_timeout` for the P2P port.
+    pub(super) async fn connect(
+        node: Node,
+        messaging: Tasks,
+        takes_port: bool,
+        port_timeout: Duration,
+    ) -> Result<Self, NodeError> {
         let prepared = node.prepared;
         let holder = node.holder;
-        // A restored database may predate a package whose contracts the recovery needs. The store
-        // keeps its schemas, because the installation fills the new tables.
-        let applications = Box::pin(prepared.app_loader.preview(&prepared.store)).await?;
-        prepared.app_loader.run(Arc::new(applications));
+        let deadline = Instant::now() + port_timeout;
+        let (bound, port_claim) = loop {
+            match bind(&prepared, takes_port) {
+                Err(NodeError::Messaging(BindError::Listen { .. }))
+                    if Instant::now() < deadline => {}
+                result => break result?,
+            }
+            sleep(BIND_RETRY_INTERVAL).await;
+        };
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
         key_succession_query::serve(&mut router, prepared.network.clone());
         notary_availability::serve(&mut router, || false);
         let server = QueryServer::new(prepared.network.clone(), router);
-        let (bound, port_claim) = bind(&prepared, takes_port)?;
         let handle = bound.with_queries(server.clone()).start(&messaging);
         let peers = PeerClient::new(prepared.network.clone());
         peers.connect(handle.queries(), &server);
@@ -113,6 +132,17 @@ impl OfflineNode {
         self.messaging.stop(CLOSE_TIMEOUT).await;
         lock(&self.port_claim).take();
     }
+}
+
+/// Like [`open_for_command`], and loads the applications.
+pub(super) async fn open_with_apps(options: NodeOptions) -> Result<Node, NodeError> {
+    let node = open_for_command(options).await?;
+    let PreparedNode { app_loader, store, .. } = &node.prepared;
+    // A restored database may predate a package whose contracts the recovery needs. The store
+    // keeps its schemas, because the installation fills the new tables.
+    let applications = Box::pin(app_loader.preview(store)).await?;
+    app_loader.run(Arc::new(applications));
+    Ok(node)
 }
 
 /// Opens a node's databases, high-water marks and network map, without any port.

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use super::departures::Departures;
 use super::findings::Findings;
-use super::offline::OfflineNode;
+use super::offline::{OfflineNode, open_with_apps};
 use crate::error::NodeError;
 use crate::lifecycle::instance::NodeOptions;
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -41,6 +41,9 @@ const PAGE_SIZE: u32 = 1_000;
 
 /// How long the network map service may take to list a node under its new key.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long an instance may take to notice a quarantine and close its P2P port.
+const PORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The database setting that is present from the reset until the recovery has finished.
 const RESET_SETTING: &str = "recoveryReset";
@@ -128,7 +131,7 @@ pub enum RecoveryError {
 /// Returns a [`RecoveryError`] if the node is running, if the database holds a notary's spent
 /// states, or if the database fails.
 pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
-    let node = open_unless_notary(options).await?;
+    let node = open_unless_notary(options, None).await?;
     node.close().await;
     let reason = "`quorate database restored` has not finished";
     let marked = under_quarantine(&node, reason, async |writer| {
@@ -152,26 +155,38 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
 }
 
 /// Opens a node whose own database holds no spent states, other than a notary cluster's replica.
-pub async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
+///
+/// With a `take_over_reason`, first quarantines the database, so that running instances release the
+/// lease and the P2P port. Behind a firewall, a command reaches no member without that port.
+pub async fn open_unless_notary(
+    options: NodeOptions,
+    take_over_reason: Option<&str>,
+) -> Result<OfflineNode, RecoveryError> {
     let configuration = &options.configuration;
     if configuration.holds_spent_states(&configuration.database.store_options()) {
         return Err(RecoveryError::Notary);
     }
-    let node = OfflineNode::open(options).await?;
+    let messaging = options.tasks.child("offline");
+    let node = Box::pin(open_with_apps(options)).await?;
     // Two different URLs can name the same database.
     let replica = node.prepared.store.notary_replica().await?;
     let is_worker = node.prepared.configuration.notary_ordering().is_some();
     if replica.has_database_spends || (replica.head.pages > 0 && !is_worker) {
-        node.close().await;
         return Err(RecoveryError::Notary);
     }
     // Without its own key successions, a recovery would trust what the thief has signed.
     let known = node.prepared.network.borrow().key_successions().clone();
     if !succession::is_granted(&node.prepared.keys, &known) {
-        node.close().await;
         return Err(RecoveryError::KeySuccession);
     }
-    Ok(node)
+    let mut port_timeout = Duration::ZERO;
+    if let Some(reason) = take_over_reason {
+        // The reason of a rollback must come first, because it requires a reset.
+        check_marks_of(&node.prepared).await?;
+        node.prepared.store.quarantine(reason).await?;
+        port_timeout = PORT_TIMEOUT;
+    }
+    Ok(Box::pin(OfflineNode::connect(node, messaging, true, port_timeout)).await?)
 }
 
 /// Publishes the node info of a node that has replaced its identity key, unless the network map lists
@@ -196,13 +211,6 @@ pub async fn under_quarantine<T, E: From<RecoveryError>>(
     work: impl AsyncFnOnce(Writer) -> Result<T, E>,
 ) -> Result<T, E> {
     with_lease(node, Some(reason), work).await
-}
-
-/// Quarantines the database of a running node, so that its instances release the lease.
-pub async fn stop_instances(node: &OfflineNode, reason: &str) -> Result<(), RecoveryError> {
-    // The reason of a rollback must come first, because it requires a reset.
-    check_marks(node).await?;
-    Ok(node.prepared.store.quarantine(reason).await?)
 }
 
 /// Like [`under_quarantine`], but only for a database that is quarantined because it has
@@ -300,8 +308,12 @@ pub fn relevance(node: &OfflineNode) -> Relevance {
 /// Checks the databases against their high-water marks. A rollback quarantines the database and
 /// stores the start of the newest lost term there, so that [`Operation::RecordRestore`] voids it.
 pub async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
-    let shared = node.prepared.notary_database.iter();
-    for store in shared.map(|shared| &shared.store).chain([&node.prepared.store]) {
+    check_marks_of(&node.prepared).await
+}
+
+async fn check_marks_of(prepared: &PreparedNode) -> Result<(), RecoveryError> {
+    let shared = prepared.notary_database.iter();
+    for store in shared.map(|shared| &shared.store).chain([&prepared.store]) {
         match store.verify().await {
             Ok(()) | Err(quorate_storage::Error::Quarantined { .. }) => {}
             Err(error) => return Err(error.into()),
