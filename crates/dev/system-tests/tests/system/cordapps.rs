@@ -77,9 +77,11 @@ async fn generation(node: &LocalNode) -> Result<u64> {
 }
 
 /// Keeps every backfill from marking its table as complete, until [`RELEASE_BACKFILLS`].
-const HOLD_BACKFILLS: &str =
-    "CREATE RULE held AS ON UPDATE TO quorate_migrations DO INSTEAD NOTHING";
-const RELEASE_BACKFILLS: &str = "DROP RULE held ON quorate_migrations";
+const HOLD_BACKFILLS: &str = "DO $$ BEGIN
+    CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+    CREATE TRIGGER held BEFORE UPDATE ON quorate_migrations FOR EACH ROW EXECUTE FUNCTION hold();
+END $$";
+const RELEASE_BACKFILLS: &str = "DROP FUNCTION hold CASCADE";
 
 /// Waits until the database lists a package with this version.
 async fn wait_until_stored(database: &mut NodeDatabase, version: u32) {
