@@ -53,18 +53,18 @@ impl Archiver {
     async fn run_jobs(&self, on_failure: impl Fn(Option<&str>)) -> Infallible {
         // An earlier owner may have left its run open, which would pin history for ever.
         let mut may_have_run = true;
+        let mut attempted_job = None;
         let mut attempts = 0;
         loop {
             let result = match Job::load(&self.store).await {
                 Ok(Some(job)) if !job.is_finished() => {
                     on_failure(None);
                     may_have_run = true;
-                    attempts += 1;
-                    let result = Box::pin(self.attempt(job, attempts >= MAX_ATTEMPTS)).await;
-                    if result.is_ok() {
+                    if attempted_job.replace(job.submitted_at) != Some(job.submitted_at) {
                         attempts = 0;
                     }
-                    result
+                    attempts += 1;
+                    Box::pin(self.attempt(job, attempts >= MAX_ATTEMPTS)).await
                 }
                 Ok(job) => {
                     on_failure(job.as_ref().and_then(|job| match &job.state {

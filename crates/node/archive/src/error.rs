@@ -34,7 +34,7 @@ pub enum ArchiveError {
     #[error(
         "this database has pruned nothing into {}, so nothing was imported; repeat the command \
          without that file. It belongs to another node, was changed, is newer than the backup \
-         from which the database was restored, or is from a run that stopped before it pruned",
+         from which the database was restored, or is from a run that pruned nothing",
         .0.display()
     )]
     UnknownArchive(PathBuf),

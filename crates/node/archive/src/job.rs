@@ -24,6 +24,8 @@ pub struct Job {
     pub task: Task,
     /// The number of the last archive file of earlier jobs.
     last_file: u64,
+    /// When the last import was submitted, which may be this job.
+    last_import: Option<Timestamp>,
     /// How far the node has come.
     pub state: JobState,
 }
@@ -97,12 +99,18 @@ impl Job {
     pub async fn submit(store: &Store, task: Task) -> Result<Self> {
         let stored = store.setting(SETTING).await?;
         let last = stored.as_deref().and_then(|text| serde_json::from_str::<Self>(text).ok());
-        if last.is_some_and(|job| !job.is_finished()) {
+        if last.as_ref().is_some_and(|job| !job.is_finished()) {
             return Err(ArchiveError::Busy);
         }
+        let submitted_at = store.now().await?;
+        let last_import = match task {
+            Task::Import { .. } => Some(submitted_at),
+            Task::Archive { .. } => last.and_then(|job| job.last_import),
+        };
         let job = Self {
-            submitted_at: store.now().await?,
+            submitted_at,
             task,
+            last_import,
             last_file: store.last_archive_number().await?,
             state: JobState::Waiting,
         };
@@ -112,15 +120,14 @@ impl Job {
         }
     }
 
-    /// Submits the task of a maintenance window. Returns `false` if the last job is unfinished, or is an
-    /// import of the last seven days.
+    /// Submits the task of a maintenance window. Returns `false` if the last job is unfinished, or if
+    /// history was imported in the last seven days.
     ///
     /// # Errors
     /// Returns an error if the database fails.
     pub async fn submit_scheduled(store: &Store, task: Task) -> Result<bool> {
-        if let Some(Self { task: Task::Import { .. }, submitted_at, .. }) =
-            Self::load(store).await?
-            && store.now().await?.since(submitted_at) < IMPORT_PROTECTION
+        if let Some(last_import) = Self::load(store).await?.and_then(|job| job.last_import)
+            && store.now().await?.since(last_import) < IMPORT_PROTECTION
         {
             return Ok(false);
         }

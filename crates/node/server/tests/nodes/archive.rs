@@ -279,6 +279,9 @@ async fn job_waits_for_the_node_and_can_be_cancelled() {
     assert_eq!(import(&world, "PartyA", &files).await, Ok(2));
     assert!(!Job::submit_scheduled(&store, task.clone()).await.unwrap(), "an import is protected");
     a.stop().await;
+    Job::submit(&store, task.clone()).await.unwrap();
+    assert!(Job::cancel(&store).await.unwrap());
+    assert!(!Job::submit_scheduled(&store, task.clone()).await.unwrap(), "also after another job");
 
     store.quarantine("rolled back").await.unwrap();
     assert_contains(&format!("{:?}", Job::submit(&store, task).await), "Quarantined");
