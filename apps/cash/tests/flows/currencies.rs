@@ -51,7 +51,7 @@ fn lender_rejects_a_code_that_only_the_borrower_lists() {
 }
 
 #[test]
-fn existing_states_stay_usable_without_the_setting() {
+fn existing_states_are_query_compatible_without_the_setting() {
     let mut net = crashing_net();
     let parties = ["Alice", "Bob", "Carol"];
     for organisation in parties {

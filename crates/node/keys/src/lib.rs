@@ -382,10 +382,7 @@ pub fn renew_certificates(
     dir.validate_names(&keys)?;
     let keys = keys.with_renewed_certificates(now).map_err(|source| dir.issue_error(source))?;
     dir.validate_certificates(&keys, now)?;
-    for store in [SSL_KEY_STORE, NODE_KEY_STORE] {
-        back_up(&options.directory.join(store)).map_err(|source| dir.directory_error(source))?;
-    }
-    dir.save(&keys)?;
+    dir.back_up_and_save(&keys)?;
     drop(lock);
     Ok(keys.expires_at())
 }
@@ -619,6 +616,14 @@ impl<'a> CertificatesDirectory<'a> {
         let (key_store, trust_store) = self.passwords;
         keys.save(self.options.directory, key_store, trust_store)
             .map_err(|source| self.key_store_error(source))
+    }
+
+    fn back_up_and_save(&self, keys: &NodeKeys) -> Result<(), NodeKeysError> {
+        for store in [SSL_KEY_STORE, NODE_KEY_STORE] {
+            let path = self.options.directory.join(store);
+            back_up(&path).map_err(|source| self.directory_error(source))?;
+        }
+        self.save(keys)
     }
 
     fn is_missing_keys(&self, found: &DirectoryContents) -> bool {

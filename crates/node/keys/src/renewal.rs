@@ -1,10 +1,9 @@
 //! Decides when a renewal is due, and passes renewed certificates between the instances of a node.
 
-use quorate_identity::node_keys::{NODE_KEY_STORE, SSL_KEY_STORE};
 use quorate_identity::{CertificatePath, Identity, NodeKeys, TrustStore, UnixTime};
 
 use crate::registration::abandon_renewal;
-use crate::{CertificatesDirectory, DirectoryContents, KeyOptions, NodeKeysError, back_up};
+use crate::{CertificatesDirectory, DirectoryContents, KeyOptions, NodeKeysError};
 
 /// A renewal is due at most this many days before the expiry.
 const MAX_LEAD_DAYS: i64 = 90;
@@ -108,7 +107,7 @@ impl SharedCertificates {
     }
 
     /// Writes these certificates and a new TLS certificate to the key stores, if they [renew](Self::renew)
-    /// those there. Returns whether they do. The old key stores are kept as by [`back_up`]. Blocks the calling
+    /// those there. Returns whether they do. The old key stores are kept as by [`back_up`](crate::back_up). Blocks the calling
     /// thread.
     ///
     /// # Errors
@@ -142,12 +141,8 @@ impl SharedCertificates {
         }
         dir.validate(&renewed, now)?;
         dir.validate_certificates(&renewed.clone().with_trust(trust.clone()), now)?;
-        for store in [SSL_KEY_STORE, NODE_KEY_STORE] {
-            back_up(&options.directory.join(store))
-                .map_err(|source| dir.directory_error(source))?;
-        }
-        dir.save(&renewed)?;
-        // Its approval would later bring back certificates that are older than these.
+        dir.back_up_and_save(&renewed)?;
+        // Discard the pending request, because its approval would install older certificates.
         abandon_renewal(options.directory).map_err(|source| dir.directory_error(source))?;
         Ok(true)
     }

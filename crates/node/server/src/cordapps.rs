@@ -26,7 +26,7 @@ use quorate_node_flow_runner::catalog::{Catalog, Entry};
 use quorate_rpc::api::{AppStatus, InstalledApps, RejectedPackage};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::migrate::{self, MigrationState};
-use quorate_storage::{CommitError, Error as StoreError, RejectionError, Store, Writer};
+use quorate_storage::{Error as StoreError, Store, Writer};
 use quorate_wasm::package::Package;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -90,7 +90,7 @@ impl SwitchProgress {
 
 /// Returns whether queries with `old` stay correct while commits use `new`. They do not if a selection
 /// index changes, because the old and the new keys share their columns.
-pub(crate) fn stay_usable(old: &[MappedSchema], new: &[MappedSchema]) -> bool {
+pub(crate) fn are_query_compatible(old: &[MappedSchema], new: &[MappedSchema]) -> bool {
     let sets_index = |change: &SchemaChange| matches!(change, SchemaChange::SetSelectionIndex(_));
     old.iter().all(|old| {
         let successor = new.iter().find(|it| it.name == old.name);
@@ -317,11 +317,7 @@ impl AppLoader {
             lock(&self.scan).admitted = plan.loaded.clone();
             match writer.commit(plan.to_unit()).await {
                 // Another instance was first. The files are scanned again after the reload.
-                Err(CommitError::Rejected(cause))
-                    if matches!(*cause, RejectionError::SettingChanged(_)) =>
-                {
-                    return Ok(());
-                }
+                Err(error) if error.is_setting_changed() => return Ok(()),
                 committed => drop(committed?),
             }
         }
@@ -546,11 +542,11 @@ mod tests {
         let set = AppSet { applications, loaded: LoadedPackages::new(), failures: Vec::new() };
         let progress = SwitchProgress::between_terms(&set);
         let without = Applications::default();
-        assert!(!stay_usable(&progress.schemas, &without.schemas));
+        assert!(!are_query_compatible(&progress.schemas, &without.schemas));
         for next in [&without, set.applications.as_ref()] {
             let schemas = progress.schemas_for(next);
             assert_eq!(schemas.len(), progress.schemas.len());
-            assert!(stay_usable(&progress.schemas, &schemas));
+            assert!(are_query_compatible(&progress.schemas, &schemas));
         }
     }
 }

@@ -587,6 +587,13 @@ pub enum CommitError {
     Closed,
 }
 
+impl CommitError {
+    /// Returns whether one of the [expected settings](UnitOfWork::expected_settings) had another value.
+    pub fn is_setting_changed(&self) -> bool {
+        matches!(self, Self::Rejected(cause) if matches!(**cause, RejectionError::SettingChanged(_)))
+    }
+}
+
 /// The reason why the store rejected a unit of work (a set of changes to commit atomically).
 #[derive(Debug, thiserror::Error)]
 pub enum RejectionError {

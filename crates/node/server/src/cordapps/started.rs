@@ -10,9 +10,7 @@ use std::collections::BTreeSet;
 use quorate_identity::SecureHash;
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::catalog::Catalog;
-use quorate_storage::{
-    CommitError, Error as StoreError, RejectionError, Store, UnitOfWork, Writer,
-};
+use quorate_storage::{Error as StoreError, Store, UnitOfWork, Writer};
 
 use crate::error::NodeError;
 
@@ -55,8 +53,7 @@ pub(crate) async fn record(
         unit.expected_settings = vec![(SETTING.to_owned(), stored)];
         match writer.commit(unit).await {
             // Another instance was first.
-            Err(CommitError::Rejected(cause))
-                if matches!(*cause, RejectionError::SettingChanged(_)) => {}
+            Err(error) if error.is_setting_changed() => {}
             Err(error) => return Err(error.into()),
             Ok(_) => return Ok(()),
         }

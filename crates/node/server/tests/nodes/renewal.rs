@@ -71,12 +71,12 @@ async fn unwritable_keys_and_restarts_cause_no_requests() {
         node.stop().await;
     };
     // Permissions would not stop a test that runs as root.
-    let obstacle = world.directory("PartyA").join("certificates/.registration.lock");
-    std::fs::create_dir(&obstacle).unwrap();
+    let lock_path = world.directory("PartyA").join("certificates/.registration.lock");
+    std::fs::create_dir(&lock_path).unwrap();
     run_until_warning("cannot write to the certificates directory").await;
     assert!(server.state().certificates.is_empty());
 
-    std::fs::remove_dir(obstacle).unwrap();
+    std::fs::remove_dir(lock_path).unwrap();
     for _ in 0..2 {
         run_until_warning("has rejected request").await;
         assert_eq!(server.state().certificates.len(), 1);

@@ -55,7 +55,7 @@ pub use flags::{clear_preferred, remove, set_drained, set_preferred};
 pub use holder::{Holder, ProcessIdentity};
 pub(crate) use locking::begin;
 pub(crate) use rows::active_holders;
-pub use rows::{Lease, LeaseTerm, all, current, history};
+pub use rows::{Lease, LeaseTerm, all, current, history, others};
 pub use timeline::{Owner, OwnershipPeriod, Timeline, Transfer, timeline};
 
 /// The resource of a node's instances. Only leases on it own partitions.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_flow::PartitionSet;
 use quorate_ledger::Timestamp;
 
+use super::Fence;
 use super::holder::{Holder, ProcessIdentity};
 use crate::Store;
 use crate::error::Error;
@@ -119,6 +120,13 @@ pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Err
 /// Returns the leases of all instances on `resource`, active or not, sorted by instance name.
 pub async fn all(store: &Store, resource: &str) -> Result<Vec<Lease>, Error> {
     read(&mut store.database().control().await?, Some(resource)).await
+}
+
+/// Returns the unreleased leases on the resource of `fence`, other than its own. They may have expired.
+pub async fn others(store: &Store, fence: &Fence) -> Result<Vec<Lease>, Error> {
+    let mut leases = all(store, fence.resource()).await?;
+    leases.retain(|it| !it.released && it.generation != fence.generation());
+    Ok(leases)
 }
 
 /// Like [`all`], on `connection`. Without a resource, it returns the leases on all resources.

@@ -16,10 +16,10 @@ use quorate_storage::{Error as StoreError, Store, Topic, Writer, lease};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::cordapps::{AppLoader, AppSet, Stages, are_filled, started, stay_usable};
+use crate::cordapps::{AppLoader, AppSet, Stages, are_filled, are_query_compatible, started};
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
-use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
+use crate::lifecycle::prepared::PreparedNode;
 
 /// The interval between checks whether the next stage may begin.
 const STAGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,7 +98,7 @@ impl AppSwitch {
         let revision = applications.catalog.revision();
         let progress = self.loader.progress().borrow().clone();
         let schemas = progress.schemas_for(&applications);
-        if !stay_usable(&progress.schemas, &schemas) {
+        if !are_query_compatible(&progress.schemas, &schemas) {
             return Err(NodeError::AppsChanged);
         }
         let staged = self.loader.stage(&self.store, target).await?;
@@ -117,7 +117,7 @@ impl AppSwitch {
         let registry = Arc::clone(&staged.registry);
         self.flows.set_applications(registry, applications.contract_codes()).await;
         self.loader.complete_query_stage(revision);
-        let may_start = || self.have_others(move |it| it.queried >= revision);
+        let may_start = || self.all_others_reached(move |it| it.queried >= revision);
         if !self.wait_until(target, may_start).await? {
             return Ok(false);
         }
@@ -164,18 +164,20 @@ impl AppSwitch {
     }
 
     async fn may_query(&self, revision: usize) -> Result<bool, StoreError> {
-        if !self.have_others(|it| it.written >= revision).await? {
+        if !self.all_others_reached(|it| it.written >= revision).await? {
             return Ok(false);
         }
         // During a rolling upgrade, a built-in application's table stays incomplete.
         are_filled(&self.store, self.loader.packaged_schemas()).await
     }
 
-    /// Returns whether all other active instances satisfy `has_reached`. They revoke a lease that lapses.
-    async fn have_others(&self, has_reached: impl Fn(Stages) -> bool) -> Result<bool, StoreError> {
-        let own = self.writer.fence().generation();
-        let leases = lease::all(&self.store, LEASE_RESOURCE).await?;
-        let others = leases.iter().filter(|it| !it.released && it.generation != own);
-        Ok(others.filter_map(Profile::of).all(|other| has_reached(other.apps)))
+    /// Returns whether all other active instances satisfy `has_reached`. An expired lease counts
+    /// until another instance revokes it.
+    async fn all_others_reached(
+        &self,
+        has_reached: impl Fn(Stages) -> bool,
+    ) -> Result<bool, StoreError> {
+        let others = lease::others(&self.store, self.writer.fence()).await?;
+        Ok(others.iter().filter_map(Profile::of).all(|other| has_reached(other.apps)))
     }
 }

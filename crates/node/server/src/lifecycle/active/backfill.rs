@@ -18,7 +18,7 @@ use crate::cordapps::{SwitchProgress, started};
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::membership::compatibility::Compatibility;
-use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
+use crate::lifecycle::prepared::PreparedNode;
 
 /// The interval between checks whether a table is incomplete and can be completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,20 +124,14 @@ impl Tables {
     /// One instance suffices for the work in the background. An instance that is starting may be waiting for that work.
     async fn is_longest_active(&self) -> Result<bool, NodeError> {
         let own = self.writer.fence().generation();
-        let others = self.other_instances().await?;
+        let others = lease::others(&self.store, self.writer.fence()).await?;
         let mut serving = others.iter().filter(|it| Profile::of(it).is_none_or(|it| it.ready));
         Ok(serving.all(|lease| lease.generation > own))
     }
 
     async fn has_older_instance(&self, ours: &Compatibility) -> Result<bool, NodeError> {
-        let others = self.other_instances().await?;
+        let others = lease::others(&self.store, self.writer.fence()).await?;
         let mut profiles = others.iter().filter_map(Profile::of);
         Ok(profiles.any(|other| ours.has_newer_schemas_than(&other.compatibility)))
-    }
-
-    async fn other_instances(&self) -> Result<Vec<lease::Lease>, NodeError> {
-        let mut leases = lease::all(&self.store, LEASE_RESOURCE).await?;
-        leases.retain(|it| !it.released && it.generation != self.writer.fence().generation());
-        Ok(leases)
     }
 }

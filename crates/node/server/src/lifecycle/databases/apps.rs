@@ -17,7 +17,7 @@ use quorate_storage::{
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::cordapps::{AppLoader, Refusal, are_filled, started, stay_usable};
+use crate::cordapps::{AppLoader, Refusal, are_filled, are_query_compatible, started};
 use crate::error::NodeError;
 use crate::lifecycle::notary::retry_while_locked;
 use crate::lifecycle::prepared::PreparedNode;
@@ -117,7 +117,7 @@ impl PreparedNode {
         let is_worthwhile = others_serve || !migrate::is_backfill_short(&self.store).await?;
         // The other instances may query the new tables only once they are filled. So this check comes last.
         let defers = is_worthwhile
-            && stay_usable(&staged.schemas, &target.applications.schemas)
+            && are_query_compatible(&staged.schemas, &target.applications.schemas)
             && are_filled(&self.store, staged.schemas.clone()).await?
             && !are_filled(&self.store, loader.packaged_schemas()).await?;
         if !defers {
