@@ -96,7 +96,7 @@ impl OverviewPage {
                 "hospital",
             ),
             (
-                "Failed in the charts' range",
+                "Failed in range (sampled)",
                 self.failed,
                 tone(self.failed, "warn"),
                 "flows?state=failed",
