@@ -8,6 +8,7 @@
   const SUBMIT_TIMEOUT_MS = 130000;
   const RECONNECT_INTERVAL_MS = 500;
   const CHART_HEIGHT = 150;
+  const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((it) => it * 10 ** power)).flat();
 
   const root = document.documentElement;
   const byId = (id) => document.getElementById(id);
@@ -54,8 +55,8 @@
 
   // Charts. An element with an id and a `data-chart` attribute holds this JSON:
   // {"times": [Unix seconds], "series": [{"label": text, "values": [number or null]}]}
-  // It may also have "unit": "ms" or "bytes", "range": [from, until], and vertical
-  // "marks": [{"time": Unix seconds, "tone": "warn" or "bad"}].
+  // It may also have "unit": "ms", "bytes" or "count", "range": [from, until], and vertical
+  // "marks": [{"time": Unix seconds, "planned": boolean}].
 
   const charts = new Map();
   const colour = (name) => () => getComputedStyle(root).getPropertyValue(name);
@@ -81,11 +82,11 @@
   function drawMarks({ ctx, bbox, valToPos }, marks = []) {
     ctx.save();
     ctx.lineWidth = devicePixelRatio;
-    ctx.setLineDash([4 * devicePixelRatio, 3 * devicePixelRatio]);
     // In a long range, a planned switch would cover the failover that precedes it.
-    for (const { time, tone } of [...marks].sort((a, b) => (a.tone === "bad") - (b.tone === "bad"))) {
+    for (const { time, planned } of [...marks].sort((a, b) => b.planned - a.planned)) {
       const x = Math.round(Math.min(valToPos(time, "x", true), bbox.left + bbox.width - 1));
-      ctx.strokeStyle = colour(`--${tone}`)();
+      ctx.strokeStyle = colour(planned ? "--muted" : "--bad")();
+      ctx.setLineDash(planned ? [4 * devicePixelRatio, 3 * devicePixelRatio] : []);
       ctx.beginPath();
       ctx.moveTo(x, bbox.top);
       ctx.lineTo(x, bbox.top + bbox.height);
@@ -109,10 +110,11 @@
       grid: { stroke: colour("--border"), width: 1 },
     };
     // Without a cursor, the legend shows the latest values.
-    const value = (chart, hovered, line, index) => {
+    const legend = (format) => (chart, hovered, line, index) => {
       const shown = index === null ? chart.data[line].at(-1) : hovered;
-      return shown == null ? "–" : formatValue(shown, unit);
+      return shown == null ? "–" : format(shown);
     };
+    const value = legend((shown) => formatValue(shown, unit));
     const lines = series.map(({ label }, index) => {
       const stroke = colour(`--series-${index + 1}`);
       const points = { show: false, filter: isolatedPoints, size: 4, fill: stroke };
@@ -121,7 +123,7 @@
     const options = {
       width: element.clientWidth,
       height: CHART_HEIGHT,
-      series: [{ label: "At", value: (_chart, seconds) => (seconds == null ? "–" : clockTime(seconds)) }, ...lines],
+      series: [{ label: "At", value: legend(clockTime) }, ...lines],
       tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), "UTC"),
       hooks: { draw: [(chart) => drawMarks(chart, definitions.get(element).marks)] },
       cursor: { y: false, drag: { x: false } },
@@ -133,9 +135,10 @@
         { ...axis, size: 24, space: 80, grid: { show: false }, values: formatTicks },
         {
           ...axis,
-          size: unit ? 62 : 40,
+          size: unit === "ms" || unit === "bytes" ? 62 : 40,
           values: (_, ticks) => ticks.map((tick) => formatValue(tick, unit)),
           ...(unit === "bytes" && { incrs: Array.from({ length: 50 }, (_, power) => 2 ** power) }),
+          ...(unit === "count" && { incrs: WHOLE_STEPS }),
         },
       ],
     };

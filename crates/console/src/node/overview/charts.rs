@@ -112,7 +112,8 @@ impl Unit {
         match self {
             Self::Millis => "ms",
             Self::Bytes => "bytes",
-            Self::PerSecond(_) | Self::Count(_) => "",
+            Self::Count(_) => "count",
+            Self::PerSecond(_) => "",
         }
     }
 
@@ -136,7 +137,6 @@ pub(super) struct Charts {
     /// Empty if the range has no samples.
     pub(super) charts: Vec<Chart>,
     pub(super) has_marks: bool,
-    pub(super) has_lag: bool,
 }
 
 pub(super) struct Chart {
@@ -164,7 +164,6 @@ impl Charts {
             step: format::duration(step).trim_end_matches(" 0 s").to_owned(),
             charts: definitions.map(|it| Chart::new(it, activity, &points, &marks)).collect(),
             has_marks: !marks.is_empty(),
-            has_lag,
         }
     }
 }
@@ -187,7 +186,7 @@ fn points(activity: &NodeActivity) -> Vec<(i64, Option<&ActivitySample>)> {
     points
 }
 
-/// Returns the time and the tone of the latest moves of work from one lease term to another.
+/// Returns the time and the kind of the latest moves of work from one lease term to another.
 fn marks(activity: &NodeActivity, history: &FailoverHistory) -> Vec<Value> {
     let moves = history
         .transfers
@@ -197,9 +196,8 @@ fn marks(activity: &NodeActivity, history: &FailoverHistory) -> Vec<Value> {
     let mut marks = Vec::from_iter(moves.map(|it| (it.lost_at.as_seconds(), it.planned)));
     // A rebalancing has many steps.
     marks.dedup();
-    let tone = |planned| if planned { "warn" } else { "bad" };
     let marks = marks.into_iter().take(MAX_MARKS);
-    marks.map(|(time, planned)| json!({ "time": time, "tone": tone(planned) })).collect()
+    marks.map(|(time, planned)| json!({ "time": time, "planned": planned })).collect()
 }
 
 impl Chart {

@@ -60,6 +60,8 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
     let after = ["Degraded", "1 instance is down", "data-chart", "Show the reasons"];
     let page = wait_for(&console, "?range=24h", &after).await?;
     ensure!(!page.contains("mixed releases") && !page.contains("partitions"), "{page}");
+    ensure!(!page.contains("Replication lag"), "{page}");
+    ensure_contains(&page, &["one point per", "<small>now</small>"])?;
     ensure!(console.get("?range=1y").await?.status == 400);
 
     wait_for(&console, "failover", &["Remove: PartyA-1"]).await?;
