@@ -8,7 +8,7 @@ use quorate_identity::PublicKey;
 use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{SignedTransaction, StateRef, TxId, WireTransaction};
 use quorate_rpc::api::{TransactionDetails, TransactionStatus};
-use quorate_rpc::{RpcResult, api, methods};
+use quorate_rpc::{ErrorCode, RpcResult, api, methods};
 use serde::Deserialize;
 
 use super::graph::Graph;
@@ -20,6 +20,12 @@ use crate::page::{Page, PageError};
 const PAGE_SIZE: usize = TransactionDetails::PAGE_SIZE as usize;
 /// Maximum number of rows in the table of signatures. No valid transaction has more.
 const MAX_SIGNERS: usize = quorate_ledger::limits::MAX_SIGNATURES;
+
+/// The node keeps no record of a discarded transaction, so the page cannot name a single reason.
+const MISSING_REASONS: &str = "This is normal if a flow proposed the transaction and then failed: \
+    the node discards such a transaction without recording it. It is also possible that its flow \
+    is still running, or that this node never received it. If the flow's outcome is unknown, the \
+    transaction may have taken effect on other nodes.";
 
 #[derive(Deserialize)]
 pub(super) struct Selection {
@@ -80,7 +86,12 @@ pub(super) async fn page(
 ) -> Result<Page, PageError> {
     let id: TxId = id.parse().map_err(PageError::invalid)?;
     let title = format!("Transaction {}", format::short_id(id));
-    let details = session.call(methods::TransactionDetails { id, offset }).await?;
+    let details = match session.call(methods::TransactionDetails { id, offset }).await {
+        Err(error) if error.code == ErrorCode::NotFound => {
+            return Err(PageError::from(error).with_remedy(MISSING_REASONS));
+        }
+        details => details?,
+    };
     let Some(signed) = &details.signed else {
         return Page::new(super::SECTION, title, &ArchivedPage { id });
     };

@@ -204,6 +204,8 @@ async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<(
     let console = log_in(node.ports.web).await?;
     shows(&console, &format!("transaction?id={issue}"), &["Archived"]).await?;
     let unknown = format!("transaction?id={:064}", 1);
-    assert_eq!(console.get(&unknown).await?.status, 404);
+    let missing = console.get(&unknown).await?;
+    assert_eq!(missing.status, 404);
+    assert!(missing.body.contains("discards such a transaction"), "{}", missing.body);
     network.finish().await
 }
