@@ -9,8 +9,9 @@ mod start;
 
 use axum::Router;
 use axum::routing::get;
+use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_rpc::api::{FlowState, FlowStatus};
+use quorate_rpc::api::{FlowEntry, FlowState, FlowStatus};
 use quorate_rpc::{Method, methods};
 use quorate_runtime::Clock;
 
@@ -96,6 +97,11 @@ fn badge(state: &FlowState) -> (&'static str, &'static str) {
         FlowState::Killed => ("Killed", "neutral"),
         FlowState::Gone => ("Gone", "neutral"),
     }
+}
+
+/// Returns the party to which a responder flow responds. No other origin is a legal name.
+fn initiator(flow: &FlowEntry) -> Option<X500Name> {
+    flow.started_by.as_ref()?.parse().ok()
 }
 
 fn now() -> Timestamp {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::actions::{Action, Button};
-use super::{SECTION, age, badge, now, run_time};
+use super::{SECTION, age, badge, initiator, now, run_time};
 use crate::format;
 use crate::node::session::Session;
 use crate::page::{Page, PageError};
@@ -54,6 +54,28 @@ struct Detail {
     may_open_transactions: bool,
 }
 
+impl Detail {
+    fn new(details: FlowDetails, buttons: Vec<Button>, may_open_transactions: bool) -> Self {
+        let status = &details.flow.status;
+        // A responder's only argument is its session, and it rarely returns a value.
+        let is_responder = initiator(&details.flow).is_some();
+        let is_result_empty = is_responder && status.result.as_ref().is_some_and(Value::is_null);
+        let json = |value: &Value| format::truncate(format_args!("{value:#}"), MAX_TEXT_CHARS);
+        let too_large = || "The result is too large to show.".into();
+        let result = || status.result.as_ref().map_or_else(too_large, json);
+        Self {
+            steps: steps(&details),
+            is_truncated: details.timeline_truncated,
+            arguments: details.arguments.as_ref().filter(|_| !is_responder).map(json),
+            result: (status.state == FlowState::Completed && !is_result_empty).then(result),
+            error: status.error.as_ref().map(|it| format::truncate(it, MAX_TEXT_CHARS)),
+            buttons,
+            may_open_transactions,
+            flow: details.flow,
+        }
+    }
+}
+
 #[derive(Template)]
 #[template(path = "flows/gone.html")]
 struct Gone {
@@ -71,22 +93,10 @@ pub(super) async fn page(
         }
         details => details?,
     };
-    let status = &details.flow.status;
-    let json = |value: &Value| format::truncate(format_args!("{value:#}"), MAX_TEXT_CHARS);
-    let too_large = || "The result is too large to show.".into();
-    let result = || status.result.as_ref().map_or_else(too_large, json);
-    let detail = Detail {
-        steps: steps(&details),
-        is_truncated: details.timeline_truncated,
-        arguments: details.arguments.as_ref().map(json),
-        result: (status.state == FlowState::Completed).then(result),
-        error: status.error.as_ref().map(|it| format::truncate(it, MAX_TEXT_CHARS)),
-        buttons: Action::buttons(&session, &[status.state], |name| {
-            format!("flow-action?action={name}&id={id}")
-        }),
-        may_open_transactions: session.may_call(Method::TransactionDetails),
-        flow: details.flow,
-    };
+    let buttons = Action::buttons(&session, &[details.flow.status.state], |name| {
+        format!("flow-action?action={name}&id={id}")
+    });
+    let detail = Detail::new(details, buttons, session.may_call(Method::TransactionDetails));
     Page::new(SECTION, &detail.flow.status.class, &detail)
 }
 
@@ -117,7 +127,11 @@ fn steps(details: &FlowDetails) -> Vec<Step> {
         }
     }));
     let (label, tone) = badge(&status.state);
-    steps.extend(status.finished_at.map(|at| step(at, label, tone)));
+    let label = match status.failure.as_ref().and_then(|it| it.reported_by.as_ref()) {
+        Some(party) => format!("{label}: {} reported an error", party.organisation()),
+        None => label.to_owned(),
+    };
+    steps.extend(status.finished_at.map(|at| step(at, &label, tone)));
 
     let mut end = status.finished_at.unwrap_or_else(now);
     let total = end.since(status.started_at).max(Duration::from_millis(1));
@@ -135,4 +149,50 @@ fn steps(details: &FlowDetails) -> Vec<Step> {
 
 fn party_url(party: &X500Name) -> String {
     format::url("flows", &[("party", party.as_str())])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const BOB: &str = "O=Bob, L=Oslo, C=NO";
+
+    /// Renders the page of a finished flow whose status also has the members of `outcome`.
+    fn render(started_by: &str, mut outcome: Value) -> String {
+        let time = "2026-01-31T12:00:00Z";
+        outcome["flowId"] = json!("00000000-0000-4000-8000-000000000001");
+        outcome["class"] = json!("cash.Payment");
+        outcome["startedAt"] = json!(time);
+        outcome["finishedAt"] = json!(time);
+        let details = json!({
+            "flow": { "status": outcome, "startedBy": started_by, "parties": [], "updatedAt": time },
+            "arguments": { "session": 1 },
+            "timeline": [],
+            "timelineTruncated": false,
+        });
+        let mut details: FlowDetails = serde_json::from_value(details).unwrap();
+        details.flow.status.result = Some(Value::Null);
+        Detail::new(details, Vec::new(), false).render().unwrap()
+    }
+
+    #[test]
+    fn failure_shows_its_code_and_the_reporting_party() {
+        let failure =
+            json!({ "kind": "application", "code": "a.No", "retryable": false, "reportedBy": BOB });
+        let page = render("user ops", json!({ "state": "failed", "failure": failure }));
+        for expected in [">a.No<", "Error reported by", "Failed: Bob reported an error"] {
+            assert!(page.contains(expected), "{page}");
+        }
+    }
+
+    #[test]
+    fn responder_has_no_arguments_and_no_empty_result() {
+        for (started_by, has_cards) in [(BOB, false), ("user O=Bob, L=Oslo, C=NO", true)] {
+            let page = render(started_by, json!({ "state": "completed" }));
+            assert_eq!(page.contains("<h2>Arguments"), has_cards, "{page}");
+            assert_eq!(page.contains("<h2>Result"), has_cards, "{page}");
+        }
+    }
 }

@@ -10,7 +10,7 @@ use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, methods};
 
 use super::actions::{Action, Button};
 use super::filter::{Filter, UNFINISHED};
-use super::{Choice, SECTION, age, badge, choices, name_choices, party_names, run_time};
+use super::{Choice, SECTION, age, badge, choices, initiator, name_choices, party_names, run_time};
 use crate::format;
 use crate::node::session::Session;
 use crate::page::{Page, PageError};
@@ -54,6 +54,10 @@ struct Listing {
 }
 
 impl Listing {
+    fn has_unfinished(&self) -> bool {
+        self.flows.iter().any(|flow| !flow.status.state.is_finished())
+    }
+
     async fn load(session: &Session, filter: &Filter, path: &str) -> Result<Self, PageError> {
         let query = filter.query()?;
         let states = query.states.clone();
