@@ -100,6 +100,10 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
         assert_contains(&user.page("flows?text=console-").await?, flows);
         user.page("hospital").await?;
     }
+    let finished = admin.page("flows?state=completed").await?;
+    assert_contains(&finished, "does not search arguments");
+    assert!(!finished.contains("Suspended for</th>"), "{finished}");
+    assert_contains(&admin.page("configuration").await?, "settings of applications");
     assert_eq!(clerk.get(&balance).await?.status, 403);
     for action in ["retry", "pause", "kill"] {
         for page in ["flow-action", "flows-action"] {
