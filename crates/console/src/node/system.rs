@@ -4,6 +4,7 @@ use askama::Template;
 use axum::Router;
 use axum::extract::Query;
 use axum::routing::get;
+use quorate_node_api::GRPC_INTERFACE;
 use quorate_rpc::api::{
     AppGrants, AppStatus, AuditRecord, InstalledApp, InstalledApps, NodeConfiguration,
 };
@@ -112,6 +113,16 @@ struct AuditPage {
     records: Vec<AuditRecord>,
     first_url: Option<String>,
     next_url: Option<String>,
+}
+
+impl AuditPage {
+    /// A record of a gRPC call has the name of the service, which few users know.
+    fn interface(record: &AuditRecord) -> &str {
+        match record.interface.as_str() {
+            GRPC_INTERFACE => "gRPC",
+            other => other,
+        }
+    }
 }
 
 /// The page is not refreshed, because each refresh would add a record.
