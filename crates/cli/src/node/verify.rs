@@ -25,6 +25,12 @@ pub(super) async fn run(options: NodeOptions) -> Result<ExitCode> {
         show!("Known forgeries, whose outputs are unspendable: {}", report.known_forgeries.count);
         print_examples(&report.known_forgeries, ToString::to_string);
     }
+    if report.is_quarantined {
+        show!(
+            "NOT VERIFIED: the database is quarantined and may lack transactions; `quorate node \
+             recover --dry-run` lists them"
+        );
+    }
     if report.awaits_backfill {
         show!("NOT VERIFIED: indexes and applications' tables, until the node has backfilled them");
     }

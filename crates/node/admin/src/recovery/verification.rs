@@ -45,6 +45,8 @@ pub struct VerificationReport {
     pub known_forgeries: Examples<TxId>,
     /// Whether the indexes and the applications' tables were skipped, because a backfill is pending.
     pub awaits_backfill: bool,
+    /// Whether the database is quarantined, so that it may lack whole transactions.
+    pub is_quarantined: bool,
     /// The number of vault states that were checked, including consumed ones.
     pub states: u64,
     /// Descriptions of the transactions and states that are damaged or contradict each other.
@@ -58,7 +60,10 @@ pub struct VerificationReport {
 impl VerificationReport {
     /// Returns whether every check has run, whatever it has found.
     pub fn is_complete(&self) -> bool {
-        self.unverified.count == 0 && self.silent_notaries.is_empty() && !self.awaits_backfill
+        self.unverified.count == 0
+            && self.silent_notaries.is_empty()
+            && !self.awaits_backfill
+            && !self.is_quarantined
     }
 }
 
@@ -77,6 +82,7 @@ pub async fn verify_ledger(
         let mut verification =
             Verification { ledger, store, report: VerificationReport::default() };
         let (transactions, states) = store.ledger_size().await?;
+        verification.report.is_quarantined = store.quarantine_status().await?.is_some();
         verification.report.archived = store.count_archived().await?;
         verification.report.awaits_backfill = match Box::pin(migrate::check_backfilled(store)).await
         {

@@ -55,6 +55,11 @@ async fn each_kind_of_damage_is_found() {
     assert_eq!((report.transactions, report.states), (2, 2));
 
     let intact = back_up(&world, "PartyA");
+    edit_database(&world, "PartyA", "UPDATE database_state SET quarantine = 'lost'").await;
+    let report = verify(&world, "PartyA").await;
+    assert!(report.is_quarantined && !report.is_complete(), "{report:?}");
+    put_back(&world, "PartyA", &intact);
+
     let flip_signature = "UPDATE transactions SET bytes = CAST(SUBSTR(bytes, 1, LENGTH(bytes) - 20) || 'twelve bytes' || SUBSTR(bytes, -8) AS BLOB)";
     for (sql, fault) in [
         (format!("{flip_signature} WHERE tx_id = x'{paid}'"), "signature"),
