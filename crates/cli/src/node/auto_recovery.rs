@@ -29,9 +29,7 @@ pub(super) fn spawn(store: Store, delay: Duration, tasks: &Tasks) {
                 since = None;
             } else if since.get_or_insert_with(Instant::now).elapsed() >= delay {
                 if let Err(error) = recover().await {
-                    tracing::error!(
-                        "the automatic recovery has failed, and is repeated: {error:#}"
-                    );
+                    tracing::error!("the automatic recovery has failed: {error:#}");
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }

@@ -95,6 +95,7 @@ async fn node_recovers_by_itself_after_losing_a_lease_term() -> Result<()> {
     node.spawn()?;
     let is_recovered = async || node.log().contains("recovery: Transactions recovered");
     within(TIMEOUT, "the node has recovered", is_recovered).await?;
+    ensure_contains(&node.log(), &["starts a recovery that cannot be undone"])?;
     node.wait_until_active().await?;
     network.finish().await
 }

@@ -93,7 +93,8 @@ pub enum RecoveryError {
     /// An automatic recovery would follow one whose result the operator has not checked.
     #[error(
         "the previous recovery is not acknowledged, so the node does not recover by itself again; find \
-         out why the database keeps losing commits, and run `quorate node recover`"
+         out why the database keeps losing commits, and run `quorate node recover` by hand, because a \
+         quarantined database accepts no acknowledgement"
     )]
     Unacknowledged,
     /// The node's key store and the network's key successions do not match.

@@ -240,6 +240,10 @@ impl PreparedNode {
         } else if self.configuration.notary_ordering().is_some() {
             "a worker of a notary cluster recovers by itself, once after each start; only a \
              worker that has held vault states needs `quorate node recover`"
+        } else if self.configuration.database.auto_recover_after.is_some() {
+            "run `quorate node recover`, or bring back the latest copy of the database. After a \
+             loss of commits, database.autoRecoverAfter starts a recovery that cannot be undone, \
+             unless the previous one is unacknowledged"
         } else {
             "run `quorate node recover`, or bring back the latest copy of the database"
         }
