@@ -20,6 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of polls after which the command explains why nothing happens.
 const POLLS_UNTIL_NOTICE: u32 = 25;
 
+/// How far `--keep-from` may be ahead of the database's clock. A later time is probably mistyped.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+
 #[derive(Args)]
 pub(super) struct Arguments {
     /// Existing directory for the archive files, on the instance that writes them. Without this or
@@ -93,7 +96,13 @@ pub(super) async fn run(
 async fn run_with(store: &Store, arguments: Arguments) -> Result<()> {
     migrate::check_current(store).await?;
     let keep = arguments.keep.unwrap_or(ScheduledArchive::DEFAULT_KEEP);
-    let cutoff = arguments.keep_from.unwrap_or(keep.before(store.now().await?));
+    let now = store.now().await?;
+    let cutoff = arguments.keep_from.unwrap_or(keep.before(now));
+    if cutoff.since(now) > MAX_CLOCK_SKEW {
+        bail!(
+            "--keep-from {cutoff} is in the future, so no history would be kept; it is now {now}"
+        );
+    }
     let job = if arguments.dry_run {
         return dry_run(store, cutoff).await;
     } else if arguments.cancel {

@@ -38,6 +38,7 @@ mod watchdog;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
+use std::time::SystemTime;
 use std::{fs, io};
 
 /// Returns the path of the program under test.
@@ -56,6 +57,13 @@ fn binary() -> &'static str {
         link.to_str().unwrap().to_owned()
     });
     &LINK
+}
+
+/// Returns the option with which `quorate node archive` keeps none of the history so far.
+fn keep_no_history() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    let seconds = i64::try_from(now.as_secs()).unwrap() + 30;
+    format!("--keep-from={}", quorate_ledger::Timestamp::from_seconds(seconds))
 }
 
 /// Returns a command that runs a subcommand of [`binary`], without the environment variables

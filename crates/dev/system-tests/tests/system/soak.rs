@@ -156,7 +156,7 @@ impl Soak {
                 for flow in ["cash.Issue", "cash.Exit"].repeat(10) {
                     run(&client, flow, json!({ "amount": "1", "currency": "USD" })).await?;
                 }
-                let archive = ["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory];
+                let archive = ["archive", &crate::keep_no_history(), "--to", &directory];
                 ensure_contains(&self.command(&archive)?, &["Wrote "])
             }
             Task::RenewCertificates => {

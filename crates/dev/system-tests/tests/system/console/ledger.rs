@@ -199,7 +199,9 @@ async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<(
     let issue = run(&client, "cash.Issue", &cash).await?;
     run(&client, "cash.Exit", &cash).await?;
     let directory = node.directory.display().to_string();
-    node.run(&["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory])?;
+    let mistyped = node.run(&["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory]);
+    assert!(format!("{:#}", mistyped.unwrap_err()).contains("is in the future"));
+    node.run(&["archive", &crate::keep_no_history(), "--to", &directory])?;
 
     let console = log_in(node.ports.web).await?;
     shows(&console, &format!("transaction?id={issue}"), &["Archived"]).await?;

@@ -402,7 +402,7 @@ async fn backup_and_archive_survive_a_power_failure() -> Result<()> {
     let directory = disk.path().display().to_string();
     block_in_place(|| node.run(&["backup", "--to", &format!("{directory}/backup")]))?;
     disk.assert_durable();
-    let archive = ["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory];
+    let archive = ["archive", &crate::keep_no_history(), "--to", &directory];
     ensure_contains(&block_in_place(|| node.run(&archive))?, &["Pruned: 2 "])?;
     disk.assert_durable();
     network.finish().await
@@ -665,7 +665,7 @@ async fn archive_and_import_continue_after_crashes() -> Result<()> {
     let output = block_in_place(|| node.run(&["archive", "--dry-run"]))?;
     ensure_contains(&output, &["Can be pruned: 0 ", "Kept: 2 "])?;
 
-    let archive = ["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory];
+    let archive = ["archive", &crate::keep_no_history(), "--to", &directory];
     Box::pin(crash_during_job(node, &archive, ARCHIVE)).await?;
     ensure_contains(&block_in_place(|| node.run(&["archive"]))?, &["Pruned: 2 ", "Kept: 0 "])?;
     // The first run left a partial file, and only the last one pruned anything.
@@ -682,6 +682,7 @@ async fn archive_and_import_continue_after_crashes() -> Result<()> {
     ensure_contains(&error, &["has pruned nothing into"])?;
 
     Box::pin(crash_during_job(node, &["archive", "import", &files[3]], ARCHIVE_IMPORT)).await?;
+    let archive = ["archive", &crate::keep_no_history(), "--to", &directory];
     ensure_contains(&block_in_place(|| node.run(&archive))?, &["Pruned: 2 ", "Kept: 0 "])?;
     network.finish().await
 }
