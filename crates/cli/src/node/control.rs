@@ -2,6 +2,7 @@
 //! requests to a running instance's control socket. They do not load the configuration, so they need no access to its
 //! secrets.
 
+use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -29,9 +30,18 @@ pub(super) async fn stop(
 ) -> Result<ExitCode> {
     let base_directory = location.base_dir()?;
     let node = ControlClient::new(&base_directory);
-    let process = query_node(node.stop(timeout_seconds), CONTROL_TIMEOUT).await??;
-    let limit = Duration::from_secs(timeout_seconds.unwrap_or(0).into()) + EXIT_TIMEOUT;
     let started = Instant::now();
+    let process = match query_node(node.stop(timeout_seconds), CONTROL_TIMEOUT).await {
+        Err(error) if has_no_listener(&error) => {
+            bail!("no instance is running in {}", base_directory.display())
+        }
+        response => response??,
+    };
+    let drain_timeout = timeout_seconds.map(|seconds| Duration::from_secs(seconds.into()));
+    let limit = started.elapsed() + drain_timeout.unwrap_or_default() + EXIT_TIMEOUT;
+    if let Some(seconds) = timeout_seconds {
+        show!("Waiting up to {seconds} s for the running flows to finish.");
+    }
     let progress = Progress::spinner("Waiting for the instance to stop");
     // The socket closes before the instance has released its lease.
     while process.map_or_else(|| check_not_running(&base_directory).is_err(), is_running) {
@@ -45,13 +55,27 @@ pub(super) async fn stop(
         tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
     progress.print("The instance has stopped.");
+    if drain_timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
+        progress.print(
+            "The timeout has passed, so flows may be unfinished. They resume at the next start, or \
+             on another instance.",
+        );
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn has_no_listener(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref::<ControlError>(),
+        Some(ControlError::Unreachable { source, .. })
+            if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
+    )
 }
 
 /// A process that has exited has no executable, even if its parent has not reaped it yet.
 fn is_running(process: i32) -> bool {
     let link = std::fs::read_link(format!("/proc/{process}/exe"));
-    !link.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+    !link.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// Changes the role of the running instance, and prints its report and the outcome.

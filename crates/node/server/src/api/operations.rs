@@ -313,12 +313,18 @@ fn node_flows_error(error: NodeFlowsError) -> RpcError {
     }
 }
 
-fn start_error(error: StartError) -> RpcError {
+fn start_error(error: StartError, is_stopping: bool) -> RpcError {
     let code = match &error {
         StartError::Rejected(rejection) => match rejection {
             FlowStartError::UnknownFlow { .. } => ErrorCode::NotFound,
             FlowStartError::InvalidArguments { .. } => ErrorCode::InvalidArgument,
             FlowStartError::Busy { .. } => ErrorCode::Overloaded,
+            // Turning draining mode off would cancel the operator's stop.
+            FlowStartError::Draining if is_stopping => {
+                let message = "the instance is stopping, and accepts no new flows";
+                let error = RpcError::new(ErrorCode::Draining, message.to_owned());
+                return error.with_remedy("retry later, or on another instance");
+            }
             FlowStartError::Draining => {
                 let error = RpcError::new(ErrorCode::Draining, error.to_string());
                 return error.with_remedy(DRAINING_REMEDY);
@@ -392,7 +398,9 @@ impl Operations<Caller> for ActiveOperations {
         }
         let parent = caller.trace.map(|trace| trace.own);
         let scope = self.queries.scope_of(caller);
-        let started = self.flows.start(start, scope, parent).await.map_err(start_error)?;
+        let started = self.flows.start(start, scope, parent).await;
+        let started =
+            started.map_err(|error| start_error(error, self.stop_deadline().is_some()))?;
         Ok(api::FlowHandle {
             flow_id: to_api_flow_id(started.flow),
             client_id: request.client_id,

@@ -218,7 +218,9 @@ async fn draining_mode_covers_all_instances_but_a_stop_does_not() {
 
     // The last instance waits for the flow, until another one can continue it.
     other.graceful_shutdown(true, None).await.unwrap();
-    assert_eq!(start().await.unwrap_err().code(), Some(ErrorCode::Draining));
+    let refused = start().await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::Draining));
+    assert!(refused.to_string().contains("the instance is stopping"), "{refused}");
     assert!(other.diagnostics().await.unwrap().stops_when_drained);
     let one = world.start_instance("PartyA", 0).await;
     two.node.wait_for_exit(TIMEOUT).await;
