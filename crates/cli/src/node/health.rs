@@ -114,9 +114,10 @@ fn interpret(mut response: HealthCheck, liveness: bool) -> (u8, &'static str, St
     };
     let mut parts = vec![text];
     for NodeWarning { code, message, remedy, .. } in warnings {
-        parts.push(format!("warning {code}: {message} {remedy}"));
+        let separator = if parts.last().is_some_and(|it| it.ends_with('.')) { "" } else { ";" };
+        parts.push(format!("{separator} warning {code}: {message} {remedy}"));
     }
-    (if liveness && is_alive { 0 } else { code }, level, parts.join("; "))
+    (if liveness && is_alive { 0 } else { code }, level, parts.concat())
 }
 
 /// Returns the node's name for the health report. Uses the organisation reported by the node, then
@@ -160,7 +161,7 @@ mod tests {
             (code, text)
         };
         let forgeries = "warning stored-forgeries: Bad. Act.";
-        let both = format!("why; {forgeries}; warning recovery-unacknowledged: Bad. Act.");
+        let both = format!("why; {forgeries} warning recovery-unacknowledged: Bad. Act.");
         assert_eq!(report(true, true), (0, both.clone()));
         assert_eq!(report(true, false), (WARNING, both.clone()));
         assert_eq!(report(false, true), (CRITICAL, both.clone()));

@@ -143,7 +143,7 @@ fn describe(summary: &str) -> Warning {
     let message = "A recovery is unacknowledged, and the vault may lack states.";
     Warning {
         message: message.to_owned(),
-        remedy: "Review its result with `quorate node health`, and then run `quorate node \
+        remedy: "Compare the vault with your own records, and then run `quorate node \
                  acknowledge recovery`.",
         problem: Some(message),
         // The summary has amounts, and the overview needs no permission to read the vault.

@@ -127,8 +127,9 @@ impl Startup<'_> {
         };
         let warning = prepared.warnings.scoped("archiving-failed");
         let on_failure = move |error: Option<&str>| {
-            let describe = |error| format!("The last archive job has failed: {error}");
-            let remedy = "Remove the cause, and repeat `quorate node archive`.";
+            let describe = |error| format!("The last archive job has failed: {error}.");
+            let remedy = "Remove the cause, and repeat the archive or import command with its \
+                          arguments. This warning ends when the next job starts.";
             warning.set(error.map(|error| Warning::new(describe(error), remedy)));
         };
         jobs.spawn("archiver", archiver.run(on_failure));
