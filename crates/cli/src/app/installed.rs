@@ -126,9 +126,9 @@ fn show_remaining_risks(deadline: Option<Timestamp>) {
              contracts. States that miss the deadline must be issued again."
         ),
         None => show!(
-            "This retirement has no deadline: another member can still exploit a flaw in these \
-             contracts, upgrade the result and send it to this node. To end that, repeat this \
-             command with --upgrade-deadline TIME."
+            "If these contracts have a flaw, another member can still exploit it, upgrade the \
+             result and send it to this node, because this retirement has no deadline. To end \
+             that, repeat this command with --upgrade-deadline TIME."
         ),
     }
     show!(

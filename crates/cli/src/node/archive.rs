@@ -108,7 +108,7 @@ async fn run_with(store: &Store, arguments: Arguments) -> Result<()> {
     } else if arguments.cancel {
         match Job::cancel(store).await? {
             true => show!("The job is cancelled."),
-            false => show!("No job is unfinished."),
+            false => show!("There is no job to cancel."),
         }
         return Ok(());
     } else if let Some(Command::Import { files }) = arguments.command {
@@ -179,9 +179,14 @@ async fn report(store: &Store, job: &Job) -> Result<()> {
     show!("The job was submitted at {}.", job.submitted_at);
     if let Task::Archive { cutoff, .. } = job.task {
         let files = job.files(store).await?;
-        show!("Pruned: {} transaction(s)", files.iter().map(|it| it.pruned).sum::<u64>());
+        if !files.is_empty() || matches!(job.state, JobState::Archived { .. }) {
+            show!("Pruned: {} transaction(s)", files.iter().map(|it| it.pruned).sum::<u64>());
+        }
         if let JobState::Archived { kept } = job.state {
             print_kept(kept, cutoff);
+            if files.is_empty() {
+                show!("There was nothing to archive, so no file was written.");
+            }
         }
         for file in &files {
             show!("Wrote {} on instance {}", file.path, file.instance);

@@ -149,8 +149,8 @@ fn print_member(member: &MemberReport, dry_run: bool) {
     let missing = member.missing;
     let recovered = member.recovered;
     let counts = match dry_run {
-        true => format!("{missing} missing, {recovered} recoverable including backchains"),
-        false => format!("{missing} missing, {recovered} recovered including backchains"),
+        true => format!("{missing} missing; {recovered} recoverable, counting their backchains"),
+        false => format!("{missing} missing; {recovered} recovered, counting their backchains"),
     };
     match &member.failure {
         None => show!("{name}: {counts}"),

@@ -22,6 +22,9 @@ pub enum ArchiveError {
     /// A job can name only paths that are valid UTF-8.
     #[error("the path is not valid UTF-8; rename it")]
     InvalidPath,
+    /// The directory for the archive files is missing.
+    #[error("the directory {} does not exist; create it on every instance", .0.display())]
+    MissingDirectory(PathBuf),
     /// A file or directory cannot be written, read or verified.
     #[error("cannot use {}", .path.display())]
     File {

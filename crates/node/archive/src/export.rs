@@ -162,7 +162,10 @@ impl PartialFile {
             let encoder = Encoder::new(BufWriter::new(file.try_clone()?), &header)?;
             Ok(Self { encoder, file, temporary, path: owned.join(name) })
         };
-        blocking("creating an archive", create).await?.map_err(file_error(directory))
+        blocking("creating an archive", create).await?.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => ArchiveError::MissingDirectory(directory.to_owned()),
+            _ => file_error(directory)(error),
+        })
     }
 
     async fn append(mut self, records: Vec<Record>) -> Result<Self> {
