@@ -83,7 +83,10 @@ impl ControlSocket {
             };
             accept_loop("control socket", &connection_tasks, accept, |(stream, permit), _| {
                 let router = router.clone();
+                // The end of the accept loop must not abort a call, such as the request to stop.
+                let owner = connection_tasks.clone();
                 Some(async move {
+                    let _owner = owner;
                     let _permit = permit;
                     serve_connection(stream, router).await;
                 })
