@@ -69,6 +69,12 @@ impl Unacknowledged {
     }
 }
 
+/// Returns whether a recording with `states` adds a transaction to the node's own history. `before` says
+/// how it was stored. A thief's transaction may be stored already, as the backchain of an accomplice's payment.
+fn is_new(before: Option<StatesToRecord>, states: StatesToRecord) -> bool {
+    before.is_none_or(|before| before == StatesToRecord::None && states > before)
+}
+
 /// Creates a temporary directory for confidential transactions.
 pub(super) fn private_directory() -> Result<tempfile::TempDir, RecoveryError> {
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -147,9 +153,7 @@ impl<'a> Ledger<'a> {
         finality: Finality,
         before: Option<&Holding>,
     ) -> Recording {
-        // A thief's transaction may be stored already, as the backchain of an accomplice's payment.
-        let is_new =
-            before.is_none_or(|it| it.states == StatesToRecord::None && states > it.states);
+        let is_new = is_new(before.map(|it| it.states), states);
         if is_new && consent::has_signed(self.node, &transaction) {
             lock(&self.uncounted).insert(transaction.id());
         }
@@ -163,15 +167,19 @@ impl<'a> Ledger<'a> {
         &self,
         mut unit: UnitOfWork,
     ) -> Result<(), RecoveryError> {
-        let wires = unit.recordings.iter().map(|it| it.transaction.wire());
-        let own = Vec::from_iter(wires.filter(|wire| lock(&self.uncounted).remove(&wire.id())));
+        let is_own = |it: &&Recording| lock(&self.uncounted).remove(&it.transaction.id());
+        let own = Vec::from_iter(unit.recordings.iter().filter(is_own));
         if !own.is_empty() {
-            let stored = self.transactions(&Vec::from_iter(own.iter().map(|it| it.id()))).await?;
+            let ids = Vec::from_iter(own.iter().map(|it| it.transaction.id()));
+            let stored = self.transactions(&ids).await?;
+            let archived = self.node.prepared.store.tombstones(&ids).await?;
             let mut report = lock(&self.unacknowledged);
-            for wire in own {
+            for Recording { transaction, states, .. } in own {
+                let id = transaction.id();
                 // A recovery has counted what it has stored as a backchain, or has held.
-                if stored.get(&wire.id()).is_none_or(|it| it.recorded_at < report.since) {
-                    self.note_signed(&mut report.signed, wire);
+                let is_counted = stored.get(&id).is_some_and(|it| it.recorded_at >= report.since);
+                if !is_counted && is_new(archived.get(&id).copied(), *states) {
+                    self.note_signed(&mut report.signed, transaction.wire());
                 }
             }
             report.add_to(&mut unit);

@@ -267,6 +267,29 @@ async fn recovery_names_the_archive_with_a_recovered_backchain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn recovery_does_not_report_an_archived_issuance_as_new() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let client_a = a.client().await;
+    let client_b = b.client().await;
+    issue(&client_a, "100").await;
+    pay(&client_a, "100", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    archive(&world, "PartyA").await;
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+
+    let a = world.start("PartyA").await;
+    pay(&client_b, "40", "PartyA").await.unwrap();
+    wait_until_idle([&a.client().await, &client_b]).await;
+    a.stop().await;
+    put_back(&world, "PartyA", &backup);
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert_eq!(report.signed.transactions.count, 0, "{report:?}");
+    stop_all([b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn job_waits_for_the_node_and_can_be_cancelled() {
     let (world, store) = node_with_chain(false, 2).await;
     let task = everything_into(world.directory("PartyA"));
