@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use quorate_node::control::check_not_running;
 use quorate_rpc::RpcResult;
-use quorate_rpc::api::InstanceStatus;
+use quorate_rpc::api::{InstanceReport, InstanceStatus};
 use quorate_rpc::control::{ControlClient, ControlError};
 
 use super::configuration::NodeLocation;
@@ -39,12 +39,21 @@ pub(super) async fn stop(
     };
     let drain_timeout = timeout_seconds.map(|seconds| Duration::from_secs(seconds.into()));
     let limit = started.elapsed() + drain_timeout.unwrap_or_default() + EXIT_TIMEOUT;
-    if let Some(seconds) = timeout_seconds {
-        show!("Waiting up to {seconds} s for the running flows to finish.");
-    }
     let progress = Progress::spinner("Waiting for the instance to stop");
+    let mut was_pending = false;
     // The socket closes before the instance has released its lease.
     while process.map_or_else(|| check_not_running(&base_directory).is_err(), is_running) {
+        if let Some(seconds) = timeout_seconds
+            && let Ok(Ok(current)) = tokio::time::timeout(CONTROL_TIMEOUT, node.report()).await
+        {
+            let is_pending = current.report.get(InstanceReport::STOPS_WHEN_DRAINED_KEY).is_some();
+            if was_pending && !is_pending && current.role == "active" {
+                bail!("the stop was cancelled, because a user has turned draining mode off");
+            }
+            if is_pending && !std::mem::replace(&mut was_pending, true) {
+                progress.print(&format!("Waiting up to {seconds} s for the flows to finish."));
+            }
+        }
         if started.elapsed() > limit {
             bail!(
                 "the instance is still running after {} s; check its log, and whether draining \

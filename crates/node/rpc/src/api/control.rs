@@ -24,6 +24,8 @@ impl InstanceReport {
     pub const INSTANCE_KEY: &str = "instance";
     /// The field that is set after an operator's handover, while no instance is active.
     pub const HANDED_OVER_KEY: &str = "handedOver";
+    /// The field that is set while the instance waits for its flows before it stops.
+    pub const STOPS_WHEN_DRAINED_KEY: &str = "stopsWhenDrained";
     /// The field that gives the milliseconds until the instance may become active again.
     pub const TAKEOVER_IN_KEY: &str = "takeoverInMillis";
 

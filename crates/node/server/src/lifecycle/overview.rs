@@ -157,7 +157,8 @@ impl Overview {
             peers,
         };
         let failure = self.control.standby_failure().or_else(|| self.control.quarantine());
-        let is_stopping = self.control.report().report.get("stopsWhenDrained").is_some();
+        let is_stopping =
+            self.control.report().report.get(api::InstanceReport::STOPS_WHEN_DRAINED_KEY).is_some();
         self.assessor.assess(&mut overview, failure, stored.is_draining || is_stopping, now);
         for failure in self.control.polled_failures() {
             add_problem(&mut overview, &format!("A health check fails: {failure}."));

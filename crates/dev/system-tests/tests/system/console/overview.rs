@@ -71,7 +71,7 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
 
     let node = network.node("PartyA-2");
     ensure_contains(&node.run(&["verify"])?, &["The ledger is consistent"])?;
-    ensure_contains(&node.run(&["stop", "--timeout", "5"])?, &["Waiting up to 5 s"])?;
+    node.run(&["stop", "--timeout", "5"])?;
     ensure!(!node.is_running()?, "the command has returned before the exit");
     let refused = node.run(&["stop"]).unwrap_err();
     ensure_contains(&format!("{refused:#}"), &["no instance is running in"])?;

@@ -1,10 +1,11 @@
-//! Recoveries that need one command, or none.
+//! Recoveries that need one command, or none, and stops with a deadline.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
+use quorate_devtools::local_network::{DatabaseLocation, Engine, Mode, NodeSpec};
+use quorate_devtools::process::Process;
 use quorate_testkit::machine;
 use quorate_testkit::poll::within;
 use quorate_testkit::postgres::ReplicationMode;
@@ -98,4 +99,30 @@ async fn node_recovers_by_itself_after_losing_a_lease_term() -> Result<()> {
     ensure_contains(&node.log(), &["starts a recovery that cannot be undone"])?;
     node.wait_until_active().await?;
     network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_reports_its_cancellation_and_needs_no_database() -> Result<()> {
+    let _machine = machine::shared();
+    let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 2);
+    let mut network = Network::new(Engine::Postgres, &with_peers(bank))?;
+    let payee = network.node("PartyA").name.to_string();
+    let node = network.node("PartyB-1");
+    node.start().await?;
+    let client = node.client().await?;
+    // The payee is not running, so this flow never ends.
+    let payment = json!({ "amount": "1", "currency": "GBP", "recipient": payee });
+    client.start_flow("cash.IssueAndPay", payment).await?;
+
+    let mut stop = Process::new(node.directory.join("stop.log"));
+    stop.spawn(&mut node.command(&["stop", "--timeout", "600"]))?;
+    within(TIMEOUT, "the stop waits", async || stop.output_tail().contains("Waiting up to"))
+        .await?;
+    client.set_flows_draining_mode(false).await?;
+    ensure!(stop.wait_or_kill(TIMEOUT).await?.is_some_and(|status| !status.success()));
+    ensure_contains(&stop.output_tail(), &["the stop was cancelled"])?;
+
+    let DatabaseLocation::Postgres { server, .. } = &node.database else { unreachable!() };
+    server.kill()?;
+    block_in_place(|| node.run(&["stop", "--timeout", "1"])).map(drop)
 }

@@ -150,7 +150,7 @@ impl Reporter {
             report = report.with_detail("draining", true);
         }
         if prepared.stop_when_drained.borrow().is_some() {
-            report = report.with_detail("stopsWhenDrained", true);
+            report = report.with_detail(InstanceReport::STOPS_WHEN_DRAINED_KEY, true);
         }
         self.publish(report);
     }
