@@ -324,6 +324,11 @@ impl NodeKeys {
         self.notary_service.as_ref()
     }
 
+    /// Returns the legal identity, then that of the notary service if there is one, as in the node info.
+    pub fn identities(&self) -> impl Iterator<Item = &Identity> {
+        std::iter::once(self.legal_identity()).chain(self.notary_service())
+    }
+
     /// Returns the roots and CRLs with which the node validates certificates.
     #[must_use]
     pub fn trust(&self) -> &TrustStore {
@@ -379,9 +384,8 @@ impl NodeKeys {
     /// in advance.
     #[must_use]
     pub fn expires_at(&self) -> UnixTime {
-        [&self.legal_identity, &self.tls]
-            .into_iter()
-            .chain(&self.notary_service)
+        self.identities()
+            .chain([&self.tls])
             .map(|identity| identity.path().expires_at())
             .min()
             .expect("a node always has at least one certificate")

@@ -166,8 +166,8 @@ impl Publisher {
         let keys = Arc::clone(&self.context.keys);
         let info = self.own.clone();
         let sign = move || {
-            let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
-            let keys = Vec::from_iter(identities.take(info.identities.len()).map(Identity::key));
+            let identities = keys.identities().take(info.identities.len());
+            let keys = Vec::from_iter(identities.map(Identity::key));
             SignedNodeInfo::sign(&info, &keys)
         };
         Ok(blocking("sign the node info", sign).await??)

@@ -88,10 +88,8 @@ impl Certificates {
         };
         directory.validate_names(&keys)?;
         let running = Arc::clone(&self.keys.borrow());
-        let identities = |keys: &NodeKeys| {
-            let all = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
-            Vec::from_iter(all.map(|identity| identity.party()))
-        };
+        let identities =
+            |keys: &NodeKeys| Vec::from_iter(keys.identities().map(|identity| identity.party()));
         if identities(&keys) != identities(&running) || keys.party() != running.party() {
             return Err(ReloadError::OtherIdentity);
         }
@@ -162,12 +160,11 @@ impl CertificateFollower {
     async fn renew_node_info(&self, keys: &NodeKeys) -> Option<Warning> {
         let is_current = || {
             let network = self.network.borrow();
-            let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
             network
                 .own()
                 .identities
                 .iter()
-                .zip(identities)
+                .zip(keys.identities())
                 .all(|(own, new)| own.path() == new.path())
         };
         if !is_current() {

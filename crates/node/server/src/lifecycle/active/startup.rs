@@ -540,6 +540,5 @@ impl<'a> Startup<'a> {
 
 /// Returns the keys of the node's legal identity and of its notary service, if it has one.
 fn signing_keys(keys: &NodeKeys) -> impl Iterator<Item = &SigningKey> {
-    let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
-    identities.map(|identity| identity.key())
+    keys.identities().map(|identity| identity.key())
 }

@@ -49,8 +49,7 @@ pub(crate) async fn save(
 
 /// Returns why the node's own certificates fail the CRL check, if they do.
 pub(crate) fn own_failure(keys: &NodeKeys, now: UnixTime) -> Option<NodeError> {
-    let own = [keys.tls(), keys.legal_identity()].into_iter();
-    let mut own = own.chain(keys.notary_service());
+    let mut own = std::iter::once(keys.tls()).chain(keys.identities());
     let error = own.find_map(|it| keys.trust().check_revocation(it.path(), now).err())?;
     Some(match error {
         PathError::Revoked { .. } => NodeError::CertificateRevoked,
