@@ -22,7 +22,7 @@ use crate::database::ConnectionPurpose;
 use crate::error::{Error, ErrorContext};
 use crate::options::Engine;
 use crate::sql::{BatchStatement, Connection, Kind, Row, Value, values};
-use crate::{Store, backfill, commit_log, feed, lease, migrate};
+use crate::{QuarantineCause, Store, backfill, commit_log, feed, lease, migrate};
 
 /// The first bytes of a dump. The last one is the version of the format.
 const MAGIC: [u8; 8] = *b"QRTDUMP\x01";
@@ -201,9 +201,10 @@ impl Store {
             feed::continue_after_dump(&mut connection).await?;
             // See `Store::has_unrecorded_rollback`.
             let sql =
-                "UPDATE database_state SET quarantine = $1, quarantine_cause = 0, newest_evidence =
+                "UPDATE database_state SET quarantine = $1, quarantine_cause = $2, newest_evidence =
                 CASE WHEN newest_evidence < valid_from THEN valid_from ELSE newest_evidence END";
-            if connection.execute(RESTORING, sql, values![reason]).await? != 1 {
+            let cause = QuarantineCause::Other as i64;
+            if connection.execute(RESTORING, sql, values![reason, cause]).await? != 1 {
                 return Err(DumpError::Invalid("it lacks the database's state"));
             }
             fail::fail_point!("restore::before_commit");

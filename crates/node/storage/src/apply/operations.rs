@@ -10,12 +10,12 @@ use super::{
     Batch, BatchError, Control, Predictions, cleanup, deposits, flows, instances, notary,
     notary_repair, partitions, recordings, schedules,
 };
-use crate::commit_log;
 use crate::error::{DriverError, Error, ErrorContext};
 use crate::lease::{Fence, begin_operation};
 use crate::row_locks::exclude_writers;
 use crate::sql::{Connection, int, values};
 use crate::unit::{Cleanup, Committed, Operation, Outdated, Relevance};
+use crate::{QuarantineCause, commit_log};
 
 const STORE_PACKAGE: &str = "INSERT INTO app_packages (hash, package) VALUES ($1, $2)
     ON CONFLICT (hash) DO UPDATE SET package = excluded.package";
@@ -129,8 +129,8 @@ async fn pause_flows(control: &mut Control<'_>) -> Result<(), Error> {
 
 async fn lift_quarantine(control: &mut Control<'_>) -> Result<(), Error> {
     let operation = "lifting the quarantine";
-    let sql = "UPDATE database_state SET quarantine = NULL, quarantine_cause = 0";
-    control.connection.execute(operation, sql, values![]).await?;
+    let sql = "UPDATE database_state SET quarantine = NULL, quarantine_cause = $1";
+    control.connection.execute(operation, sql, values![QuarantineCause::Other as i64]).await?;
     // A recovery has ended all flows, unless it only fetched.
     let sql = "UPDATE transactions SET abandoned = 1 WHERE status = 0
                AND NOT EXISTS (SELECT 1 FROM flows WHERE finished_at IS NULL)";
