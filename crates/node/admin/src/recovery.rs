@@ -379,9 +379,14 @@ pub async fn recover_node(
     on_progress: OnProgress<'_>,
 ) -> Result<RecoveryReport, RecoveryError> {
     node_options.configuration.database.run_migration &= !options.dry_run;
-    let takes_over = options.start == Start::TakingOver && !options.dry_run;
-    let take_over_reason = takes_over.then(|| quarantine_reason(options));
-    let node = restore::open_unless_notary(node_options, take_over_reason).await?;
+    let node = restore::open_unless_notary(node_options).await?;
+    if options.fetch_only && node.prepared().needs_recovery_for_new_key().await? {
+        return Err(RecoveryError::NotReset);
+    }
+    let node = match options.start == Start::TakingOver && !options.dry_run {
+        true => node.take_over(quarantine_reason(options)).await?,
+        false => node.connect().await?,
+    };
     let prepared = &node.prepared;
     let mut router = QueryRouter::new();
     let store = &prepared.store.covered();
@@ -426,9 +431,6 @@ async fn recover(
 ) -> Result<RecoveryReport, RecoveryError> {
     let store = &node.prepared.store;
     let reason = quarantine_reason(options);
-    if options.fetch_only && node.prepared.needs_recovery_for_new_key().await? {
-        return Err(RecoveryError::NotReset);
-    }
     let work = async |writer: quorate_storage::Writer| {
         let has_other_reason = store.quarantine_status().await?.as_deref() != Some(reason);
         let ended_flows = match options.fetch_only {

@@ -119,7 +119,12 @@ async fn payments_pass_through_firewalls() -> Result<()> {
     let node = network.node("PartyB");
     let refused = node.run(&["recover", "--fetch-only"]).unwrap_err();
     ensure_contains(&refused.to_string(), &["add --take-over"])?;
-    node.run(&["recover", "--fetch-only", "--take-over"])?;
+    let take_over = ["recover", "--fetch-only", "--take-over"];
+    let mut elsewhere = node.command(&take_over);
+    elsewhere.env("QUORATE_messagingServerAddress", "192.0.2.1:10002");
+    ensure_contains(&run(&mut elsewhere).unwrap_err().to_string(), &["192.0.2.1"])?;
+    assert_eq!(node.role().await, "active", "a refused command leaves the node alone");
+    node.run(&take_over)?;
     node.wait_until_active().await?;
     drop(firewalls);
     network.finish().await

@@ -154,6 +154,18 @@ pub(crate) async fn open_for_command(options: NodeOptions) -> Result<Node, NodeE
     Ok(node)
 }
 
+/// Checks that a command can have the P2P port once the running instance has closed it.
+pub(super) fn check_listen_address(prepared: &PreparedNode) -> Result<(), NodeError> {
+    match bind(prepared, true) {
+        Err(NodeError::Messaging(BindError::Listen { source, .. }))
+            if source.kind() == std::io::ErrorKind::AddrInUse =>
+        {
+            Ok(())
+        }
+        result => result.map(drop),
+    }
+}
+
 fn bind(
     prepared: &PreparedNode,
     takes_port: bool,

@@ -22,6 +22,7 @@ use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_flow_runner::dispatch::is_notarisation;
 use quorate_node_keys::succession;
 use quorate_node_network::unrecorded_signatures::UnrecordedSignatures;
+use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
@@ -31,9 +32,9 @@ use tokio::time::Instant;
 
 use super::departures::Departures;
 use super::findings::Findings;
-use super::offline::{OfflineNode, open_with_apps};
+use super::offline::{OfflineNode, check_listen_address, open_with_apps};
 use crate::error::NodeError;
-use crate::lifecycle::instance::NodeOptions;
+use crate::lifecycle::instance::{Node, NodeOptions};
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
 
 /// The number of flows or inbox messages per query and per commit.
@@ -132,7 +133,7 @@ pub enum RecoveryError {
 /// Returns a [`RecoveryError`] if the node is running, if the database holds a notary's spent
 /// states, or if the database fails.
 pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
-    let node = open_unless_notary(options, None).await?;
+    let node = open_unless_notary(options).await?.connect().await?;
     node.close().await;
     let reason = "`quorate database restored` has not finished";
     let marked = under_quarantine(&node, reason, async |writer| {
@@ -156,13 +157,7 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
 }
 
 /// Opens a node whose own database holds no spent states, other than a notary cluster's replica.
-///
-/// With a `take_over_reason`, first quarantines the database, so that running instances release the
-/// lease and the P2P port. Behind a firewall, a command reaches no member without that port.
-pub async fn open_unless_notary(
-    options: NodeOptions,
-    take_over_reason: Option<&str>,
-) -> Result<OfflineNode, RecoveryError> {
+pub async fn open_unless_notary(options: NodeOptions) -> Result<UnconnectedNode, RecoveryError> {
     let configuration = &options.configuration;
     if configuration.holds_spent_states(&configuration.database.store_options()) {
         return Err(RecoveryError::Notary);
@@ -180,14 +175,38 @@ pub async fn open_unless_notary(
     if !succession::is_granted(&node.prepared.keys, &known) {
         return Err(RecoveryError::KeySuccession);
     }
-    let mut port_timeout = Duration::ZERO;
-    if let Some(reason) = take_over_reason {
-        // The reason of a rollback must come first, because it requires a reset.
-        check_marks_of(&node.prepared).await?;
-        node.prepared.store.quarantine(reason).await?;
-        port_timeout = PORT_TIMEOUT;
+    Ok(UnconnectedNode { node: Box::new(node), messaging })
+}
+
+/// A node that a command has opened without affecting the running instances.
+pub struct UnconnectedNode {
+    node: Box<Node>,
+    messaging: Tasks,
+}
+
+impl UnconnectedNode {
+    /// Returns the node's configuration, keys and database.
+    pub fn prepared(&self) -> &PreparedNode {
+        &self.node.prepared
     }
-    Ok(Box::pin(OfflineNode::connect(node, messaging, true, port_timeout)).await?)
+
+    /// Starts the peer connections.
+    pub async fn connect(self) -> Result<OfflineNode, RecoveryError> {
+        Ok(Box::pin(OfflineNode::connect(*self.node, self.messaging, true, Duration::ZERO)).await?)
+    }
+
+    /// Quarantines the database for `reason`, so that running instances release the lease and the P2P
+    /// port, and then connects. Behind a firewall, a command reaches no member without that port.
+    ///
+    /// This stops the node, so call it after every check that can refuse the command.
+    pub async fn take_over(self, reason: &str) -> Result<OfflineNode, RecoveryError> {
+        let prepared = self.prepared();
+        check_listen_address(prepared)?;
+        // The reason of a rollback must come first, because it requires a reset.
+        check_marks_of(prepared).await?;
+        prepared.store.quarantine(reason).await?;
+        Ok(Box::pin(OfflineNode::connect(*self.node, self.messaging, true, PORT_TIMEOUT)).await?)
+    }
 }
 
 /// Publishes the node info of a node that has replaced its identity key, unless the network map lists
