@@ -176,9 +176,12 @@ impl<'a> Ledger<'a> {
             let mut report = lock(&self.unacknowledged);
             for Recording { transaction, states, .. } in own {
                 let id = transaction.id();
-                // A recovery has counted what it has stored as a backchain, or has held.
-                let is_counted = stored.get(&id).is_some_and(|it| it.recorded_at >= report.since);
-                if !is_counted && is_new(archived.get(&id).copied(), *states) {
+                let is_unreported = match archived.get(&id) {
+                    Some(before) => is_new(Some(*before), *states),
+                    // A recovery has counted what it has stored as a backchain, or has held.
+                    None => stored.get(&id).is_none_or(|it| it.recorded_at < report.since),
+                };
+                if is_unreported {
                     self.note_signed(&mut report.signed, transaction.wire());
                 }
             }
