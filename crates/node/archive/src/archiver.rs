@@ -145,7 +145,8 @@ impl Archiver {
             return Ok(false);
         };
         if stored.state != state {
-            self.writer.commit(stored.replacement(&stored.with_state(state))?).await?;
+            let next = stored.with_report(state, self.store.now().await?);
+            self.writer.commit(stored.replacement(&next)?).await?;
         }
         Ok(true)
     }

@@ -24,7 +24,7 @@ pub struct Job {
     pub task: Task,
     /// The number of the last archive file of earlier jobs.
     last_file: u64,
-    /// When the last import was submitted, which may be this job.
+    /// When an instance last reported work on an import, which may be this job.
     last_import: Option<Timestamp>,
     /// How far the node has come.
     pub state: JobState,
@@ -102,15 +102,10 @@ impl Job {
         if last.as_ref().is_some_and(|job| !job.is_finished()) {
             return Err(ArchiveError::Busy);
         }
-        let submitted_at = store.now().await?;
-        let last_import = match task {
-            Task::Import { .. } => Some(submitted_at),
-            Task::Archive { .. } => last.and_then(|job| job.last_import),
-        };
         let job = Self {
-            submitted_at,
+            submitted_at: store.now().await?,
             task,
-            last_import,
+            last_import: last.and_then(|job| job.last_import),
             last_file: store.last_archive_number().await?,
             state: JobState::Waiting,
         };
@@ -143,7 +138,7 @@ impl Job {
     /// Returns an error if the database fails or is quarantined.
     pub async fn cancel(store: &Store) -> Result<bool> {
         while let Some(job) = Self::load(store).await?.filter(|job| !job.is_finished()) {
-            let cancelled = job.with_state(JobState::Cancelled).encode()?;
+            let cancelled = Self { state: JobState::Cancelled, ..job.clone() }.encode()?;
             if store.replace_setting(SETTING, Some(job.encode()?), cancelled).await? {
                 return Ok(true);
             }
@@ -161,8 +156,13 @@ impl Job {
         store.archive_files(self.last_file).await
     }
 
-    pub(crate) fn with_state(&self, state: JobState) -> Self {
-        Self { state, ..self.clone() }
+    /// Returns this job with the state that an instance reports at `now`.
+    pub(crate) fn with_report(&self, state: JobState, now: Timestamp) -> Self {
+        let last_import = match self.task {
+            Task::Import { .. } => Some(now),
+            Task::Archive { .. } => self.last_import,
+        };
+        Self { state, last_import, ..self.clone() }
     }
 
     /// Returns a unit of work that replaces this job with `next`, unless it has changed.

@@ -296,7 +296,9 @@ async fn job_waits_for_the_node_and_can_be_cancelled() {
     Job::submit(&store, task.clone()).await.unwrap();
     assert!(matches!(Job::submit(&store, task.clone()).await, Err(ArchiveError::Busy)));
     assert!(Job::cancel(&store).await.unwrap());
-    Job::submit(&store, task.clone()).await.unwrap();
+    Job::submit(&store, Task::Import { files: Vec::new() }).await.unwrap();
+    assert!(Job::cancel(&store).await.unwrap());
+    assert!(Job::submit_scheduled(&store, task.clone()).await.unwrap(), "nothing was imported");
     let a = world.start("PartyA").await;
     let files = wait_for_job(&store).await.files(&store).await.unwrap();
     assert_eq!(import(&world, "PartyA", &files).await, Ok(2));
