@@ -9,3 +9,4 @@ pub(crate) mod queries;
 pub(crate) mod read_only;
 pub(crate) mod restored_ids;
 pub(crate) mod rpc_audit;
+mod stopping;

@@ -20,9 +20,9 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{AttachmentContent, ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
-use quorate_storage::{CommitError, Draft, Operation, Topic, UnitOfWork, Writer, lease};
+use quorate_storage::{CommitError, Draft, Operation, Topic, UnitOfWork, Writer};
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::queries::{
     Queries, client_id, flow_id, flow_not_found, rpc_user, scoped_client_id, status_from_record,
@@ -30,6 +30,7 @@ use super::queries::{
 };
 use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
+use super::stopping;
 use crate::cordapps::started;
 
 /// The maximum number of users that the error about an ambiguous client id lists.
@@ -41,9 +42,6 @@ const DRAINING_REMEDY: &str = "to turn draining mode off, run \
 
 /// The interval between checks of the number of running flows while the node drains.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long a stop waits for the list of the other instances.
-const LEASE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The RPC operations of an active instance. Cheap to clone.
 #[derive(Clone)]
@@ -222,17 +220,10 @@ impl ActiveOperations {
         Some(local.max(counts.values().sum()))
     }
 
-    /// Returns whether another hot-hot instance runs, which can continue this instance's flows. Returns
-    /// `false` if the database does not respond, so that an outage cannot prevent a stop.
-    async fn has_other_instance(&self) -> bool {
-        if !self.node_flows.is_shared() {
-            return false;
-        }
-        let leases = lease::all(&self.queries.store, self.writer.fence().resource());
-        let Ok(Ok(leases)) = timeout(LEASE_READ_TIMEOUT, leases).await else { return false };
-        let own = &self.queries.instance_info.instance;
-        let is_other = |it: &lease::Lease| it.is_valid_for_holder() && it.holder.instance() != *own;
-        leases.iter().any(is_other)
+    /// Returns whether another hot-hot instance stays to continue this instance's flows.
+    async fn has_successor(&self) -> bool {
+        self.node_flows.is_shared()
+            && stopping::has_successor(&self.queries.store, &self.writer).await
     }
 
     /// Returns the deadline of the pending stop, if there is one.
@@ -255,6 +246,9 @@ impl ActiveOperations {
         loop {
             let Some(deadline) = self.stop_deadline() else {
                 logged = None;
+                if self.node_flows.is_shared() {
+                    stopping::withdraw(&self.queries.store, &self.writer).await;
+                }
                 // This cannot fail, because `self` has a sender.
                 let _ = requests.changed().await;
                 continue;
@@ -263,7 +257,7 @@ impl ActiveOperations {
             if remaining == Some(0) {
                 return ShutdownReason::OperatorAfterDrain;
             }
-            if self.has_other_instance().await {
+            if self.has_successor().await {
                 return ShutdownReason::Operator;
             }
             if Instant::now() >= deadline {
@@ -698,7 +692,7 @@ impl Operations<Caller> for ActiveOperations {
             Instant::now() + Duration::from_secs(timeout_seconds.unwrap_or(u32::MAX).into());
         // A draining hot-hot instance would hold the sessions that peers open in its partitions, so it
         // hands its flows over instead.
-        if drain && !self.has_other_instance().await {
+        if drain && !self.has_successor().await {
             let node_flows = Arc::clone(&self.node_flows);
             let recorded = self.run_to_completion("drain for a stop", async move {
                 node_flows.drain_for_stop(deadline).await;

@@ -236,9 +236,11 @@ async fn concurrent_stops_all_take_effect() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     let [one, two] = world.start_instances("PartyA").await;
     nap(&one.client().await, 600_000).await;
-    tokio::try_join!(one.node.socket.stop(Some(1)), two.node.socket.stop(Some(1))).unwrap();
+    let start = std::time::Instant::now();
+    tokio::try_join!(one.node.socket.stop(Some(2)), two.node.socket.stop(Some(2))).unwrap();
     one.node.wait_for_exit(TIMEOUT).await;
     two.node.wait_for_exit(TIMEOUT).await;
+    assert!(start.elapsed() >= Duration::from_secs(2), "an instance waits for the flow");
 }
 
 #[tokio::test(flavor = "multi_thread")]
