@@ -72,8 +72,7 @@ impl Project {
         let archive = run(&source, "npm", "pack --silent").await;
         run(&source, "tar", &format!("xf {}", archive.trim())).await;
         fs::rename(source.join("package"), modules.join("quorate-client"))?;
-        let compile =
-            "--strict --skipLibCheck --module nodenext --lib es2022 driver.mts example.mts";
+        let compile = "--strict --skipLibCheck --module nodenext --lib es2025 --types node driver.mts example.mts";
         run(dir.path(), modules.join(".bin/tsc"), compile).await;
         Ok(Self { dir, interpreter: "node".into(), extension: "mjs" })
     }
