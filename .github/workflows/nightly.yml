@@ -21,7 +21,7 @@ jobs:
         shard: [1, 2, 3, 4, 5, 6, 7, 8]
     container:
       # tests/etcd/build needs the Go packages of Debian 12.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # One test mounts a tmpfs. The tests kill processes, and their orphans must be reaped.
       options: --privileged --init
     steps:
@@ -29,6 +29,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # For RabbitMQ, Helm and Kubernetes.
       - uses: mamba-org/setup-micromamba@v2
       - run: ./scripts/test --full --shard ${{ matrix.shard }}/${{ strategy.job-total }}
@@ -47,7 +50,7 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

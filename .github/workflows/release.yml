@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     # Links against the glibc of Debian 12, the base of the container images. Uses no cache.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     defaults:
       run:
         shell: bash

@@ -62,7 +62,8 @@ mod tests {
     fn nested_subcommands_have_man_pages() {
         let temporary = tempfile::tempdir().unwrap();
         let arguments = ManPagesArguments { directory: temporary.path().join("man1") };
-        write_man_pages(&arguments, crate::Arguments::command()).unwrap();
+        let code = write_man_pages(&arguments, crate::Arguments::command()).unwrap();
+        assert_eq!(code, ExitCode::SUCCESS);
         for page in ["quorate.1", "quorate-node-hsm-list.1"] {
             assert!(arguments.directory.join(page).is_file(), "{page}");
         }

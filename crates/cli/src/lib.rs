@@ -118,7 +118,6 @@ enum Command {
 /// # let my_app = quorate_cash::CashApp;
 /// let exit_code = quorate_cli::run(vec![std::sync::Arc::new(my_app)]);
 /// ```
-#[must_use]
 pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
     let arguments = match orderer::arguments_if_invoked_as_orderer() {
         Some(arguments) => Arguments::parse_from(arguments),

@@ -71,7 +71,7 @@ fn fix_index_checksums(index: &mut [u8]) {
     };
     let checksum = crc32c(&header[..24]);
     header[24..28].copy_from_slice(&checksum.to_le_bytes());
-    for (number, entry) in (0_u64..).zip(entries.chunks_exact_mut(24)) {
+    for (number, entry) in (0_u64..).zip(entries.as_chunks_mut::<24>().0) {
         let checksum = crc32c_append(crc32c(&number.to_le_bytes()), &entry[..20]);
         entry[20..].copy_from_slice(&checksum.to_le_bytes());
     }

@@ -75,7 +75,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         let request = envelope::sign(&header, seek.encode_to_vec(), b"nonce", &*READER).unwrap();
         let forged = RawEnvelope::new(request.payload(), signed(b"another payload").signature());
         seeds.push(input(b'e', &[forged.encoded()]));
-        seeds.extend([b'p', b't'].map(|selector| input(selector, &[request.payload()])));
+        seeds.extend((*b"pt").map(|selector| input(selector, &[request.payload()])));
     }
     seeds
 }

@@ -101,7 +101,7 @@ impl Prompt {
                 while request_rx.blocking_recv().is_some() {
                     let line = editor.read_line(&prompt).map(|signal| match signal {
                         Signal::Success(line) => PromptInput::Line(line),
-                        Signal::CtrlC => PromptInput::Cancelled,
+                        Signal::CtrlC(_) => PromptInput::Cancelled,
                         _ => PromptInput::Eof,
                     });
                     // Save the history after every line, because closing the terminal may kill the

@@ -64,7 +64,6 @@ enum NetworkCommand {
 ///
 /// Call this once, and not from an async runtime. After `--help` or a usage error, the process exits
 /// without returning.
-#[must_use]
 pub fn run(arguments: Vec<OsString>) -> ExitCode {
     execute(Arguments::parse_from(arguments)).unwrap_or_else(|error| {
         eprintln!("quorate: {}", error_chain(error.as_ref()));

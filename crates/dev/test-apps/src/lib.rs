@@ -4,7 +4,6 @@
 //! compiled again only if their source changes. The functions block, and panic on failure.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,15 +29,6 @@ pub fn key(number: u8) -> KeyPair {
 #[must_use]
 pub fn guests_dir() -> PathBuf {
     target_dir().join("guests")
-}
-
-/// Returns a `PATH` whose cargo can compile to WebAssembly. It starts with the toolchain that
-/// `scripts/prepare` installs if rustup cannot add the target.
-#[must_use]
-pub fn toolchain_path() -> OsString {
-    let mut path = target_dir().join("tools/wasm-rust/bin:").into_os_string();
-    path.extend(env::var_os("PATH"));
-    path
 }
 
 fn workspace_root() -> &'static Path {
@@ -148,10 +138,7 @@ impl TestApp {
         let compiler = Compiler {
             directory: workspace_root().join(&self.directory),
             features: self.features.clone(),
-            environment: vec![
-                ("PATH", toolchain_path()),
-                ("CARGO_TARGET_DIR", guests_dir().into()),
-            ],
+            environment: vec![("CARGO_TARGET_DIR", guests_dir().into())],
         };
         let [contract, flow] = [ModuleKind::Contract, ModuleKind::Flow].map(|kind| {
             compiler.compile(kind).expect("the crate compiles after `scripts/prepare test`")

@@ -89,7 +89,7 @@ fn forge(ca: &Identity, ca_key: &rcgen::KeyPair, common_name: Option<&str>) -> I
     let role = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 50530, 1, 1], role);
     params.custom_extensions = vec![role];
     let issuer = Issuer::from_ca_cert_der(ca.path().leaf().der(), ca_key).unwrap();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut ders = ca.path().to_ders();
     ders.insert(0, params.signed_by(&key, &issuer).unwrap().der().to_vec());
     Identity::new(signing_key(&key), CertificatePath::from_ders(&ders).unwrap()).unwrap()
@@ -103,7 +103,7 @@ async fn member_cannot_claim_another_identity(database: Database) {
     let network = Network::start(database, "").await;
     let b = &network.b;
     let path = "/network-map/publish";
-    let ca_key = rcgen::KeyPair::generate().unwrap();
+    let ca_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca = b.certify(&name("Mallory"), CertRole::NodeCa, signing_key(&ca_key)).await;
     let victim = name("Mallory").with_common_name("Victim").unwrap();
     b.certify(&victim, CertRole::NodeCa, key()).await;

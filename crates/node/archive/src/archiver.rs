@@ -1,6 +1,5 @@
 //! The singleton job that runs the operator's requests.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ impl Archiver {
         self.shutdown.run(self.run_jobs(on_failure)).await;
     }
 
-    async fn run_jobs(&self, on_failure: impl Fn(Option<&str>)) -> Infallible {
+    async fn run_jobs(&self, on_failure: impl Fn(Option<&str>)) -> ! {
         // An earlier owner may have left its run open, which would pin history for ever.
         let mut may_have_run = true;
         let mut attempted_job = None;

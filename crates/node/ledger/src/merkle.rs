@@ -26,8 +26,8 @@ pub fn root(leaves: &[SecureHash]) -> SecureHash {
 }
 
 fn level_above(level: &[SecureHash]) -> Vec<SecureHash> {
-    let pairs = level.chunks_exact(2);
-    pairs.map(|pair| pair[0].concat(&pair[1])).collect()
+    let (pairs, _) = level.as_chunks();
+    pairs.iter().map(|[left, right]| left.concat(right)).collect()
 }
 
 fn padded(leaves: &[SecureHash]) -> Vec<SecureHash> {

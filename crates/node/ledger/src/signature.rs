@@ -6,9 +6,6 @@
 //! A batch signature signs the Merkle root of many transaction IDs, and each transaction gets an
 //! inclusion proof. The signed bytes say whether the hash is an ID or such a root.
 
-#[cfg(not(target_family = "wasm"))]
-use std::convert::Infallible;
-
 use borsh::{BorshDeserialize, BorshSerialize};
 #[cfg(not(target_family = "wasm"))]
 use quorate_identity::{KeyPair, SigningError, SigningKey};
@@ -238,12 +235,10 @@ fn signable_for(
 /// Signs a single transaction ID.
 #[cfg(not(target_family = "wasm"))]
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
-    let Ok(signature) = sign::<Infallible>(
-        SignaturePurpose::Transaction,
-        key.public(),
-        Subject::Id(*id.hash()),
-        &|bytes| Ok(key.sign(bytes)),
-    );
+    let Ok(signature) =
+        sign::<!>(SignaturePurpose::Transaction, key.public(), Subject::Id(*id.hash()), &|bytes| {
+            Ok(key.sign(bytes))
+        });
     signature
 }
 
@@ -268,10 +263,9 @@ pub fn try_sign_transaction(
 /// several batches.
 #[cfg(not(target_family = "wasm"))]
 pub fn sign_batch(key: &KeyPair, ids: &[TxId]) -> Vec<TransactionSignature> {
-    let Ok(all) =
-        sign_batches::<Infallible>(SignaturePurpose::Transaction, key.public(), ids, &|bytes| {
-            Ok(key.sign(bytes))
-        });
+    let Ok(all) = sign_batches::<!>(SignaturePurpose::Transaction, key.public(), ids, &|bytes| {
+        Ok(key.sign(bytes))
+    });
     all
 }
 

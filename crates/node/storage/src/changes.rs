@@ -169,7 +169,7 @@ impl Changes {
         store: &Store,
         fence: &Fence,
         mut follows_failure: bool,
-    ) -> Result<std::convert::Infallible, Error> {
+    ) -> Result<!, Error> {
         let operation = "polling for the commits of other instances";
         let sql = "SELECT inbox, outbox, vault, flow_changes, requests, settings FROM commit_logs
                    WHERE is_latest = 1 AND term IS DISTINCT FROM $1";

@@ -3,7 +3,6 @@
 //! Each orderer has a task of its own, so a slow or frozen orderer delays no other. A task that
 //! cannot get the next block reports why, and [`permanent_error`] decides whether waiting can help.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -265,7 +264,7 @@ impl Reader {
     }
 
     /// Connects, and reads blocks until that fails.
-    async fn read_connection(&self) -> Result<Infallible, Failure> {
+    async fn read_connection(&self) -> Result<!, Failure> {
         let connection = self.download.channel.connect(&self.orderer).await?;
         loop {
             let known_height = self.download.next();

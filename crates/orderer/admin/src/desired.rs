@@ -69,7 +69,7 @@ pub struct DesiredPolicy(Policy);
 pub struct Scalar(ScalarText);
 
 impl FromStr for Scalar {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self(ScalarText(text.to_owned())))

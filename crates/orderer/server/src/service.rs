@@ -21,7 +21,6 @@ mod tests;
 mod tls;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -549,7 +548,7 @@ impl Ports {
 
     /// Waits for [`STARTUP_GRACE_PERIOD`], then closes all incoming connections on the gRPC ports
     /// until the future is dropped.
-    async fn reject_connections(&self, clock: &Clock) -> Infallible {
+    async fn reject_connections(&self, clock: &Clock) -> ! {
         clock.sleep(STARTUP_GRACE_PERIOD).await;
         match &self.cluster {
             Some(cluster) => tokio::select! {

@@ -3,6 +3,7 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::ffi::c_void;
 use std::ptr::null_mut;
 
 /// The smallest block size, which is also the alignment of every block.
@@ -98,7 +99,9 @@ unsafe fn dealloc_large(block: *mut u8, layout: Layout) {
 /// Compares eight bytes at a time. The standard library's version compares single bytes.
 #[unsafe(no_mangle)]
 #[inline(never)]
-unsafe extern "C" fn memcmp(mut left: *const u8, mut right: *const u8, mut length: usize) -> i32 {
+unsafe extern "C" fn memcmp(left: *const c_void, right: *const c_void, mut length: usize) -> i32 {
+    let mut left = left.cast::<u8>();
+    let mut right = right.cast::<u8>();
     // SAFETY: The caller guarantees `length` readable bytes at both addresses.
     unsafe {
         let word = |at: *const u8| at.cast::<u64>().read_unaligned();

@@ -136,7 +136,8 @@ impl RpcIdentity {
         params.distinguished_name.push(DnType::CommonName, "Quorate RPC");
         params.not_before = to_date_time(now.plus_days(-crate::ca::BACKDATING_DAYS))?;
         params.not_after = to_date_time(now.plus_days(RPC_CERTIFICATE_DAYS))?;
-        let key = rcgen::KeyPair::generate().map_err(RpcTlsError::Generate)?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(RpcTlsError::Generate)?;
         let certificate = params.self_signed(&key).map_err(RpcTlsError::Generate)?;
         Ok(Self {
             certificates: vec![certificate.der().clone()],

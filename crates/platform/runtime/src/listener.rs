@@ -8,7 +8,6 @@
 //! others. A timeout would not help, because an attacker can keep reconnecting.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -108,7 +107,7 @@ impl Listener {
     }
 
     /// Accepts and immediately closes every connection, until the future is dropped.
-    pub async fn reject_connections(&self) -> Infallible {
+    pub async fn reject_connections(&self) -> ! {
         loop {
             next_connection(self.endpoint, || self.socket.accept()).await;
         }

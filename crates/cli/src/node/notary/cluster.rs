@@ -276,14 +276,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let network = directory.path().join("network");
         let generate = "notary cluster generate --dev-mode --dir";
-        notary(generate, network.clone()).await.unwrap();
+        assert_eq!(notary(generate, network.clone()).await.unwrap(), ExitCode::SUCCESS);
         for command in [
             "notary cluster add-worker --host 127.0.0.1 --p2p-port 12002 --admin-dir",
             "notary rotate-key add --admin-dir",
         ] {
             let error = notary(command, network.clone()).await.unwrap_err();
             assert!(error.to_string().contains("not the admin directory"));
-            notary(command, network.join("notary-admin")).await.unwrap();
+            let code = notary(command, network.join("notary-admin")).await.unwrap();
+            assert_eq!(code, ExitCode::SUCCESS);
         }
         for (worker, port) in [(1, 11002), (3, 11202), (4, 12002)] {
             let file = network.join(format!("notary-worker{worker}/node.conf"));

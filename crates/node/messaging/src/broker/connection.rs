@@ -4,7 +4,6 @@
 //! sender on the anonymous relay, which routes each message by its `to` property. Each link has its
 //! own connection, because the frame guard that protects the AMQP library admits only one.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
@@ -254,10 +253,7 @@ impl Link<Receiver> {
         Ok(())
     }
 
-    async fn receive_all(
-        &mut self,
-        deliver: &mpsc::Sender<Message>,
-    ) -> Result<Infallible, ConnectionError> {
+    async fn receive_all(&mut self, deliver: &mpsc::Sender<Message>) -> Result<!, ConnectionError> {
         loop {
             self.receive(deliver).await?;
         }

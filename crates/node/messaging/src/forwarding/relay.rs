@@ -4,7 +4,6 @@
 //! messages, and [`Relays::forward`] refuses to change a route until the link has waited for them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -265,7 +264,7 @@ impl Relay<'_> {
         let Err(Ended) = self.relay().await;
     }
 
-    async fn relay(&mut self) -> Result<Infallible, Ended> {
+    async fn relay(&mut self) -> Result<!, Ended> {
         let mut delay = Duration::ZERO;
         loop {
             let stream = self.store_until_connected(delay).await?;
@@ -287,7 +286,7 @@ impl Relay<'_> {
                 sleep(delay).await;
             }
             let _ = connected.send(route.connect().await);
-            pending::<Infallible>().await
+            pending::<!>().await
         };
         let storing = async {
             if delay.is_zero()

@@ -17,7 +17,6 @@ mod dialer;
 mod link;
 mod silence;
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -230,7 +229,7 @@ impl PeerSender {
                      in {renewal_timeout:.0?}; closing the old one and trying again"),
             }
             renewal.finished.cancel();
-            pending::<Infallible>().await
+            pending::<!>().await
         };
         // Dropping the link aborts its connection.
         let (reason, replacement) = tokio::select! {

@@ -215,7 +215,7 @@ impl OutboundQueue for Queue {
         async {
             self.holds_dials.subscribe().wait_for(|holds| !holds).await.unwrap();
             let order = Ordering::SeqCst;
-            match self.failing_dials.fetch_update(order, order, |count| count.checked_sub(1)) {
+            match self.failing_dials.try_update(order, order, |count| count.checked_sub(1)) {
                 Ok(_) => Err(QueueError::new("the dial must fail")),
                 Err(_) => Ok(()),
             }

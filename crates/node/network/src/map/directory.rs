@@ -145,13 +145,13 @@ impl NodeInfoDirectory {
         let unchanged = previous.filter(|entry| entry.fingerprint == fingerprint);
         let reported = match unchanged.map(|entry| &entry.status) {
             Some(FileStatus::Valid(_)) => return false,
-            Some(FileStatus::Invalid { validated_at, reported: true }) => {
-                if now.monotonic.saturating_sub(*validated_at) < REVALIDATE_INTERVAL {
-                    return false;
-                }
-                true
+            Some(FileStatus::Invalid { validated_at, reported: true })
+                if now.monotonic.saturating_sub(*validated_at) < REVALIDATE_INTERVAL =>
+            {
+                return false;
             }
-            Some(FileStatus::Invalid { .. }) | None => false,
+            Some(FileStatus::Invalid { reported, .. }) => *reported,
+            None => false,
         };
         let was_valid = previous.is_some_and(|entry| matches!(entry.status, FileStatus::Valid(_)));
         let is_new = previous.is_none();

@@ -1,7 +1,6 @@
 //! Follows the log and applies its blocks to the worker's database, and then to its index.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -72,7 +71,7 @@ pub(super) async fn run(shared: &Shared) {
 }
 
 /// Resets `index_failures` if the index turns out to be intact and complete.
-async fn follow(shared: &Shared, index_failures: &mut u32) -> Result<Infallible, NotServing> {
+async fn follow(shared: &Shared, index_failures: &mut u32) -> Result<!, NotServing> {
     let mut follower = Follower::load(shared).await?;
     if follower.was_index_complete {
         *index_failures = 0;

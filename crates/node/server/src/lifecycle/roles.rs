@@ -17,7 +17,6 @@ pub(super) mod reporting;
 mod standby;
 mod takeover;
 
-use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -347,7 +346,7 @@ impl Roles<'_> {
     }
 
     /// Tests the path to the peers while this instance is a standby. Cancellation-safe.
-    async fn measure_reach(&self, is_isolated: bool) -> Infallible {
+    async fn measure_reach(&self, is_isolated: bool) -> ! {
         let configuration = &self.prepared.configuration;
         let can_dial =
             configuration.mutual_exclusion.enabled && configuration.external_bridge.is_none();

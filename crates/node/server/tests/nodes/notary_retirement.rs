@@ -1,5 +1,7 @@
 //! Tests that the key of a retired notary cannot add history.
 
+#![expect(clippy::result_large_err, reason = "the tests match the errors of the command")]
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -270,7 +270,7 @@ async fn child_process() {
     }
     if mode == "flood" {
         println!("child: writing");
-        for number in 10.. {
+        for number in 10..u64::MAX {
             node.commit(start_and_send(number)).await;
             println!("child: {number}");
         }

@@ -234,7 +234,7 @@ impl Ca {
 
 fn generate_key(algorithm: KeyAlgorithm) -> Result<KeyPair, rcgen::Error> {
     match algorithm {
-        KeyAlgorithm::Ecdsa => KeyPair::generate(),
+        KeyAlgorithm::Ecdsa => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
         KeyAlgorithm::Ed25519 => {
             // rcgen would write PKCS#8 version 2, which OpenSSL 3.0 cannot read.
             let key = Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new())

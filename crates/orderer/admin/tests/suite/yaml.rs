@@ -81,6 +81,7 @@ fn errors_give_the_line_and_the_expected_value() {
         ("Orderer: {Addresses: a}", "Orderer.Addresses: expected a list, or"),
         ("Orderer:\nOrderer:", "line 2: Orderer is already set in line 1"),
         ("a: &a [*a]", "an anchor contains itself"),
+        ("a: *missing", "unknown anchor"),
         ("a: [", "invalid YAML"),
         (&"- ".repeat(100), "nested more than 64"),
         (&aliases(100, |n| format!("[*a{n}]")), "nested more than 64"),

@@ -69,16 +69,16 @@ fn repair_spacing(text: &str) -> String {
 }
 
 /// Returns the offset and number of the first missing spaces: before a comment, or at the start of
-/// a line that continues a quoted string or a collection in brackets.
+/// a line that continues a collection in brackets.
 fn missing_spaces(text: &str) -> Option<(usize, usize)> {
     const INDENT: usize = 32;
     let mut open = Vec::new();
     let error = Parser::new_from_str(text).find_map(|event| {
         match &event {
-            Ok((Event::SequenceStart(style, ..) | Event::MappingStart(style, ..), _)) => {
+            Ok((Event::SequenceStart { style, .. } | Event::MappingStart { style, .. }, _)) => {
                 open.push(*style)
             }
-            Ok((Event::SequenceEnd | Event::MappingEnd, _)) => {
+            Ok((Event::SequenceEnd { .. } | Event::MappingEnd { .. }, _)) => {
                 open.pop();
             }
             _ => {}
@@ -89,7 +89,6 @@ fn missing_spaces(text: &str) -> Option<(usize, usize)> {
     let indent = (before.trim_end_matches([' ', '\t']).len(), INDENT);
     match error.kind() {
         ErrorKind::CommentNotSeparated => Some((before.len(), 1)),
-        ErrorKind::InvalidQuotedScalarIndent | ErrorKind::TabInIndentation => Some(indent),
         ErrorKind::TabInBlockIndentation if open.contains(&StructureStyle::Flow) => Some(indent),
         _ => None,
     }
@@ -119,22 +118,22 @@ impl Builder<'_> {
             let line = span.start.line();
             let anchor = event.anchor_id();
             let value = match event {
-                Event::SequenceEnd | Event::MappingEnd => break,
-                Event::Scalar(text, style, _, tag) => {
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => break,
+                Event::Scalar { value: text, style, tag, .. } => {
                     self.count(text.len(), depth, line)?;
                     scalar(&text, style, tag.as_deref())
                         .ok_or_else(|| error(line, "a !!binary value must be text in base64"))?
                 }
-                Event::SequenceStart(..) => {
+                Event::SequenceStart { .. } => {
                     self.count(0, depth, line)?;
                     let items = std::iter::from_fn(|| self.node(depth + 1).transpose());
                     Value::List(items.collect::<Result<_, _>>()?)
                 }
-                Event::MappingStart(..) => {
+                Event::MappingStart { .. } => {
                     self.count(0, depth, line)?;
                     Value::Map(Rc::new(self.entries(depth + 1)?))
                 }
-                Event::Alias(id) => {
+                Event::Alias { anchor_id: id, .. } => {
                     let value = self.anchors.get(&id).cloned();
                     let value = value.ok_or_else(|| error(line, "an anchor contains itself"))?;
                     self.count_alias(&value, depth, line)?;
@@ -236,7 +235,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Option<Value> {
             return Some(Value::Text(String::from_utf8(bytes).ok()?.into()));
         }
         Some("int" | "float" | "bool" | "null" | "merge") => true,
-        _ => tag.is_none() && style == ScalarStyle::Plain,
+        _ => tag.is_none() && matches!(style, ScalarStyle::Plain { .. }),
     };
     Some(match text {
         _ if !is_plain => Value::Text(text.into()),

@@ -44,7 +44,7 @@ fn ca_params(name: &str) -> CertificateParams {
 }
 
 fn key() -> KeyPair {
-    KeyPair::generate().unwrap()
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
 fn root(name: &str) -> Ca {

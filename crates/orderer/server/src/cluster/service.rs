@@ -53,7 +53,7 @@ impl NamedService for StepService {
 
 impl tower::Service<http::Request<tonic::body::Body>> for StepService {
     type Response = http::Response<tonic::body::Body>;
-    type Error = std::convert::Infallible;
+    type Error = !;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {

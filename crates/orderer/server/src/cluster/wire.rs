@@ -218,7 +218,6 @@ fn put_bytes_field(target: &mut Vec<u8>, number: u32, bytes: &[u8]) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use prost::Message as _;
     use quorate_fabric::proto::orderer::step_request::Payload;
     use quorate_fabric::proto::{common, orderer};
     use quorate_testkit::hostile::{InputFormat, fuzz};

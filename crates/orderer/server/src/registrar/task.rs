@@ -2,7 +2,6 @@
 //! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,11 +78,11 @@ pub(super) enum RegistrarRequest {
     MaybeMember(String),
     /// The removal of a channel has succeeded or failed. Dropping the sender wakes the waiting
     /// caller.
-    RemovalFinished(String, RoleEpoch, Result<(), ChannelError>, oneshot::Sender<Infallible>),
+    RemovalFinished(String, RoleEpoch, Result<(), ChannelError>, oneshot::Sender<!>),
 }
 
 /// Resolves when the removal of a channel has succeeded or failed.
-pub(super) type RemovalWaiter = oneshot::Receiver<Infallible>;
+pub(super) type RemovalWaiter = oneshot::Receiver<!>;
 
 /// A counter that distinguishes this orderer's successive roles (such as follower, then consenter)
 /// in a channel, so that notifications from an earlier role are ignored.

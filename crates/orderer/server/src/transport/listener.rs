@@ -12,7 +12,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -156,7 +155,7 @@ impl Listener {
     ///
     /// The orderer uses this while it replicates its channels at startup, so that clients,
     /// including the orderer itself, try another orderer without waiting for a timeout.
-    pub async fn reject_connections(&self) -> Infallible {
+    pub async fn reject_connections(&self) -> ! {
         self.socket.reject_connections().await
     }
 

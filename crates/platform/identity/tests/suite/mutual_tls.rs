@@ -304,7 +304,11 @@ fn path(variation: &Variation) -> (String, String, Credentials) {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params
     };
-    let root = CertifiedIssuer::self_signed(ca("root"), KeyPair::generate().unwrap()).unwrap();
+    let root = CertifiedIssuer::self_signed(
+        ca("root"),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap();
     let mut middle = ca("intermediate");
     if variation.intermediate_is_no_ca {
         middle.is_ca = IsCa::ExplicitNoCa;
@@ -316,13 +320,22 @@ fn path(variation: &Variation) -> (String, String, Credentials) {
         middle.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     }
     middle.extended_key_usages.clone_from(&variation.intermediate_usage);
-    let middle = CertifiedIssuer::signed_by(middle, KeyPair::generate().unwrap(), &root).unwrap();
-    let below =
-        CertifiedIssuer::signed_by(ca("second"), KeyPair::generate().unwrap(), &middle).unwrap();
+    let middle = CertifiedIssuer::signed_by(
+        middle,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        &root,
+    )
+    .unwrap();
+    let below = CertifiedIssuer::signed_by(
+        ca("second"),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        &middle,
+    )
+    .unwrap();
     let issuer = if variation.two_intermediates { &below } else { &middle };
     let mut leaf = params("leaf");
     leaf.extended_key_usages.clone_from(&variation.leaf_usage);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let leaf = leaf.signed_by(&key, issuer).unwrap();
     let mut chain = leaf.pem();
     if variation.two_intermediates {

@@ -170,7 +170,7 @@ fn subtree_contains_base_and_extensions() {
 fn value(max: usize) -> impl Strategy<Value = String> {
     proptest::string::string_regex(&format!("[A-Za-z0-9À-ÖØ-öø-ıĴ-ľŁ-ňŊ-ž&.()/-]{{2,{max}}}"))
         .expect("a pattern")
-        .prop_map(|text| format!("Ab{}", &text.chars().skip(2).collect::<String>()))
+        .prop_map(|text| format!("Ab{}", text.chars().skip(2).collect::<String>()))
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn options<'a>(roots: &'a Pool, intermediates: &'a Pool) -> ChainOptions<'a> {
 }
 
 fn issue(params: &CertificateParams, issuer: &CertifiedIssuer<'_, KeyPair>) -> Certificate {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     read(&params.signed_by(&key, issuer).unwrap().pem())
 }
 
@@ -217,7 +217,8 @@ fn long_hash_is_truncated_to_curve_size() {
 
 #[test]
 fn key_usage_and_validity_are_checked() {
-    let issuer = self_signed_ca("root", KeyPair::generate().unwrap());
+    let issuer =
+        self_signed_ca("root", KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let root = pool(&[&read(&issuer.pem())]);
     let mut params = params("client");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -249,7 +250,7 @@ fn key_usage_and_validity_are_checked() {
 /// Chain building terminates when many CAs with the same name cross-sign each other.
 #[test]
 fn chain_building_terminates() {
-    let key = || KeyPair::generate().unwrap();
+    let key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut intermediates = Pool::new();
     let issuers: Vec<_> = (0..8).map(|_| self_signed_ca("maze", key())).collect();
     for issuer in &issuers {
@@ -268,7 +269,8 @@ fn chain_building_terminates() {
 
 #[test]
 fn certificate_requires_canonical_der() {
-    let issuer = self_signed_ca("root", KeyPair::generate().unwrap());
+    let issuer =
+        self_signed_ca("root", KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let der = pem::first(issuer.pem().as_bytes()).unwrap().0.bytes;
     let certificate = Certificate::from_der(&der).unwrap();
     let longer = [der.as_slice(), &[0]].concat();
@@ -291,7 +293,9 @@ fn malformed_name_constraints_are_rejected() {
         let extension = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 30], value);
         let mut params = params("root");
         params.custom_extensions.push(extension);
-        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let certificate = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
         Certificate::from_der(certificate.der())
     };
     assert!(parse(0x30).unwrap().has_name_constraints());
@@ -304,7 +308,9 @@ fn attributes_after_an_empty_rdn_are_kept() {
     let mut params = params("x");
     let name = &mut params.distinguished_name;
     name.push(DnType::OrganizationalUnitName, "admin");
-    let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+    let certificate = params
+        .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap();
     let mut der = certificate.der().to_vec();
     let common_name = [0x31, 10, 0x30, 8, 6, 3, 0x55, 4, 3, 0x0c, 1, b'x'];
     let subject = der.windows(12).rposition(|rdn| rdn == common_name).unwrap();

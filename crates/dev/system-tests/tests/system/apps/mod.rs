@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quorate_test_apps::{guests_dir, toolchain_path};
+use quorate_test_apps::guests_dir;
 use quorate_testkit::assert_contains;
 use quorate_testkit::ports::free_ports;
 use quorate_testkit::test_dir::TestDir;
@@ -56,7 +56,7 @@ impl Terminal {
         let script = format!("trap 'jobs -p | xargs -r kill || true' EXIT\nexec 2>&1\n{script}");
         let output = Command::new("timeout")
             .args([TIMEOUT_SECONDS, "bash", "-euc", &script])
-            .env("PATH", format!("{}:{}", program.display(), toolchain_path().display()))
+            .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap()))
             .env("CARGO_TARGET_DIR", guests_dir())
             .env("CARGO_NET_OFFLINE", "true")
             .env("TEST_NO_APPS", "1")

@@ -1,7 +1,6 @@
 //! A hot-hot instance that is slow or frozen does not delay the others, and a slow one hands over.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -256,7 +255,7 @@ async fn time_payments<T>(
 }
 
 /// Ignores failures, because the victim stops serving.
-async fn keep_paying(client: &Client, recipient: &X500Name) -> Infallible {
+async fn keep_paying(client: &Client, recipient: &X500Name) -> ! {
     loop {
         let _ = issue_and_pay(client, recipient).await;
         sleep(PAYMENT_PAUSE).await;

@@ -169,7 +169,7 @@ async fn worker_without_shared_database_fails_to_start() -> Result<()> {
     let worker = network.node("Worker2");
     let text = worker.configuration.clone();
     let start = text.find("jpa {").expect("a worker's configuration");
-    let alone = format!("{} }}\n", &text[..start].trim_end().trim_end_matches(','));
+    let alone = format!("{} }}\n", text[..start].trim_end().trim_end_matches(','));
     worker.configure(&alone)?;
     worker.spawn()?;
     let status = worker.wait_for_exit().await?;

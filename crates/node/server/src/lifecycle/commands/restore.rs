@@ -366,7 +366,7 @@ async fn acquire(
 
 /// Renews the lease, so that a second recovery command does not take it. If the lease is lost
 /// anyway, the next commit fails.
-async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> std::convert::Infallible {
+async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> ! {
     loop {
         tokio::time::sleep(interval).await;
         if let Err(error) = lease::renew(store, fence).await {

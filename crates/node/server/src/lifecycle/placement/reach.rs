@@ -4,7 +4,6 @@
 //! Both roles open new connections with the same timeout. A harder test for the active instance
 //! would always favour a standby.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -135,7 +134,7 @@ impl ReachMonitor {
     }
 
     /// Measures through the running messaging service. Cancellation-safe.
-    pub(crate) async fn measure_as_active(&self, messaging: Messaging) -> Infallible {
+    pub(crate) async fn measure_as_active(&self, messaging: Messaging) -> ! {
         self.has_joined.send_replace(false);
         let deadline = Instant::now() + BRIDGE_DELAY;
         while messaging.bridges() == Some(0) && Instant::now() < deadline {
@@ -150,12 +149,12 @@ impl ReachMonitor {
         &self,
         security: Option<Security>,
         is_isolated: bool,
-    ) -> Infallible {
+    ) -> ! {
         self.suspect(|it| it.traffic_fails = false);
         if let Some(security) = security {
             // The sender lives in `self`, so this cannot fail.
             let _ = self.has_joined.subscribe().wait_for(|has_joined| *has_joined).await;
-            return self.measure(Route::Direct(Box::new(security))).await;
+            self.measure(Route::Direct(Box::new(security))).await
         }
         if is_isolated {
             sleep(RETENTION).await;
@@ -164,7 +163,7 @@ impl ReachMonitor {
         std::future::pending().await
     }
 
-    async fn measure(&self, route: Route) -> Infallible {
+    async fn measure(&self, route: Route) -> ! {
         let mut suspicions = self.suspicions.subscribe();
         let mut notaries = Group::default();
         let mut members = Group::default();

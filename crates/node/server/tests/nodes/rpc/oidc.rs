@@ -44,7 +44,9 @@ struct Fixture {
 }
 
 fn new_key(id: &str) -> (EncodingKey, Jwk) {
-    let key = EncodingKey::from_ec_der(&rcgen::KeyPair::generate().unwrap().serialize_der());
+    let key = EncodingKey::from_ec_der(
+        &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der(),
+    );
     let mut public = Jwk::from_encoding_key(&key, Algorithm::ES256).unwrap();
     public.common.key_id = Some(id.to_owned());
     (key, public)

@@ -1,8 +1,6 @@
 //! Parses the multipart form of a join or update request, which contains one file. The error
 //! messages match those of Fabric and Go.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use bytes::Bytes;
 use futures::stream;
@@ -78,7 +76,7 @@ pub(super) async fn read_file(
     })?;
     let malformed = |_| unreadable(&"multipart: NextPart: EOF");
 
-    let mut form = multer::Multipart::new(stream::iter([Ok::<_, Infallible>(body)]), boundary);
+    let mut form = multer::Multipart::new(stream::iter([Ok::<_, !>(body)]), boundary);
     let mut file = None;
     let mut other_parts = 0;
     while let Some(part) = form.next_field().await.map_err(malformed)? {

@@ -132,7 +132,7 @@ pub fn start(start: ChannelStart, tasks: &Tasks) -> Result<ChannelHandle, SetupE
     };
     tasks.spawn(format!("channel {}", handle.id()), async move {
         driver.run().await;
-        Ok::<(), std::convert::Infallible>(())
+        Ok::<(), !>(())
     });
     Ok(handle)
 }
@@ -200,7 +200,7 @@ impl Driver {
         Some(Halt::Failed(reason))
     }
 
-    async fn run_until_stopped(&mut self) -> Result<std::convert::Infallible, Stop> {
+    async fn run_until_stopped(&mut self) -> Result<!, Stop> {
         let mut messages = Vec::new();
         loop {
             for event in self.peers.poll(self.clock.monotonic()) {
