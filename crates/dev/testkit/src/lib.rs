@@ -48,9 +48,18 @@ pub fn assert_contains(text: &(impl Display + ?Sized), part: &str) {
 }
 
 /// Returns Cargo's target directory if this process is a test binary
-/// (`<target>/<profile>/deps/<name>`).
+/// (`<target>/<profile>/build/<package>/<hash>/out/<name>`).
 fn target_dir() -> Option<PathBuf> {
     let binary = std::env::current_exe().ok()?;
-    let deps = binary.parent().filter(|parent| parent.ends_with("deps"))?;
-    Some(deps.parent()?.parent()?.to_owned())
+    let build = binary.ancestors().nth(4).filter(|it| it.ends_with("build"))?;
+    Some(build.parent()?.parent()?.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn target_directory_is_found() {
+        let target = super::target_dir().expect("cargo's layout is known");
+        assert!(target.join("CACHEDIR.TAG").exists() || target.join(".rustc_info.json").exists());
+    }
 }
