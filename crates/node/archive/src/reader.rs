@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_identity::SecureHash;
 use quorate_runtime::tasks::blocking;
-use quorate_storage::{ArchivedAttachment, ArchivedTransaction, MAX_ARCHIVE_BATCH_ITEMS};
+use quorate_storage::{
+    ArchivedAttachment, ArchivedTransaction, MAX_ARCHIVE_BATCH_ITEMS, MAX_ARCHIVE_BATCH_STATES,
+};
 
 use crate::error::{Result, file_error};
 use crate::file::{ArchiveHeader, Decoder, FileError, Record};
@@ -83,16 +85,21 @@ fn read_batch(
 ) -> std::result::Result<(Batch, Option<FileDecoder>), FileError> {
     let mut transactions = Vec::new();
     let mut attachments = Vec::new();
+    let mut states = 0;
     let mut has_more = true;
     let start = decoder.position();
     while has_more
         && transactions.len() + attachments.len() < MAX_ARCHIVE_BATCH_ITEMS as usize
+        && states < MAX_ARCHIVE_BATCH_STATES
         && decoder.position() - start < MAX_BATCH_BYTES
     {
         match decoder.next_record()? {
             Record::End => has_more = false,
             Record::Attachment(attachment) => attachments.push(attachment),
-            Record::Transaction(_, archived) => transactions.push(archived),
+            Record::Transaction(_, archived) => {
+                states += archived.states.len() as u64;
+                transactions.push(archived);
+            }
         }
     }
     let batch =

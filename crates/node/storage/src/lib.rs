@@ -123,7 +123,8 @@ use quorate_ledger::schema::MappedSchema;
 pub use activity::{ACTIVITY_INTERVAL, ACTIVITY_RETENTION, Activity, ActivityStep};
 pub use adhoc_query::AdHocQueryError;
 pub use archive::{
-    ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS, SpendRecord,
+    ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS, MAX_ARCHIVE_BATCH_STATES,
+    SpendRecord,
 };
 pub use archived::{
     ArchiveFile, ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning, RunId,

@@ -16,6 +16,7 @@ use quorate_ledger::vault::{Criteria, QueryError};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 use tokio::sync::watch;
 
+use crate::archived::ArchivedTransaction;
 use crate::filter::Filter;
 use crate::schemas::{RowCounts, Schemas};
 use crate::selection_index::{IndexEntry, IndexRanges};
@@ -23,8 +24,8 @@ use crate::spends::ReplicaCommit;
 use crate::sql::Value;
 use crate::timeline;
 use crate::unit::{
-    InstanceRequest, LockRequest, NewAttachment, NotaryCommit, Operation, Received, Relevance,
-    RpcInvocation, UnitOfWork,
+    Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, Operation, Outdated,
+    Received, Relevance, RpcInvocation, UnitOfWork,
 };
 
 /// The largest number of states, and their largest total size in bytes, that are mapped on an async
@@ -49,7 +50,29 @@ pub(crate) fn may_block(unit: &UnitOfWork) -> bool {
             bytes += outputs.iter().map(|state| state.data.len()).sum::<usize>();
         }
     }
-    states > MAX_INLINE_STATES || bytes > MAX_INLINE_BYTES
+    states > MAX_INLINE_STATES
+        || bytes > MAX_INLINE_BYTES
+        || !imported_by(unit.operation.as_ref()).is_empty()
+}
+
+fn imported_by(operation: Option<&Operation>) -> &[ArchivedTransaction] {
+    match operation {
+        Some(Operation::Cleanup(Cleanup(Outdated::Imported(import)))) => &import.transactions,
+        _ => &[],
+    }
+}
+
+fn recording_of_archived(archived: &ArchivedTransaction) -> Recording {
+    Recording {
+        transaction: archived.transaction.clone(),
+        // This prepares all outputs, so that they can be found by index.
+        states: match archived.states.is_empty() {
+            true => StatesToRecord::None,
+            false => StatesToRecord::AllVisible,
+        },
+        finality: Finality::Final,
+        is_hidden: true,
+    }
 }
 
 /// An encoded message that is to be added to a peer's outbox.
@@ -170,6 +193,9 @@ pub(crate) struct PreparedUnit {
     pub(crate) notary_replica: Option<ReplicaCommit>,
     pub(crate) rpc_audit: Vec<RpcInvocation>,
     pub(crate) operation: Option<Operation>,
+    /// The transactions that `operation` imports, in its order. They are mapped in advance, because an
+    /// import excludes all writers.
+    pub(crate) imported: Vec<PreparedRecording>,
     /// The approximate number of bytes that this unit of work writes to the database.
     pub(crate) size: usize,
 }
@@ -247,6 +273,7 @@ impl PreparedUnit {
             consumed: Vec::new(),
             outgoing: Vec::new(),
             recordings: Vec::new(),
+            imported: Vec::new(),
             size: 0,
         };
         let mut all_recordings = Vec::new();
@@ -262,6 +289,8 @@ impl PreparedUnit {
             ..PreparedRecording::new(recording, relevance, schemas)
         };
         prepared.recordings = all_recordings.into_iter().map(prepare).collect();
+        let imported = imported_by(prepared.operation.as_ref()).iter().map(recording_of_archived);
+        prepared.imported = imported.map(prepare).collect();
         prepared.size = prepared.estimate_size();
         prepared
     }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_ledger::Timestamp;
 
 use super::pins::COUNT_PINS;
@@ -12,7 +11,6 @@ use crate::archived::{Import, Pruning, RunId};
 use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
 use crate::feed::FeedRevision;
-use crate::prepare::PreparedRecording;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::RejectionError;
 
@@ -31,11 +29,13 @@ batch!(READ_STATES, 0, [tx: Bytes],
      WHERE v.state IS NOT NULL");
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
-    "INSERT INTO archived_transactions (tx_id, archive, visibility, evidence)
-     SELECT d.tx, $1, t.visibility, d.evidence
+    "INSERT INTO archived_transactions (tx_id, archive, visibility, states, first_archive, evidence)
+     SELECT d.tx, $1, t.visibility,
+         (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = d.tx AND v.state IS NOT NULL),
+         $1, d.evidence
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}
      WHERE true ON CONFLICT (tx_id) DO UPDATE SET archive = excluded.archive,
-         visibility = excluded.visibility");
+         visibility = excluded.visibility, states = archived_transactions.states + excluded.states");
 // A row without content stays, because its state may still be recorded with a higher visibility.
 batch!(DELETE_STATES, 0, [tx: Bytes],
     "DELETE FROM vault_states WHERE state IS NOT NULL AND tx_id {in d.tx}");
@@ -64,8 +64,11 @@ batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded
 batch!(RESTORE_TIMES, 0, [tx: Bytes, number: Int, produced: Int, consumed: Int],
     "UPDATE vault_states SET recorded_at = d.produced, consumed_at = d.consumed
      FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number");
+batch!(COUNT_RESTORED_STATES, 0, [tx: Bytes, restored: Int],
+    "UPDATE archived_transactions SET states = states - d.restored, archive = first_archive
+     FROM {rows} WHERE tx_id = {key d.tx}");
 batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
-    "DELETE FROM archived_transactions WHERE tx_id {in d.tx}");
+    "DELETE FROM archived_transactions WHERE states < 1 AND tx_id {in d.tx}");
 
 pub(super) async fn open_run(
     control: &mut Control<'_>,
@@ -152,25 +155,12 @@ pub(super) async fn prune(control: &mut Control<'_>, pruning: &Pruning) -> Resul
     Ok(control.write(operation, &DELETE_TRANSACTIONS, &[], ids).await?)
 }
 
-/// Restores pruned transactions. Returns the number of tombstones that were deleted.
+/// Restores pruned transactions. Returns the number of tombstones that were deleted. A tombstone stays
+/// while another archive has vault states of its transaction.
 pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result<u64, BatchError> {
     require_run(control, import.run).await?;
     let operation = "importing archived history";
-    let mut recordings = Vec::new();
-    for archived in &import.transactions {
-        let recording = Recording {
-            transaction: archived.transaction.clone(),
-            // This prepares all outputs, so that they can be found by index.
-            states: match archived.states.is_empty() {
-                true => StatesToRecord::None,
-                false => StatesToRecord::AllVisible,
-            },
-            finality: Finality::Final,
-            is_hidden: true,
-        };
-        let prepared = PreparedRecording::new(recording, control.relevance, control.schemas);
-        recordings.push((prepared, archived));
-    }
+    let recordings = Vec::from_iter(control.imported.iter().zip(&import.transactions));
     let ids = id_rows(recordings.iter().map(|(prepared, _)| &prepared.tx));
     let mut existing = BTreeSet::new();
     let found = control.read(operation, &READ_STATES, &[], ids.clone());
@@ -180,6 +170,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
     let mut transactions = Vec::new();
     let mut states = BTreeMap::new();
     let mut times = Vec::new();
+    let mut counts = Vec::new();
     let mut last_position = None;
     for (prepared, archived) in &recordings {
         transactions.extend(values![
@@ -188,6 +179,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
             visibility_code(archived.visibility),
             archived.recorded_at.as_micros(),
         ]);
+        let earlier_states = states.len();
         for state in &archived.states {
             let output = prepared.outputs.get(state.index as usize);
             let Some(output) = output.filter(|it| !existing.contains(&it.state.reference)) else {
@@ -206,6 +198,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
                 state.consumed_at.as_micros(),
             ]);
         }
+        counts.extend(values![&prepared.tx, int((states.len() - earlier_states) as u64)?]);
     }
     FeedRevision::advance(control.connection, last_position).await?;
     let generation = values![int(control.fence.generation())?];
@@ -216,6 +209,7 @@ pub(super) async fn import(control: &mut Control<'_>, import: &Import) -> Result
     control.connection.run_steps(steps).await.map_err(|failure| failure.error)?;
     // Those steps have written the current time into the rows.
     control.write(operation, &RESTORE_TIMES, &[], times).await?;
+    control.write(operation, &COUNT_RESTORED_STATES, &[], counts).await?;
     Ok(control.write(operation, &DELETE_TOMBSTONES, &[], ids).await?)
 }
 
@@ -234,6 +228,7 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &DELETE_ATTACHMENTS,
         &RESTORE_TRANSACTIONS,
         &RESTORE_TIMES,
+        &COUNT_RESTORED_STATES,
         &DELETE_TOMBSTONES,
     ]
 }

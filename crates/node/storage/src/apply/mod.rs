@@ -192,7 +192,8 @@ impl Batch<'_> {
 struct Control<'a> {
     connection: &'a mut Connection,
     schemas: &'a Arc<Schemas>,
-    relevance: &'a crate::unit::Relevance,
+    /// See [`PreparedUnit::imported`].
+    imported: &'a [crate::prepare::PreparedRecording],
     fence: &'a Fence,
     /// The time of the operation, by the database's clock.
     now: Timestamp,
@@ -321,9 +322,9 @@ pub(crate) async fn plan(
     let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
     let mut owned = partitions;
     if let Some(operation) = units.iter().find_map(|unit| unit.operation.as_ref()) {
-        let relevance = &units[0].relevance;
+        let imported = &units[0].imported;
         assert!(units.len() == 1 && separate.is_empty(), "an operation shares its transaction");
-        Box::pin(operations::run(&mut batch, operation, relevance, &mut committed[0])).await?;
+        Box::pin(operations::run(&mut batch, operation, imported, &mut committed[0])).await?;
         owned = match operation {
             Operation::ReleasePartitions(released) => owned.difference(*released),
             _ => owned.union(committed[0].claimed),

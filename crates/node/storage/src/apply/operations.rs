@@ -12,9 +12,10 @@ use super::{
 };
 use crate::error::{DriverError, Error, ErrorContext};
 use crate::lease::{Fence, begin_operation};
+use crate::prepare::PreparedRecording;
 use crate::row_locks::exclude_writers;
 use crate::sql::{Connection, int, values};
-use crate::unit::{Cleanup, Committed, Operation, Outdated, Relevance};
+use crate::unit::{Cleanup, Committed, Operation, Outdated};
 use crate::{QuarantineCause, commit_log};
 
 const STORE_PACKAGE: &str = "INSERT INTO app_packages (hash, package) VALUES ($1, $2)
@@ -40,7 +41,7 @@ fn excludes_writers(operation: &Operation) -> bool {
 pub(super) async fn run(
     batch: &mut Batch<'_>,
     operation: &Operation,
-    relevance: &Relevance,
+    imported: &[PreparedRecording],
     committed: &mut Committed,
 ) -> Result<(), BatchError> {
     let connection = &mut *batch.connection;
@@ -57,7 +58,7 @@ pub(super) async fn run(
     let row = connection.fetch_one(reading, "SELECT {now}", values![]).await?;
     let now = row.ok_or_else(DriverError::no_row).context(reading)?.timestamp(0)?;
     let mut control =
-        Control { connection, schemas: batch.written_schemas, relevance, fence: batch.fence, now };
+        Control { connection, schemas: batch.written_schemas, imported, fence: batch.fence, now };
     dispatch(&mut control, operation, committed).await
 }
 

@@ -17,7 +17,9 @@ use quorate_flow::{Audience, Found, StatesToRecord};
 use quorate_identity::SecureHash;
 use quorate_ledger::{SignedTransaction, TxId};
 
-pub use self::plan::{ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS};
+pub use self::plan::{
+    ArchiveBatch, ArchivePlan, ArchiveSummary, MAX_ARCHIVE_BATCH_ITEMS, MAX_ARCHIVE_BATCH_STATES,
+};
 use crate::Store;
 use crate::apply::READ_PRUNED;
 use crate::archived::{ArchiveFile, ArchivedState, ArchivedTransaction, Import, Pruning, RunId};
@@ -29,7 +31,8 @@ use crate::unit::{Cleanup, MAX_CLEANUP_ROWS, Outdated, UnitOfWork};
 
 batch!(READ_VISIBILITIES, 0, [tx: Bytes],
     "SELECT t.tx_id, t.visibility FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}");
-// A state that has entered the vault since the planning also keeps its transaction from being pruned.
+// Reads only consumed states. An unconsumed one keeps its transaction from being pruned, also if it has
+// entered the vault since the planning.
 batch!(READ_STATES, 0, [tx: Bytes],
     "SELECT v.tx_id, v.idx, v.produced_seq, v.recorded_at, v.consumed_seq, v.consumed_at,
             v.consumed_by

@@ -21,6 +21,9 @@ use crate::sql::{Connection, Row, Value, batch, int, values};
 /// one batch is pruned or imported.
 pub const MAX_ARCHIVE_BATCH_ITEMS: u32 = 100;
 
+/// A batch also ends once its transactions have this many vault states.
+pub const MAX_ARCHIVE_BATCH_STATES: u64 = 500;
+
 /// The number of transactions that the planning reads or sorts in one step.
 const PAGE_SIZE: u32 = 500;
 
@@ -359,6 +362,7 @@ impl ArchivePlan {
         let graph = &mut self.graph;
         let mut items = 0;
         let mut bytes = 0;
+        let mut states = 0;
         loop {
             progress("Finding unneeded history", summary.transactions, 0).await;
             let ready = graph.fetch(PLANNING, take, values![PAGE_SIZE]);
@@ -370,16 +374,19 @@ impl ArchivePlan {
             }
             let mut planned = Vec::new();
             for (row, position) in ready.into_iter().zip(first..) {
-                let is_full =
-                    items >= u64::from(MAX_ARCHIVE_BATCH_ITEMS) || bytes >= MAX_BATCH_BYTES;
+                let is_full = items >= u64::from(MAX_ARCHIVE_BATCH_ITEMS)
+                    || bytes >= MAX_BATCH_BYTES
+                    || states >= MAX_ARCHIVE_BATCH_STATES;
                 if is_full || self.batches == 0 {
                     items = 0;
                     bytes = 0;
+                    states = 0;
                     self.batches += 1;
                 }
                 planned.extend(values![position, self.batches - 1, row.bytes(0)?]);
                 items += row.count(2)?;
                 bytes += row.count(1)?;
+                states += row.count(3)?;
                 summary.transactions += 1;
                 summary.transaction_bytes += row.count(1)?;
                 summary.states += row.count(3)?;

@@ -307,11 +307,16 @@ CREATE TABLE archives (
 
 -- The tombstones of pruned transactions. archive: an id in archives.
 -- visibility: which outputs the vault had kept, coded as in transactions.
+-- states: the number of its vault states that are only in archives. A transaction that has arrived again
+--     is pruned into a second archive without them, and its tombstone must outlast the import of that one.
+-- first_archive: the archive that the tombstone names again after that import.
 -- evidence: what a recovering notary needs to record the inputs as spent, or NULL.
 CREATE TABLE archived_transactions (
     tx_id {bytes} NOT NULL PRIMARY KEY,
     archive BIGINT NOT NULL,
     visibility BIGINT NOT NULL,
+    states BIGINT NOT NULL,
+    first_archive BIGINT NOT NULL,
     evidence {bytes}
 );
 

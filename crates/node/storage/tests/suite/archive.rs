@@ -10,8 +10,8 @@ use quorate_ledger::{
 };
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
-    ArchivePlan, CommitError, Engine, Import, Operation, Pruning, RejectionError, RunId, Store,
-    UnitOfWork,
+    ArchivePlan, CommitError, Engine, Import, MAX_ARCHIVE_BATCH_STATES, Operation, Pruning,
+    RejectionError, RunId, Store, UnitOfWork,
 };
 use rstest::rstest;
 
@@ -119,6 +119,23 @@ async fn history_that_comes_into_use_after_the_planning_stays(
     prune(&node, plan).await;
     assert_eq!(stored(&node).await, BTreeSet::from([root.id(), parent.id(), child.id()]));
     assert_eq!(node.store.missing_attachments(&[terms]).await.unwrap(), []);
+}
+
+/// All writers wait while a batch is pruned.
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_with_many_states_do_not_share_a_batch() {
+    let node = new_node(Sqlite).await;
+    for amount in [1, 2] {
+        let coins = vec![coin(amount, "GBP", &us()); MAX_ARCHIVE_BATCH_STATES as usize];
+        let issued = signed(transaction(&[], coins));
+        node.record(&issued).await;
+        let outputs =
+            Vec::from_iter(issued.wire().outputs_with_refs().iter().map(|it| it.reference));
+        node.record(&signed(transaction(&outputs, [coin(amount, "GBP", &them())]))).await;
+    }
+    let plan = plan(&node, Timestamp::MAX).await;
+    assert_eq!(plan.summary().transactions, 4);
+    assert_eq!(plan.batches(), 0..2);
 }
 
 #[rstest]
@@ -291,8 +308,9 @@ async fn pruned_transaction_changes_the_vault_only_once(
 
     // The second archive has the transaction without its vault state.
     let again = prune(&node, plan(&node, Timestamp::MAX).await).await;
-    for archive in [again, archive] {
+    for (archive, tombstones) in [(again, 1), (archive, 0)] {
         node.commit(UnitOfWork::import(Import { run: open_run(&node).await, ..archive })).await;
+        assert_eq!(store.tombstones(&[received.id()]).await.unwrap().len(), tombstones);
     }
     node.record(&received).await;
     assert_eq!(updates(Cursor::START).await, history);
