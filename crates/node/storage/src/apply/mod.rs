@@ -278,7 +278,7 @@ impl PendingResults {
         rows: Vec<Vec<Row>>,
         predictions: &mut Predictions,
     ) -> Result<BatchResults, Error> {
-        predictions.note_commit(self.learned);
+        predictions.note_commit(self.learned, tokio::time::Instant::now());
         let mut rows = rows.into_iter();
         for (account, rows) in self.accounts.into_iter().zip(&mut rows) {
             account.confirm(&rows, &mut self.committed)?;

@@ -4,10 +4,12 @@
 //! its entries out, and they return only if it commits.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hashlink::LruCache;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
+use tokio::time::Instant;
 
 use super::queues::PeerStreams;
 use super::recordings::TransactionRow;
@@ -19,13 +21,18 @@ const MAX_PEERS: usize = 1_024;
 const MAX_TRANSACTIONS: usize = 16_384;
 const MAX_TRANSACTION_BYTES: usize = 16 * 1024 * 1024;
 
+/// How long an unused transaction is remembered. Its flow usually writes it again within a second. With
+/// only the limits above, the memory of a lightly loaded instance would grow for hours.
+const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(120);
+
 /// The number of commits after a conflict that read transactions and spent states first. Conflicts
 /// come in runs, as after a takeover, and each wastes the work of a commit.
 const CAUTIOUS_COMMITS: u32 = 16;
 
 pub(crate) struct Predictions {
     peers: LruCache<X500Name, PeerStreams>,
-    transactions: LruCache<TxId, TransactionRow>,
+    /// Each with the time of its last commit.
+    transactions: LruCache<TxId, (TransactionRow, Instant)>,
     transaction_bytes: usize,
     cautious_commits: u32,
 }
@@ -58,19 +65,26 @@ impl Predictions {
         self.cautious_commits = CAUTIOUS_COMMITS;
     }
 
-    pub(crate) fn note_commit(&mut self, learned: Learned) {
+    pub(crate) fn note_commit(&mut self, learned: Learned, now: Instant) {
         self.cautious_commits = self.cautious_commits.saturating_sub(1);
         self.peers.extend(learned.peers);
         for (tx, row) in learned.transactions {
             self.transaction_bytes += row.size();
-            self.transaction_bytes -= self.transactions.insert(tx, row).map_or(0, |old| old.size());
+            let old = self.transactions.insert(tx, (row, now));
+            self.transaction_bytes -= old.map_or(0, |(old, _)| old.size());
         }
-        while (self.transactions.len() > MAX_TRANSACTIONS
-            || self.transaction_bytes > MAX_TRANSACTION_BYTES)
-            && let Some((_, oldest)) = self.transactions.remove_lru()
+        while self.must_evict(now)
+            && let Some((_, (oldest, _))) = self.transactions.remove_lru()
         {
             self.transaction_bytes -= oldest.size();
         }
+    }
+
+    fn must_evict(&self, now: Instant) -> bool {
+        let oldest = self.transactions.iter().next();
+        self.transactions.len() > MAX_TRANSACTIONS
+            || self.transaction_bytes > MAX_TRANSACTION_BYTES
+            || oldest.is_some_and(|(_, (_, at))| now.duration_since(*at) > MAX_TRANSACTION_AGE)
     }
 
     pub(super) fn take_peer(&mut self, peer: &X500Name) -> Option<PeerStreams> {
@@ -78,7 +92,7 @@ impl Predictions {
     }
 
     pub(super) fn take_transaction(&mut self, tx: &TxId) -> Option<TransactionRow> {
-        let row = self.transactions.remove(tx)?;
+        let (row, _) = self.transactions.remove(tx)?;
         self.transaction_bytes -= row.size();
         Some(row)
     }

@@ -412,3 +412,36 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &FORGET_OUTPUTS,
     ]
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use quorate_identity::SecureHash;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::apply::predictions::{Learned, Predictions};
+
+    #[test]
+    fn writer_forgets_the_transactions_that_it_has_not_used_for_minutes() {
+        let start = Instant::now();
+        let ids = [1, 2, 3].map(|byte| TxId::new(SecureHash::sha256(&[byte])));
+        let mut predictions = Predictions::default();
+        for (id, seconds) in ids.into_iter().zip([0, 100, 200]) {
+            let row = TransactionRow {
+                stored: Stored::Version(1),
+                status: FINAL,
+                visibility: 1,
+                accepted: StatesToRecord::None,
+                is_hidden: false,
+                bytes: vec![0; 100],
+                client_tag: None,
+                changed: false,
+            };
+            let learned = Learned { transactions: vec![(id, row)], ..Learned::default() };
+            predictions.note_commit(learned, start + Duration::from_secs(seconds));
+        }
+        assert_eq!(ids.map(|id| predictions.take_transaction(&id).is_some()), [false, true, true]);
+    }
+}
