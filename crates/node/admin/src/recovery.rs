@@ -462,6 +462,7 @@ async fn recover(
         let is_unread = !deposits.failures.is_empty() || !deposits.unrepaired.is_empty();
         findings.unread_since = (is_restored && is_unread).then_some(since);
         findings.reported_forgeries = Some(report.notaries.forgeries.extent(node));
+        findings.reported_key = Some(lost_keys::current_key(node));
         findings.held = report.held.keys().copied().collect();
         let mut unit = findings.into_unit();
         // Deposits are recorded without verification, so they may include forgeries.
@@ -521,7 +522,10 @@ async fn fetch(
     deposits.report.expired_before = deposits.report.expired_before.max(findings.expired_before);
     deposits.report.unrepaired.extend(findings.unrepaired.iter().cloned());
     held.retain(|id, _| !deposited.contains(id));
-    Box::pin(lost_keys::restore_states(ledger, on_progress)).await?;
+    let restoring = lost_keys::restore_states(ledger, findings, &options.accepted, on_progress);
+    for (id, objection) in Box::pin(restoring).await? {
+        held.entry(id).or_insert(objection);
+    }
     let notaries = notaries::compare(ledger, findings, on_progress).await?;
     // This comes last, so that the comparison does not report the same states.
     Box::pin(lost_keys::remove_states(ledger, on_progress)).await?;

@@ -164,6 +164,7 @@ pub enum Operation {
     },
     /// Lets the unit's recordings of final transactions produce these outputs again, because the node did
     /// not recognise their keys when it first recorded them. An unconsumed one leaves the vault first.
+    /// A transaction that the unit does not record then counts only as a backchain.
     ReviewOutputs(Vec<StateRef>),
     /// Opens a run of archiving in place of any other. From now on, each commit pins the history
     /// from before `cutoff` that it uses.
@@ -626,7 +627,7 @@ pub enum RejectionError {
     #[error("{} of the transactions to archive are in use", .0.len())]
     Pinned(Vec<TxId>),
     /// The unit belongs to a run of archiving that is no longer open.
-    #[error("another instance has taken the archiving over")]
+    #[error("the run of archiving was closed or replaced")]
     RunClosed,
     /// A member's parcels have reached [`UnitOfWork::deposit_quota`].
     #[error("the member's quota for deposits is used up")]

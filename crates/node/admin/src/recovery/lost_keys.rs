@@ -3,14 +3,19 @@
 //! That happens if a member loses its key store after a key succession, and starts again from an older one.
 //! The states return if it finds that key store again.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use quorate_flow::{Finality, Recording, StatesToRecord};
+use quorate_identity::SecureHash;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{StateRef, TxId};
-use quorate_node::OfflineNode;
 use quorate_node::restore::{self, RecoveryError};
+use quorate_node::{Findings, OfflineNode};
 use quorate_storage::{Operation, UnitOfWork};
 
+use super::consent::objection;
 use super::ledger::Ledger;
+use super::member::MAX_HELD;
 use super::{OnProgress, StateTotals};
 
 const STATES_PER_PAGE: u32 = 500;
@@ -20,21 +25,32 @@ const MARKED_PER_PAGE: u32 = 32;
 
 const IDS_PER_PAGE: u32 = 1_000;
 
-/// Returns the states of keys that the node has found again to the vault.
+/// Returns the states of keys that the node has found again to the vault. The result has the transactions
+/// that are held instead, each with the reason.
 pub(super) async fn restore_states(
     ledger: &Ledger<'_>,
+    findings: &Findings,
+    accepted: &BTreeSet<TxId>,
     on_progress: OnProgress<'_>,
-) -> Result<(), RecoveryError> {
+) -> Result<BTreeMap<TxId, String>, RecoveryError> {
+    let node = ledger.node;
     clear_marks(ledger).await?;
     // A found key store lacks the key that had replaced it, so other members need no scan.
-    if has_lost_key(ledger.node) {
-        add_missing_outputs(ledger, on_progress).await?;
-        // With only its first key and the current one, the node has found no key store.
-        if ledger.node.prepared.keys.replaced().len() > 1 {
-            ledger.note_needed_archives(ledger.node.prepared.store.unimported_archives().await?);
-        }
+    if !has_lost_key(node) {
+        return Ok(BTreeMap::new());
     }
-    Ok(())
+    // With only its first key and the current one, the node has found no key store.
+    let may_have_found_keys = node.prepared.keys.replaced().len() > 1;
+    if may_have_found_keys && findings.acknowledged_key != Some(current_key(node)) {
+        ledger.note_needed_archives(node.prepared.store.unimported_archives().await?);
+    }
+    add_missing_outputs(ledger, findings, accepted, on_progress).await
+}
+
+/// Returns the hash of the node's signing key. Using a found key store needs a key succession, which
+/// changes it.
+pub(super) fn current_key(node: &OfflineNode) -> SecureHash {
+    node.prepared.keys.legal_identity().key().public().hash()
 }
 
 async fn clear_marks(ledger: &Ledger<'_>) -> Result<(), RecoveryError> {
@@ -61,35 +77,47 @@ async fn clear_marks(ledger: &Ledger<'_>) -> Result<(), RecoveryError> {
     }
 }
 
-/// Adds the node's outputs of the transactions that it has recorded while it lacked their keys.
+/// Adds the node's outputs of the transactions that it has recorded while it lacked their keys. Returns
+/// those that lack consent.
 async fn add_missing_outputs(
     ledger: &Ledger<'_>,
+    findings: &Findings,
+    accepted: &BTreeSet<TxId>,
     on_progress: OnProgress<'_>,
-) -> Result<(), RecoveryError> {
+) -> Result<BTreeMap<TxId, String>, RecoveryError> {
     let store = &ledger.node.prepared.store;
+    let mut held = BTreeMap::new();
     let mut after = None;
     let mut done = 0;
     loop {
         on_progress("Checking transactions for found keys", done, 0);
         let page = store.transactions_to_deposit(after, IDS_PER_PAGE).await?;
-        let Some(last) = page.last() else { return Ok(()) };
+        let Some(last) = page.last() else { return Ok(held) };
         after = Some(last.id);
         done += page.len() as u64;
-        for listed in page {
-            if !listed.is_in_flight && listed.states != StatesToRecord::None {
-                add_missing_outputs_of(ledger, listed.id, listed.states).await?;
+        for listed in page.into_iter().filter(|it| !it.is_in_flight) {
+            let objection =
+                add_missing_outputs_of(ledger, listed.id, listed.states, accepted).await?;
+            if let Some(objection) = objection
+                && held.len() < MAX_HELD
+                && !findings.declined.contains(&listed.id)
+            {
+                held.insert(listed.id, format!("{objection}, for a key that was found again"));
             }
         }
     }
 }
 
+/// Returns the objection if the outputs lack consent. The stored `states` prove none, because no
+/// application has checked outputs that the node did not recognise.
 async fn add_missing_outputs_of(
     ledger: &Ledger<'_>,
     id: TxId,
     states: StatesToRecord,
-) -> Result<(), RecoveryError> {
+    accepted: &BTreeSet<TxId>,
+) -> Result<Option<String>, RecoveryError> {
     let store = &ledger.node.prepared.store;
-    let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { return Ok(()) };
+    let Some(stored) = store.transactions(&[id]).await?.remove(&id) else { return Ok(None) };
     let is_own = |key| ledger.node.prepared.fresh_keys.owner_of(key).is_some();
     // An observer's vault has such a state, but not under its owner.
     let filed = store.fresh_or_consumed_indexes(&id).await?;
@@ -99,12 +127,22 @@ async fn add_missing_outputs_of(
     });
     let missing = Vec::from_iter(missing.map(|(index, _)| StateRef::new(id, index)));
     // The vault lacks the outputs of an archived transaction for another reason.
-    if !missing.is_empty() && store.tombstones(&[id]).await?.is_empty() {
-        let mut unit = UnitOfWork::of(Operation::ReviewOutputs(missing));
-        unit.recordings.push(Recording::of_stored(stored.transaction, states, Finality::Final));
-        ledger.writer.commit(unit).await?;
+    if missing.is_empty() || !store.tombstones(&[id]).await?.is_empty() {
+        return Ok(None);
     }
-    Ok(())
+    let mut unit = UnitOfWork::of(Operation::ReviewOutputs(missing));
+    if let Some(objection) = objection(ledger.node, accepted, &stored.transaction) {
+        // Without a recording, the transaction counts only as a backchain, so its next deposit is no consent.
+        // Its other outputs stay in the vault.
+        if states != StatesToRecord::None {
+            ledger.writer.commit(unit).await?;
+        }
+        return Ok(Some(objection));
+    }
+    let states = states.max(StatesToRecord::OnlyRelevant);
+    unit.recordings.push(Recording::of_stored(stored.transaction, states, Finality::Final));
+    ledger.writer.commit(unit).await?;
+    Ok(None)
 }
 
 /// Marks the states of lost keys as unusable, because every payment that selected one would fail.

@@ -13,7 +13,8 @@ use quorate_ledger::{
     Command, SignedTransaction, StateRef, Timestamp, TransactionBuilder, TransactionState,
     canonical,
 };
-use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node::acknowledge;
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_node_flow_runner::deposits::parcel::{self, AttachmentPiece, Item, Piece};
 use quorate_node_keys::succession;
 use quorate_node_network::map::{ADDITIONAL_NODE_INFOS_DIRECTORY, node_info_file};
@@ -24,9 +25,10 @@ use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::accounts::{create, issue_to, wait_for_pounds};
+use crate::archive::archive;
 use crate::deposits::parcels;
 use crate::fresh_keys::{pay_with, wait_for_pence};
-use crate::ledger_recovery::{back_up, delete_database, edit_database, edit_notary, recover};
+use crate::ledger_recovery::{back_up, delete_database, edit_database, edit_notary, recover, rows};
 use crate::map_service::keys_in;
 use crate::notary_recovery;
 use crate::world::*;
@@ -35,7 +37,11 @@ const QUOTA: u64 = 1 << 20;
 
 /// Replaces PartyA's `old` identity key, and gives both nodes the key successions, which follow the
 /// `known` ones. The nodes must be stopped.
-fn replace_identity(world: &TestNetwork, old: &NodeKeys, known: &KeySuccessions) -> KeySuccessions {
+pub(crate) fn replace_identity(
+    world: &TestNetwork,
+    old: &NodeKeys,
+    known: &KeySuccessions,
+) -> KeySuccessions {
     let directory = world.directory("PartyA");
     let path = old.legal_identity().path().clone();
     let secret = old.legal_identity().key().pair().unwrap().clone();
@@ -56,7 +62,7 @@ fn replace_identity(world: &TestNetwork, old: &NodeKeys, known: &KeySuccessions)
     all
 }
 
-fn distribute_node_info(world: &TestNetwork) {
+pub(crate) fn distribute_node_info(world: &TestNetwork) {
     let file = node_info_file(&name("PartyA"));
     let distributed = world.directory("Notary").join(ADDITIONAL_NODE_INFOS_DIRECTORY).join(&file);
     std::fs::copy(world.directory("PartyA").join(&file), distributed).unwrap();
@@ -227,8 +233,9 @@ async fn member_that_loses_its_new_key_store_loses_only_its_new_fresh_keys() {
     stop_all([a, notary]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
+/// Returns a stopped network in which PartyA has lost a key store with 55 of its 100 pounds, has recovered
+/// without it, and has found it again. Its next recovery is the first with those keys.
+async fn network_with_found_key_store() -> TestNetwork {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let directory = world.directory("PartyA");
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
@@ -263,6 +270,12 @@ async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
 
     replace_identity(&world, &mislaid, &known);
     distribute_node_info(&world);
+    world
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
+    let world = network_with_found_key_store().await;
     let notary = world.start("Notary").await;
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
     assert!(report.lost_with_key.is_empty(), "{}", report.lost_with_key);
@@ -270,6 +283,54 @@ async fn member_that_finds_its_lost_key_store_gets_its_states_back() {
     pay_with(&a.client().await, "55", "PartyA", json!({ "fromFreshKeys": true })).await;
     wait_for_pence(&a.client().await, 10_000).await;
     stop_all([a, notary]).await;
+}
+
+/// A thief may have paid those keys with states that the node would refuse.
+#[tokio::test(flavor = "multi_thread")]
+async fn states_of_a_found_key_store_need_consent() {
+    let world = network_with_found_key_store().await;
+    let notary = world.start("Notary").await;
+    let recover_distrusting = async |options: RecoveryOptions| {
+        let mut node = world.node_options("PartyA");
+        let settings = json!({ "acceptedNotaries": [name("Other")] });
+        node.configuration.app_settings.insert("quorate".to_owned(), settings);
+        recover_node(node, &options, &|_, _, _| {}).await.unwrap()
+    };
+    let spendable = "SELECT tx_id FROM vault_states
+        WHERE quantity IN (2000, 500) AND status = 0 AND fresh_owners IS NOT NULL";
+
+    let held = recover_distrusting(RecoveryOptions::default()).await.held;
+    assert_eq!(rows(&world, "PartyA", spendable).await.len(), 0);
+    assert_eq!(held.len(), 2, "{held:?}");
+    held.values().for_each(|reason| assert_contains(reason, "acceptedNotaries"));
+    // Their next deposits must not claim consent.
+    let backchains = "SELECT tx_id FROM transactions WHERE visibility = 0 AND accepted = 0";
+    assert_eq!(rows(&world, "PartyA", backchains).await.len(), 2);
+
+    let accepted = held.into_keys().collect();
+    let accepting = RecoveryOptions { fetch_only: true, accepted, ..RecoveryOptions::default() };
+    assert!(recover_distrusting(accepting).await.held.is_empty());
+    assert_eq!(rows(&world, "PartyA", spendable).await.len(), 2);
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archives_are_needed_for_a_found_key_store_only_until_the_acknowledgement() {
+    let world = network_with_found_key_store().await;
+    let notary = world.start("Notary").await;
+    recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let a = world.start("PartyA").await;
+    for flow in ["cash.Issue", "cash.Exit"] {
+        run_ok(&a.client().await, flow, json!({ "amount": "1", "currency": "USD" })).await;
+    }
+    archive(&world, "PartyA").await;
+    a.stop().await;
+
+    let again = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    assert_eq!(recover(&world, "PartyA", again.clone()).await.needed_archives.len(), 1);
+    notary_recovery::command(&world, "PartyA", acknowledge::recovery).await.unwrap();
+    assert_eq!(recover(&world, "PartyA", again).await.needed_archives.len(), 0);
+    notary.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

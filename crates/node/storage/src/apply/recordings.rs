@@ -63,7 +63,7 @@ batch!(MARK_KEY_LOST, 0, [tx: Bytes, number: Int, lost: Int],
      FROM {rows} WHERE tx_id = {key d.tx} AND idx = d.number AND status <> 1");
 // The new version invalidates what a writer remembers of the row.
 batch!(REVIEW_OUTPUTS, 0, [tx: Bytes],
-    "UPDATE transactions SET visibility = 0, version = -1
+    "UPDATE transactions SET visibility = 0, accepted = 0, version = -1
      FROM {rows} WHERE tx_id = {key d.tx}");
 batch!(FORGET_OUTPUTS, 0, [tx: Bytes, number: Int],
     delete "vault_states", ["tx_id", "idx"], "tx_id = {key d.tx} AND idx = d.number AND status <> 1");

@@ -57,6 +57,11 @@ pub struct Findings {
     pub reported_forgeries: Option<ForgeryExtent>,
     /// The forgeries that the operator has acknowledged.
     pub acknowledged_forgeries: Option<ForgeryExtent>,
+    /// The hash of the node's signing key during the last recovery.
+    pub reported_key: Option<SecureHash>,
+    /// The operator has acknowledged a recovery under this key, so later ones do not ask for the
+    /// archives that may hold states of a found key store.
+    pub acknowledged_key: Option<SecureHash>,
 }
 
 /// How much of the vault forgeries have affected.
@@ -98,6 +103,7 @@ impl Findings {
         findings.unrepaired.clear();
         findings.unread_since = None;
         findings.acknowledged_forgeries = findings.reported_forgeries;
+        findings.acknowledged_key = findings.reported_key;
         findings.acknowledged_position = findings.reported_position;
         findings.declined = [std::mem::take(&mut findings.held), findings.declined].concat();
         let mut settings = Vec::from(findings.into_settings());
