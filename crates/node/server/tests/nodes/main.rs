@@ -82,6 +82,7 @@ mod schedules;
 mod selection;
 mod stand_in;
 mod storage_size;
+mod succession_hot_hot;
 mod takeover;
 mod traces;
 mod verdicts;
