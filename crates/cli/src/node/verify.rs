@@ -38,6 +38,14 @@ pub(super) async fn run(options: NodeOptions) -> Result<ExitCode> {
         show!("NOT VERIFIED: {} transaction(s)", report.unverified.count);
         print_examples(&report.unverified, String::clone);
     }
+    if report.spent_elsewhere.count > 0 {
+        show!(
+            "NOT VERIFIED: {} state(s) spent by transactions that the node has not received; if they \
+             do not arrive, run `quorate node recover`",
+            report.spent_elsewhere.count
+        );
+        print_examples(&report.spent_elsewhere, ToString::to_string);
+    }
     for (notary, reason) in &report.silent_notaries {
         show!("{notary}: DID NOT RESPOND as a notary, so its states are unchecked: {reason}");
     }
@@ -45,8 +53,9 @@ pub(super) async fn run(options: NodeOptions) -> Result<ExitCode> {
         show!("FAULTS: {}", report.faults.count);
         print_examples(&report.faults, String::clone);
         show!(
-            "If only the notary disagrees, `quorate node recover` can fetch what is missing. For \
-             damaged data, restore a backup or start with an empty database, and then recover."
+            "If a transaction is missing or only the notary disagrees, `quorate node recover` can \
+             fetch what is missing. For damaged data, restore a backup or start with an empty \
+             database, and then recover."
         );
         return Ok(ExitCode::FAILURE);
     }

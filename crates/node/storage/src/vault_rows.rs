@@ -1,5 +1,6 @@
 //! Reads the vault's rows so that they can be verified, and compares what is derived from them.
 
+use quorate_ledger::vault::Cursor;
 use quorate_ledger::{StateRef, TransactionState, TxId};
 
 use crate::Store;
@@ -23,6 +24,10 @@ pub struct VaultRow {
     pub state: Vec<u8>,
     /// Whether the vault counts it as consumed, and why.
     pub status: RowStatus,
+    /// Whether it is unconsumed and [marked as lost with its key](crate::Operation::MarkKeyLost).
+    pub is_key_lost: bool,
+    /// Whether it has a position in the stream of vault updates, which queries and coin selection need.
+    pub has_position: bool,
     fresh_owners: Option<Vec<u8>>,
 }
 
@@ -33,6 +38,8 @@ pub enum RowStatus {
     Unconsumed,
     /// It is consumed. The row should name the transaction, which the node may lack.
     Consumed(Option<TxId>),
+    /// The row is damaged: the node never writes this status code.
+    Unknown(i64),
 }
 
 impl Store {
@@ -50,6 +57,43 @@ impl Store {
                    WHERE NOT EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = a.tx_id)";
         let mut counts = self.fetch_all(OPERATION, sql, values![], |row| row.count(0)).await?;
         Ok(counts.pop().unwrap_or_default())
+    }
+
+    /// Returns up to [`MAX_ROWS`] transactions whose status code is neither that of an in-flight nor of a
+    /// final one, each with that code. It scans the table.
+    pub async fn transactions_with_unknown_status(&self) -> Result<Vec<(TxId, i64)>, Error> {
+        let sql = "SELECT tx_id, status FROM transactions WHERE status NOT IN (0, 1) LIMIT $1";
+        let decode = |row: &Row| Ok((row.tx_id(0)?, row.int(1)?));
+        self.fetch_all(OPERATION, sql, values![MAX_ROWS], decode).await
+    }
+
+    /// Returns up to [`MAX_ROWS`] unconsumed states whose soft lock belongs to no unfinished flow. The
+    /// commit that ends a flow deletes its locks, and nothing deletes them later.
+    pub async fn states_with_orphaned_locks(&self) -> Result<Vec<StateRef>, Error> {
+        let sql = "SELECT l.tx_id, l.idx FROM vault_locks l
+                   WHERE (SELECT v.status FROM vault_states v
+                          WHERE v.tx_id = l.tx_id AND v.idx = l.idx) <> 1
+                       AND COALESCE((SELECT COALESCE(f.finished_at, 0) FROM flows f
+                                     WHERE f.flow_id = l.flow_id), 1) > 0
+                   ORDER BY l.tx_id, l.idx LIMIT $1";
+        self.fetch_all(OPERATION, sql, values![MAX_ROWS], |row| row.state_ref(0)).await
+    }
+
+    /// If `state` is consumed by a transaction that is neither stored nor archived, returns the consumer
+    /// that its row names, and the position of the vault update that consumed it. One statement reads all
+    /// three tables, because the node may record, prune or import the consumer at any time.
+    pub async fn missing_consumer(
+        &self,
+        state: StateRef,
+    ) -> Result<Option<(Option<TxId>, Cursor)>, Error> {
+        let sql = "SELECT v.consumed_by, COALESCE(v.consumed_seq, 0) FROM vault_states v
+                   WHERE v.tx_id = $1 AND v.idx = $2 AND v.status = 1 AND v.state IS NOT NULL
+                       AND NOT EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = v.consumed_by)
+                       AND NOT EXISTS
+                           (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by)";
+        let decode = |row: &Row| Ok((row.tx_id(0).ok(), Cursor(row.count(1)?)));
+        let parameters = values![&state.tx, state.index];
+        Ok(self.fetch_all(OPERATION, sql, parameters, decode).await?.pop())
     }
 
     /// Returns the indexes of the outputs of `tx` that are in the vault, in ascending order.
@@ -72,7 +116,8 @@ impl Store {
         after: Option<StateRef>,
         limit: u32,
     ) -> Result<Vec<VaultRow>, Error> {
-        let sql = "SELECT tx_id, idx, state, status, consumed_by, fresh_owners FROM vault_states
+        let sql = "SELECT tx_id, idx, state, status, consumed_by, fresh_owners, produced_seq
+                   FROM vault_states
                    WHERE (tx_id, idx) > ($1, $2) AND state IS NOT NULL ORDER BY tx_id, idx LIMIT $3";
         let (tx, index) = after.map_or((Vec::new(), 0), |it| (it.tx.as_bytes().to_vec(), it.index));
         self.fetch_all(OPERATION, sql, values![tx, index, limit.min(MAX_ROWS)], decode).await
@@ -150,14 +195,19 @@ impl Store {
 }
 
 fn decode(row: &Row) -> Result<VaultRow, Error> {
-    let status = match (row.int(3)?, row.tx_id(4).ok()) {
-        (1, consumer) => RowStatus::Consumed(consumer),
-        _ => RowStatus::Unconsumed,
+    // In the status of an unconsumed state, 2 is the bit of a forgery, and 4 that of a lost key.
+    let code = row.int(3)?;
+    let status = match code {
+        0 | 2 | 4 | 6 => RowStatus::Unconsumed,
+        1 => RowStatus::Consumed(row.tx_id(4).ok()),
+        _ => RowStatus::Unknown(code),
     };
     Ok(VaultRow {
         reference: row.state_ref(0)?,
         state: row.bytes(2)?,
         status,
+        is_key_lost: matches!(code, 4 | 6),
+        has_position: row.opt_int(6)?.is_some(),
         fresh_owners: row.opt_bytes(5)?,
     })
 }

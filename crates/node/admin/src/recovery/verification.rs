@@ -5,17 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use quorate_flow::StatesToRecord;
+use quorate_flow::{Found, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TransactionState, TxId};
 use quorate_node::restore::{self, RecoveryError};
-use quorate_node::{NodeOptions, OfflineNode};
+use quorate_node::{Findings, LEASE_RESOURCE, NodeOptions, OfflineNode};
+use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::notary_status::ask_notary;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{
-    Error, ListedTransaction, MAX_ROWS, RowStatus, SchemaError, Store, VaultRow, migrate,
+    Error, ListedTransaction, MAX_ROWS, RowStatus, SchemaError, Store, VaultRow, lease, migrate,
 };
+use tokio::time::{Instant, sleep};
 
 use super::ledger::{self, Ledger};
 use super::notaries::with_successors;
@@ -30,6 +33,10 @@ const STATES_PER_PAGE: u32 = 32;
 
 /// The number of states per round of queries to the notaries.
 const STATES_PER_ROUND: usize = 2_000;
+
+/// Beside an active instance, the verification pauses for this long each time it has worked for this long.
+/// At full speed, it would take a core and a database session from the payments.
+const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// What a verification has found.
 #[derive(Debug, Default)]
@@ -49,6 +56,9 @@ pub struct VerificationReport {
     pub is_quarantined: bool,
     /// The number of vault states that were checked, including consumed ones.
     pub states: u64,
+    /// The node's states that a notary conflict or a recovery has marked as consumed, by transactions
+    /// that the node has not received yet. They are not faults. Acknowledged losses are omitted.
+    pub spent_elsewhere: Examples<StateRef>,
     /// Descriptions of the transactions and states that are damaged or contradict each other.
     pub faults: Examples<String>,
     /// Descriptions of the transactions whose contracts could not be run.
@@ -61,6 +71,7 @@ impl VerificationReport {
     /// Returns whether every check has run, whatever it has found.
     pub fn is_complete(&self) -> bool {
         self.unverified.count == 0
+            && self.spent_elsewhere.count == 0
             && self.silent_notaries.is_empty()
             && !self.awaits_backfill
             && !self.is_quarantined
@@ -79,8 +90,13 @@ pub async fn verify_ledger(
     let node = Box::pin(OfflineNode::open_beside_instance(options)).await?;
     let store = &node.prepared.store;
     let result = ledger::dry_run(&node, true, async |ledger| {
+        let acknowledged_position = Findings::load(store).await?.acknowledged_position;
+        let report = VerificationReport::default();
+        let leases = lease::all(store, LEASE_RESOURCE).await?;
+        let is_serving = leases.iter().any(|it| !it.released && it.is_valid_for_holder());
+        let resumed_at = is_serving.then(Instant::now);
         let mut verification =
-            Verification { ledger, store, report: VerificationReport::default() };
+            Verification { ledger, store, acknowledged_position, resumed_at, report };
         let (transactions, states) = store.ledger_size().await?;
         verification.report.is_quarantined = store.quarantine_status().await?.is_some();
         verification.report.archived = store.count_archived().await?;
@@ -91,6 +107,8 @@ pub async fn verify_ledger(
         };
         Box::pin(verification.check_transactions(transactions, on_progress)).await?;
         Box::pin(verification.check_vault(states, on_progress)).await?;
+        Box::pin(verification.check_forgery_marks()).await?;
+        Box::pin(verification.check_locks()).await?;
         Ok(verification.report)
     });
     let result = Box::pin(result).await;
@@ -102,18 +120,40 @@ pub async fn verify_ledger(
 struct Verification<'a> {
     ledger: &'a Ledger<'a>,
     store: &'a Store,
+    /// See [`Findings::acknowledged_position`].
+    acknowledged_position: u64,
+    /// The end of the last pause, or `None` if no instance was active at the start.
+    resumed_at: Option<Instant>,
     report: VerificationReport,
 }
 
-/// The states on which each notary must agree with the vault, each with whether it is consumed there.
-type Questions = BTreeMap<Party, Vec<(StateRef, bool)>>;
+/// A state on which its notary must agree with the vault. No final or archived transaction explains it
+/// if it is consumed.
+struct Question {
+    state: StateRef,
+    is_consumed: bool,
+    /// Whether the node is a participant, and not only an observer.
+    is_own: bool,
+}
+
+type Questions = BTreeMap<Party, Vec<Question>>;
 
 impl Verification<'_> {
+    async fn pause_if_due(&mut self) {
+        if self.resumed_at.is_some_and(|at| at.elapsed() >= TIME_SLICE) {
+            sleep(TIME_SLICE).await;
+            self.resumed_at = Some(Instant::now());
+        }
+    }
+
     async fn check_transactions(
         &mut self,
         total: u64,
         on_progress: OnProgress<'_>,
     ) -> Result<(), RecoveryError> {
+        for (id, code) in self.store.transactions_with_unknown_status().await? {
+            self.add_fault(format!("transaction {id} has the unknown status {code}"));
+        }
         let mut after = None;
         loop {
             let page = self.store.transactions_to_deposit(after, IDS_PER_PAGE).await?;
@@ -127,6 +167,7 @@ impl Verification<'_> {
                     continue;
                 }
                 self.report.transactions += 1;
+                self.pause_if_due().await;
                 match self.check_transaction(&listed).await {
                     Err(RecoveryError::Store(error @ Error::Corrupt { .. })) => {
                         self.add_fault(format!(
@@ -148,6 +189,13 @@ impl Verification<'_> {
         match verify_stored(self.ledger, &stored.transaction).await? {
             Ok(()) => {}
             Err(_) if self.is_archived(id).await? => return Ok(()),
+            // A recovery may record a transaction whose parent is archived.
+            Err(Rejection::MissingParent(parent)) if self.is_archived(parent).await? => {
+                self.report.unverified.add(format!(
+                    "transaction {id}: its parent {parent} is only in an archive; run `quorate node \
+                     archive import`"
+                ));
+            }
             Err(rejection @ (Rejection::Unverified(_) | Rejection::MissingContract(_))) => {
                 self.report.unverified.add(describe(rejection))
             }
@@ -178,7 +226,7 @@ impl Verification<'_> {
             kept.map(|(index, _)| index).filter(|it| in_vault.binary_search(it).is_err()),
         );
         // The outputs of an archived transaction stay out of the vault if a peer sends it again.
-        if !missing.is_empty() && !self.is_archived(id).await? {
+        if !missing.is_empty() && !self.has_tombstone(id).await? {
             for index in missing {
                 self.add_fault(format!(
                     "state {} is missing from the vault",
@@ -214,12 +262,13 @@ impl Verification<'_> {
             if page.is_empty()
                 || questions.values().map(Vec::len).sum::<usize>() >= STATES_PER_ROUND
             {
-                self.ask_notaries(std::mem::take(&mut questions)).await?;
+                Box::pin(self.ask_notaries(std::mem::take(&mut questions))).await?;
             }
             let Some(last) = page.last() else { return Ok(()) };
             after = Some(last.reference);
             for row in page {
                 self.report.states += 1;
+                self.pause_if_due().await;
                 match self.check_state(&row, &mut questions).await {
                     // The check of the transactions has reported it.
                     Err(Error::Corrupt { .. }) => {}
@@ -235,6 +284,13 @@ impl Verification<'_> {
         questions: &mut Questions,
     ) -> Result<(), Error> {
         let reference = row.reference;
+        if let RowStatus::Unknown(code) = row.status {
+            self.add_fault(format!("state {reference} has the unknown status {code}"));
+            return Ok(());
+        }
+        if !row.has_position {
+            self.add_fault(format!("state {reference} has no position in the vault's updates"));
+        }
         let producer = self.final_transaction(reference.tx).await?;
         let Some(output) = producer.and_then(|it| it.wire().output(reference.index)) else {
             if self.is_archived(reference.tx).await? {
@@ -251,6 +307,13 @@ impl Verification<'_> {
         {
             self.add_fault(format!("state {reference} has a wrong or missing row in {table}"));
         }
+        let is_own = restore::relevance(self.ledger.node).is_relevant(&output.state.participants);
+        if row.is_key_lost && is_own {
+            self.add_fault(format!(
+                "state {reference} is marked as lost with its key, but the node has that key; run \
+                 `quorate node recover`, which removes the mark"
+            ));
+        }
         if let RowStatus::Consumed(Some(consumer)) = row.status {
             if let Some(found) = self.final_transaction(consumer).await? {
                 if !found.wire().inputs().contains(&reference) {
@@ -258,32 +321,81 @@ impl Verification<'_> {
                 }
                 return Ok(());
             }
-            if self.is_archived(consumer).await? {
+            if self.has_tombstone(consumer).await? {
                 return Ok(());
             }
         }
         let is_consumed = row.status != RowStatus::Unconsumed;
-        questions.entry(output.state.notary).or_default().push((reference, is_consumed));
+        let question = Question { state: reference, is_consumed, is_own };
+        questions.entry(output.state.notary).or_default().push(question);
         Ok(())
     }
 
     async fn ask_notaries(&mut self, questions: Questions) -> Result<(), Error> {
         let mut spent = BTreeMap::new();
+        let mut unexplained = BTreeMap::new();
+        let mut observed = BTreeSet::new();
         for (notary, states) in questions {
-            let references = Vec::from_iter(states.iter().map(|(state, _)| *state));
+            let references = Vec::from_iter(states.iter().map(|it| it.state));
             let Some(consumers) = self.consumers(&notary, &references).await else { continue };
-            for (state, is_consumed) in states {
+            for Question { state, is_consumed, is_own } in states {
+                if !is_own {
+                    observed.insert(state);
+                }
                 match (is_consumed, consumers.get(&state)) {
                     (false, Some(consumer)) => drop(spent.insert(state, *consumer)),
                     (true, None) => self.add_fault(format!(
                         "state {state} is consumed in the vault, but no stored transaction spends it, \
                          and its notary has no record of that"
                     )),
-                    _ => {}
+                    (true, Some(consumer)) => {
+                        if !self.has_false_conflict(&notary, state).await {
+                            unexplained.insert(state, *consumer);
+                        }
+                    }
+                    (false, None) => {}
                 }
             }
         }
+        self.report_missing_consumers(unexplained, &observed).await?;
         self.report_spent(spent).await
+    }
+
+    /// Returns whether `notary` has retired without spending `state`. A thief of its key has then signed
+    /// the conflict, whose invented consumer stays in the vault when the state moves to a successor.
+    async fn has_false_conflict(&self, notary: &Party, state: StateRef) -> bool {
+        let network = Arc::clone(&self.ledger.node.prepared.network.borrow());
+        let Some(former) = network.parameters().former_notary(notary) else { return false };
+        let spent = network.notary_histories().consumers(former, &[state]).await;
+        spent.is_ok_and(|spent| spent.is_empty())
+    }
+
+    /// Reports the states that the vault and the notary agree are `spent`, if the consuming transaction
+    /// is missing. Like a recovery, it omits the losses that the operator has acknowledged.
+    async fn report_missing_consumers(
+        &mut self,
+        spent: BTreeMap<StateRef, HashedTxId>,
+        observed: &BTreeSet<StateRef>,
+    ) -> Result<(), Error> {
+        for (state, consumer) in self.without_in_flight(spent).await? {
+            let Some((named, position)) = self.store.missing_consumer(state).await? else {
+                continue;
+            };
+            if position.0 <= self.acknowledged_position {
+                continue;
+            }
+            // A conflict or a recovery stores the hashed id. Only a commit that stores the transaction
+            // writes the real one.
+            if named != Some(consumer.placeholder()) {
+                self.add_fault(format!(
+                    "state {state} is consumed by a transaction that is neither stored nor \
+                     archived; run `quorate node recover`"
+                ));
+            } else if !observed.contains(&state) {
+                self.report.spent_elsewhere.add(state);
+            }
+        }
+        Ok(())
     }
 
     /// Returns those of `states` that `notary` or a successor has recorded as spent, or `None` if one of
@@ -311,12 +423,12 @@ impl Verification<'_> {
         Some(consumers)
     }
 
-    /// Reports the states that a notary has recorded as spent, unless a running flow explains that. In
-    /// this order of reads, a transaction that becomes final meanwhile is not missed.
-    async fn report_spent(
-        &mut self,
+    /// Removes the states whose consumers are in flight. The caller must read the remaining states again
+    /// afterwards, so that it does not miss a transaction that has become final meanwhile.
+    async fn without_in_flight(
+        &self,
         mut spent: BTreeMap<StateRef, HashedTxId>,
-    ) -> Result<(), Error> {
+    ) -> Result<BTreeMap<StateRef, HashedTxId>, Error> {
         let mut after = None;
         while !spent.is_empty() {
             let any_time = Timestamp::from_micros(i64::MAX);
@@ -326,7 +438,12 @@ impl Verification<'_> {
             let in_flight = BTreeSet::from_iter(page.iter().map(|it| HashedTxId::of(&it.tx)));
             spent.retain(|_, consumer| !in_flight.contains(consumer));
         }
-        let states = Vec::from_iter(spent.into_keys());
+        Ok(spent)
+    }
+
+    /// Reports the states that a notary has recorded as spent, unless a running flow explains that.
+    async fn report_spent(&mut self, spent: BTreeMap<StateRef, HashedTxId>) -> Result<(), Error> {
+        let states = Vec::from_iter(self.without_in_flight(spent).await?.into_keys());
         let consumed = self.store.consumed_among(&states).await?;
         for state in states.into_iter().filter(|it| !consumed.contains(it)) {
             if self.is_archived(state.tx).await? {
@@ -339,8 +456,61 @@ impl Verification<'_> {
         Ok(())
     }
 
-    /// The running node may prune a transaction and its parents between two reads.
+    /// Reports the transactions whose outputs are marked as forged although they are not forgeries.
+    async fn check_forgery_marks(&mut self) -> Result<(), Error> {
+        let ledger = self.ledger;
+        let mut after = None;
+        loop {
+            let page = self.store.marked_forgeries(after, IDS_PER_PAGE).await?;
+            let Some(last) = page.last().copied() else { return Ok(()) };
+            // The node may have recorded a forgery since the first audit. This one runs only if needed.
+            let network = ledger.node.prepared.network.clone();
+            let later_audit = Forgeries::new(self.store.clone(), network, None);
+            let mut valid = Vec::new();
+            for id in page {
+                let is_forgery = match ledger.forgeries.contains(id).await {
+                    Ok(false) => later_audit.contains(id).await,
+                    result => result,
+                };
+                match is_forgery {
+                    Ok(true) => {}
+                    Ok(false) => valid.push(id),
+                    Err(error) => {
+                        let reason = error_chain(&Rejection::Unverified(error));
+                        self.report.unverified.add(format!("marked transaction {id}: {reason}"));
+                    }
+                }
+            }
+            // The node removes the mark if a replacement history has made the transaction valid.
+            let still_marked = self.store.marked_forgeries(after, IDS_PER_PAGE).await?;
+            for id in valid.into_iter().filter(|it| still_marked.contains(it)) {
+                self.add_fault(format!(
+                    "the outputs of transaction {id} are marked as forged, but it is not a \
+                     forgery; restart the node, which removes the mark"
+                ));
+            }
+            after = Some(last);
+        }
+    }
+
+    async fn check_locks(&mut self) -> Result<(), Error> {
+        for state in self.store.states_with_orphaned_locks().await? {
+            self.add_fault(format!(
+                "state {state} has a soft lock of a flow that has ended or does not exist"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the transaction is only in an archive. The running node may prune a
+    /// transaction and its parents between two reads.
     async fn is_archived(&self, id: TxId) -> Result<bool, Error> {
+        let items = Found { transactions: BTreeSet::from([id]), ..Found::default() };
+        Ok(!self.store.pruned_among(&items).await?.is_empty())
+    }
+
+    /// The tombstone of a pruned transaction stays when a peer sends the transaction again.
+    async fn has_tombstone(&self, id: TxId) -> Result<bool, Error> {
         Ok(!self.store.tombstones(&[id]).await?.is_empty())
     }
 
