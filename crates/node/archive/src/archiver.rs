@@ -44,12 +44,12 @@ pub struct Archiver {
 }
 
 impl Archiver {
-    /// Runs jobs until the shutdown. After each poll, `on_failure` receives the error of the last job, if it has one.
-    pub async fn run(self, on_failure: impl Fn(Option<&str>)) {
-        self.shutdown.run(self.run_jobs(on_failure)).await;
+    /// Runs jobs until the shutdown.
+    pub async fn run(self) {
+        self.shutdown.run(self.run_jobs()).await;
     }
 
-    async fn run_jobs(&self, on_failure: impl Fn(Option<&str>)) -> ! {
+    async fn run_jobs(&self) -> ! {
         // An earlier owner may have left its run open, which would pin history for ever.
         let mut may_have_run = true;
         let mut attempted_job = None;
@@ -57,7 +57,6 @@ impl Archiver {
         loop {
             let result = match Job::load(&self.store).await {
                 Ok(Some(job)) if !job.is_finished() => {
-                    on_failure(None);
                     may_have_run = true;
                     if attempted_job.replace(job.submitted_at) != Some(job.submitted_at) {
                         attempts = 0;
@@ -65,11 +64,7 @@ impl Archiver {
                     attempts += 1;
                     Box::pin(self.attempt(job, attempts >= MAX_ATTEMPTS)).await
                 }
-                Ok(job) => {
-                    on_failure(job.as_ref().and_then(|job| match &job.state {
-                        JobState::Failed(error) => Some(error.as_str()),
-                        _ => None,
-                    }));
+                Ok(_) => {
                     let closed = if may_have_run { self.close_run().await } else { Ok(()) };
                     may_have_run = closed.is_err();
                     closed
@@ -137,15 +132,15 @@ impl Archiver {
 
     /// Returns `false` if the job has ended elsewhere.
     async fn store_state(&self, job: &Job, state: JobState) -> Result<bool> {
-        let stored = Job::load(&self.store).await?;
-        let Some(stored) =
-            stored.filter(|it| it.submitted_at == job.submitted_at && !it.is_finished())
+        let stored = Job::load_with_text(&self.store).await?;
+        let Some((stored, text)) =
+            stored.filter(|(it, _)| it.submitted_at == job.submitted_at && !it.is_finished())
         else {
             return Ok(false);
         };
         if stored.state != state {
             let next = stored.with_report(state, self.store.now().await?);
-            self.writer.commit(stored.replacement(&next)?).await?;
+            self.writer.commit(next.unit_replacing(text)?).await?;
         }
         Ok(true)
     }

@@ -25,6 +25,14 @@ pub enum ArchiveError {
     /// The directory for the archive files is missing.
     #[error("the directory {} does not exist; create it on every instance", .0.display())]
     MissingDirectory(PathBuf),
+    /// An archive was removed or changed while history was being pruned into it.
+    #[error(
+        "{} was moved, deleted or changed while the node pruned its history, so the node has \
+         stopped pruning. It may be the only copy of what is already pruned: find it and keep it. \
+         Move a file only after its job has ended",
+        .0.display()
+    )]
+    Vanished(PathBuf),
     /// A file or directory cannot be written, read or verified.
     #[error("cannot use {}", .path.display())]
     File {

@@ -1,6 +1,6 @@
 //! Writes the planned history to files, and prunes each file's history once the file is durable and verified.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufWriter};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -42,8 +42,10 @@ pub(crate) async fn archive(
         let file = Box::pin(write(run, &mut plan, batches.clone(), file)).await?;
         for number in batches {
             run.throttle.step("Pruning (batches)", number.into(), plan.batches().end.into()).await;
+            check_present(&file).await?;
             Box::pin(prune(run, &mut plan, number, &file)).await?;
         }
+        check_present(&file).await?;
         tracing::info!(file = %file.path.display(), sha256 = %file.checksum, "archived history");
     }
     Ok(JobState::Archived { kept: plan.summary().kept })
@@ -99,6 +101,16 @@ async fn write_attachment(
         file = file.append(vec![Record::Attachment(piece)]).await?;
     }
     Ok(file)
+}
+
+/// Pruning takes long, and the file may be deleted or its volume unmounted meanwhile.
+async fn check_present(file: &VerifiedArchive) -> Result<()> {
+    let path = file.path.clone();
+    match blocking("checking an archive", move || fs::metadata(path)).await? {
+        Ok(metadata) if metadata.len() == file.size => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error(&file.path)(error)),
+        _ => Err(ArchiveError::Vanished(file.path.clone())),
+    }
 }
 
 /// Deletes one batch from the database, except for what has come into use since the plan was made.

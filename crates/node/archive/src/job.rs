@@ -88,7 +88,17 @@ pub struct Progress {
 impl Job {
     /// Returns the current or last job.
     pub async fn load(store: &Store) -> std::result::Result<Option<Self>, Error> {
-        Ok(store.setting(SETTING).await?.and_then(|text| serde_json::from_str(&text).ok()))
+        Ok(Self::load_with_text(store).await?.map(|(job, _)| job))
+    }
+
+    /// Also returns the stored text, which a replacement must expect. Encoding the job again may give
+    /// another text, because another release may have stored it.
+    pub(crate) async fn load_with_text(
+        store: &Store,
+    ) -> std::result::Result<Option<(Self, String)>, Error> {
+        let Some(text) = store.setting(SETTING).await? else { return Ok(None) };
+        let job = serde_json::from_str::<Self>(&text).ok();
+        Ok(job.map(|job| (job, text)))
     }
 
     /// Asks the node to perform `task`. A stopped node begins when it starts.
@@ -137,9 +147,11 @@ impl Job {
     /// # Errors
     /// Returns an error if the database fails or is quarantined.
     pub async fn cancel(store: &Store) -> Result<bool> {
-        while let Some(job) = Self::load(store).await?.filter(|job| !job.is_finished()) {
-            let cancelled = Self { state: JobState::Cancelled, ..job.clone() }.encode()?;
-            if store.replace_setting(SETTING, Some(job.encode()?), cancelled).await? {
+        while let Some((job, text)) = Self::load_with_text(store).await?
+            && !job.is_finished()
+        {
+            let cancelled = Self { state: JobState::Cancelled, ..job }.encode()?;
+            if store.replace_setting(SETTING, Some(text), cancelled).await? {
                 return Ok(true);
             }
         }
@@ -165,10 +177,10 @@ impl Job {
         Self { state, last_import, ..self.clone() }
     }
 
-    /// Returns a unit of work that replaces this job with `next`, unless it has changed.
-    pub(crate) fn replacement(&self, next: &Self) -> Result<UnitOfWork> {
-        let mut unit = UnitOfWork::setting(SETTING, Some(next.encode()?));
-        unit.expected_settings.push((SETTING.to_owned(), Some(self.encode()?)));
+    /// Returns a unit of work that stores this job, if the stored text is still `expected`.
+    pub(crate) fn unit_replacing(&self, expected: String) -> Result<UnitOfWork> {
+        let mut unit = UnitOfWork::setting(SETTING, Some(self.encode()?));
+        unit.expected_settings.push((SETTING.to_owned(), Some(expected)));
         Ok(unit)
     }
 

@@ -47,3 +47,26 @@ impl Throttle {
         lock(&self.progress).clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_is_twice_the_step_up_to_a_limit() {
+        let throttle = Throttle::new(Clock::system());
+        // A pause does not count as part of the next step.
+        for (step_millis, pause_millis) in [(100, 200), (100, 200), (60_000, 5_000), (10, 20)] {
+            sleep(Duration::from_millis(step_millis)).await;
+            let paused_at = Instant::now();
+            throttle.step("Pruning", 1, 2).await;
+            assert_eq!(paused_at.elapsed(), Duration::from_millis(pause_millis));
+        }
+        assert_eq!(
+            throttle.progress(),
+            Progress { stage: "Pruning".to_owned(), done: 1, total: 2 }
+        );
+    }
+}

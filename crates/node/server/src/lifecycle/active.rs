@@ -194,6 +194,7 @@ impl<'a> ActiveNode<'a> {
         router.open(messaging.handle.clone());
         startup.start_flow_monitor(&flows);
         startup.start_failure_detector(&flows);
+        startup.start_archive_warning();
 
         // This follows the notary's checks, so that a misconfigured notary is never published.
         if let Some(service) = &prepared.map_service {

@@ -21,11 +21,11 @@ use quorate_testkit::{assert_contains, hostile};
 use serde_json::json;
 
 use crate::ledger_recovery::{
-    back_up, delete_database, except_lost_deposits, lose_deposits, put_back, recover, rows,
-    wait_until_delivered, wait_until_idle,
+    back_up, delete_database, edit_database, except_lost_deposits, lose_deposits, put_back,
+    recover, rows, wait_until_delivered, wait_until_idle,
 };
 use crate::notary_recovery::{self, commit};
-use crate::verification::assert_consistent;
+use crate::verification::{FLIP_SIGNATURE, assert_consistent, verify};
 use crate::world::*;
 
 async fn wait_for_job(store: &Store) -> Job {
@@ -191,8 +191,8 @@ async fn coin_returns_to_a_running_node_that_has_archived_its_history() {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client_a = a.client().await;
     let client_b = b.client().await;
-    issue(&client_a, "100").await;
-    pay(&client_a, "100", "PartyB").await.unwrap();
+    let issued = issue(&client_a, "100").await;
+    let paid = pay(&client_a, "100", "PartyB").await.unwrap();
     wait_until_idle([&client_a, &client_b]).await;
     start_flow(&client_a, "test.Nap", json!({ "millis": 600_000 })).await;
     assert_eq!(pruned(&archive(&world, "PartyA").await), 2);
@@ -202,7 +202,17 @@ async fn coin_returns_to_a_running_node_that_has_archived_its_history() {
     until("the payee has the payment", async || balance(&client_a).await == 4_000).await;
     assert_eq!(ledger(&world).await[0].len(), 3, "the backchain is stored again");
     pay(&client_a, "40", "PartyB").await.unwrap();
-    stop_all([a, b, notary]).await;
+    a.stop().await;
+
+    // The tombstones remain, but the stored backchain is verified again.
+    assert_consistent(&world, "PartyA").await;
+    let prune_parent = format!("DELETE FROM transactions WHERE tx_id = x'{issued}'");
+    edit_database(&world, "PartyA", &prune_parent).await;
+    let report = verify(&world, "PartyA").await;
+    assert_eq!((report.faults.count, report.unverified.count), (0, 1), "{report:?}");
+    edit_database(&world, "PartyA", &format!("{FLIP_SIGNATURE} WHERE tx_id = x'{paid}'")).await;
+    assert_contains(&verify(&world, "PartyA").await.faults.first.join("\n"), "signature");
+    stop_all([b, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -310,6 +320,25 @@ async fn job_waits_for_the_node_and_can_be_cancelled() {
 
     store.quarantine("rolled back").await.unwrap();
     assert_contains(&format!("{:?}", Job::submit(&store, task).await), "Quarantined");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_with_a_field_of_another_release_is_cancelled_or_run() {
+    let (world, store) = node_with_chain(false, 2).await;
+    let submit = async || {
+        Job::submit(&store, everything_into(world.directory("PartyA"))).await.unwrap();
+        let sql = r#"UPDATE settings SET value = '{"later":1,' || SUBSTR(value, 2)
+                     WHERE name = 'archiveJob'"#;
+        edit_database(&world, "PartyA", sql).await;
+    };
+    submit().await;
+    assert!(tokio::time::timeout(TIMEOUT, Job::cancel(&store)).await.unwrap().unwrap());
+
+    submit().await;
+    let a = world.start("PartyA").await;
+    let state = wait_for_job(&store).await.state;
+    assert!(matches!(state, JobState::Archived { .. }), "{state:?}");
+    a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -456,6 +485,28 @@ async fn nothing_is_pruned_into_a_damaged_file() {
     assert_contains(&format!("{state:?}"), "it is damaged");
     assert_eq!(ledger(&world).await, before);
     assert_eq!(archive_files_in(&directory), [] as [PathBuf; 0]);
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruning_stops_when_its_file_vanishes() {
+    let (world, store) = node_with_chain(false, 600).await;
+    let directory = world.directory("PartyA");
+    let a = world.start("PartyA").await;
+    Job::submit(&store, everything_into(directory.clone())).await.unwrap();
+    let deleting = tokio::task::spawn_blocking(move || {
+        let is_complete = |path: &PathBuf| path.extension().is_some_and(|it| it == "archive");
+        let deadline = std::time::Instant::now() + TIMEOUT;
+        while std::time::Instant::now() < deadline {
+            if let Some(path) = archive_files_in(&directory).into_iter().find(is_complete) {
+                return std::fs::remove_file(path).unwrap();
+            }
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+    });
+    deleting.await.unwrap();
+    let state = wait_for_job(&store).await.state;
+    assert_contains(&format!("{state:?}"), "was moved, deleted or changed");
     a.stop().await;
 }
 

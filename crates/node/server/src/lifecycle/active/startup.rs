@@ -4,6 +4,7 @@
 //! A step returns the handles that later steps need. `notary` builds the notary service, and
 //! `singleton_jobs` starts the jobs that only one instance of a node runs.
 
+mod archive_warning;
 mod notary;
 mod singleton_jobs;
 

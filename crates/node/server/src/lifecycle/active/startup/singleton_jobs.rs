@@ -29,7 +29,6 @@ use quorate_storage::Store;
 use super::{Startup, signing_keys};
 use crate::api::operations::ActiveOperations;
 use crate::lifecycle::active::renewal::Renewal;
-use crate::lifecycle::warnings::Warning;
 
 /// Submits the archive job of a maintenance window. The window does not wait for it.
 async fn request_archiving(store: Store, archive: Option<ScheduledArchive>) {
@@ -43,7 +42,8 @@ async fn request_archiving(store: Store, archive: Option<ScheduledArchive>) {
         Ok(true) => {}
         Ok(false) => {
             tracing::info!(
-                "skipping the archiving, because of an unfinished job or a recent import"
+                "skipping the archiving, because a job is unfinished or history was imported within \
+                 seven days; `quorate node archive` shows the last job"
             );
         }
         Err(error) => tracing::warn!(error = error_chain(&error), "cannot schedule the archiving"),
@@ -125,14 +125,7 @@ impl Startup<'_> {
             entropy: prepared.entropy.clone(),
             shutdown: jobs.shutdown().clone(),
         };
-        let warning = prepared.warnings.scoped("archiving-failed");
-        let on_failure = move |error: Option<&str>| {
-            let describe = |error| format!("The last archive job has failed: {error}.");
-            let remedy = "Remove the cause, and repeat the archive or import command with its \
-                          arguments. This warning ends when the next job starts.";
-            warning.set(error.map(|error| Warning::new(describe(error), remedy)));
-        };
-        jobs.spawn("archiver", archiver.run(on_failure));
+        jobs.spawn("archiver", archiver.run());
     }
 
     fn start_renewal(&self, jobs: &Tasks) {
