@@ -20,6 +20,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{AttachmentContent, ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
+use quorate_storage::lease::Lease;
 use quorate_storage::{CommitError, Draft, Operation, Topic, UnitOfWork, Writer};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
@@ -51,8 +52,10 @@ pub(crate) struct ActiveOperations {
     pub(crate) queries: Queries,
     pub(crate) restored_ids: RestoredIds,
     pub(crate) acceptor: Arc<ParametersAcceptor>,
-    /// Notified when this instance has committed the retirement of a package.
-    pub(crate) app_retired: Arc<Notify>,
+    /// Makes the application switch read the list of packages at once.
+    pub(crate) check_apps: Arc<Notify>,
+    /// Returns whether the holder of a lease can own partitions.
+    pub(crate) is_ready: fn(&Lease) -> bool,
     pub(crate) writer: Writer,
     pub(crate) host: Arc<FlowHost>,
     /// The audit recorder, if RPC calls are audited.
@@ -223,7 +226,7 @@ impl ActiveOperations {
     /// Returns whether another hot-hot instance stays to continue this instance's flows.
     async fn has_successor(&self) -> bool {
         self.node_flows.is_shared()
-            && stopping::has_successor(&self.queries.store, &self.writer).await
+            && stopping::has_successor(&self.queries.store, &self.writer, self.is_ready).await
     }
 
     /// Returns the deadline of the pending stop, if there is one.
@@ -666,7 +669,7 @@ impl Operations<Caller> for ActiveOperations {
             return Err(RpcError::new(ErrorCode::NotFound, message).with_remedy(remedy));
         }
         self.commit(catalog.to_unit()).await?;
-        self.app_retired.notify_one();
+        self.check_apps.notify_one();
         Ok(())
     }
 

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use quorate_storage::{Store, UnitOfWork, Writer, lease};
+use quorate_storage::lease::{self, Lease};
+use quorate_storage::{Store, UnitOfWork, Writer};
 use tokio::time::timeout;
 
 use crate::error::NodeError;
@@ -17,10 +18,15 @@ fn setting(instance: &str) -> String {
     format!("stopping {instance}")
 }
 
-/// Announces this instance's stop, and returns whether another one runs that has announced none.
+/// Announces this instance's stop, and returns whether another one `is_ready` and has announced none.
 /// Returns `false` if the database does not respond. Cancellation-safe.
-pub(super) async fn has_successor(store: &Store, writer: &Writer) -> bool {
-    matches!(timeout(DATABASE_TIMEOUT, find_successor(store, writer)).await, Ok(Ok(true)))
+pub(super) async fn has_successor(
+    store: &Store,
+    writer: &Writer,
+    is_ready: fn(&Lease) -> bool,
+) -> bool {
+    let found = timeout(DATABASE_TIMEOUT, find_successor(store, writer, is_ready)).await;
+    matches!(found, Ok(Ok(true)))
 }
 
 /// Removes this instance's announcement. Cancellation-safe.
@@ -29,13 +35,18 @@ pub(super) async fn withdraw(store: &Store, writer: &Writer) {
     let _ = timeout(DATABASE_TIMEOUT, announce(store, writer, None)).await;
 }
 
-async fn find_successor(store: &Store, writer: &Writer) -> Result<bool, NodeError> {
+async fn find_successor(
+    store: &Store,
+    writer: &Writer,
+    is_ready: fn(&Lease) -> bool,
+) -> Result<bool, NodeError> {
     let fence = writer.fence();
     announce(store, writer, Some(fence.generation().to_string())).await?;
     for lease in lease::all(store, fence.resource()).await? {
         let instance = lease.holder.instance();
         if instance != fence.instance()
             && lease.is_valid_for_holder()
+            && is_ready(&lease)
             && store.setting(&setting(&instance)).await? != Some(lease.generation.to_string())
         {
             return Ok(true);

@@ -40,6 +40,7 @@ use super::checks::key_health::KeyHealth;
 use super::checks::ping::Pinger;
 use super::checks::self_check::SelfChecks;
 use super::databases::apps::AppWatcher;
+use super::membership::Profile;
 use super::prepared::PreparedNode;
 use crate::api::operations::ActiveOperations;
 use crate::api::restored_ids::RestoredIds;
@@ -243,7 +244,8 @@ impl<'a> ActiveNode<'a> {
             )
             .await?,
             acceptor,
-            app_retired: Arc::default(),
+            check_apps: Arc::default(),
+            is_ready: |lease| Profile::of(lease).is_some_and(|profile| profile.ready),
             writer: writer.clone(),
             host,
             audit,
@@ -278,9 +280,9 @@ impl<'a> ActiveNode<'a> {
             draining: draining_rx,
             needs_new_term: Arc::default(),
         };
-        app_watcher.spawn(operations.app_retired.clone(), &services.core);
+        app_watcher.spawn(operations.check_apps.clone(), &services.core);
         app_switch::AppSwitch::new(prepared, writer, &operations.flows, &operations.host).spawn(
-            operations.app_retired.clone(),
+            operations.check_apps.clone(),
             status.needs_new_term.clone(),
             &services.core,
         );

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_ledger::TxId;
+use quorate_node_archive::{JobState, Task};
 use quorate_node_config::Mode;
 use quorate_node_network::map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowId, FlowKey, FlowState, FlowStatus};
@@ -14,7 +15,9 @@ use quorate_testkit::poll::until;
 use serde_json::json;
 use tokio::time::timeout;
 
+use crate::archive::{archive, perform};
 use crate::instances::*;
+use crate::ledger_recovery::edit_database;
 use crate::world::*;
 
 fn hot_hot() -> NodeSpec {
@@ -232,6 +235,30 @@ async fn draining_mode_covers_all_instances_but_a_stop_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stop_waits_until_the_successor_is_ready() {
+    let world = TestNetwork::new(vec![hot_hot()]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let stopping = one.client().await;
+    nap(&stopping, 600_000).await;
+    // The trigger undoes the second instance's attempts to report that it is ready.
+    let unready = format!(
+        r#"UPDATE leases SET profile = REPLACE(profile, '"ready":true', '"ready":false')
+           WHERE machine = '{}'"#,
+        two.machine
+    );
+    let sql = format!(
+        "CREATE TRIGGER unready AFTER UPDATE OF profile ON leases BEGIN {unready}; END; {unready}"
+    );
+    edit_database(&world, "PartyA", &sql).await;
+
+    stopping.graceful_shutdown(true, None).await.unwrap();
+    assert!(stopping.diagnostics().await.unwrap().stops_when_drained);
+    edit_database(&world, "PartyA", "DROP TRIGGER unready").await;
+    one.node.wait_for_exit(TIMEOUT).await;
+    two.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn concurrent_stops_all_take_effect() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     let [one, two] = world.start_instances("PartyA").await;
@@ -362,4 +389,27 @@ async fn parameters_accepted_on_one_instance_apply_to_all() {
         .await;
     }
     stop_instances([one, two]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_instance_warns_of_a_failed_archive_job() {
+    let world = TestNetwork::new(vec![hot_hot()]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let clients = [one.client().await, two.client().await];
+    let is_warned = async |client: &Client| {
+        let warnings = client.node_overview().await.unwrap().warnings;
+        warnings.iter().any(|warning| warning.code == "archiving-failed")
+    };
+    let files = vec![world.directory("PartyA").join("missing")];
+    let (state, _) = perform(&world, "PartyA", Task::Import { files }).await;
+    assert!(matches!(state, JobState::Failed(_)), "{state:?}");
+    for client in &clients {
+        until("the instance warns", async || is_warned(client).await).await;
+    }
+    archive(&world, "PartyA").await;
+    for client in &clients {
+        until("the warning has ended", async || !is_warned(client).await).await;
+    }
+    one.stop().await;
+    two.stop().await;
 }
