@@ -97,7 +97,7 @@ impl BackfillPage {
 }
 
 /// The progress of a scan that fills one application table from the states already in the vault.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct TableScan {
     pub(crate) schema: usize,
     /// The key of the last vault state that the scan converted into an application table row.

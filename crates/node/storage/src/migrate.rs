@@ -573,7 +573,10 @@ pub async fn is_backfill_short(store: &Store) -> Result<bool, Error> {
 /// Fills newly migrated application tables with rows for the existing vault states, page by page.
 /// It can be interrupted at any point, and the next run then starts again from the first state.
 /// The tables also stay marked as incomplete if an instance acquires the lease meanwhile.
-#[derive(Debug)]
+///
+/// A clone keeps the position. To repeat a page that cannot be read or committed, continue with a
+/// clone from before that page.
+#[derive(Debug, Clone)]
 pub struct Backfill {
     store: Store,
     schemas: Arc<Schemas>,

@@ -33,7 +33,7 @@ pub(crate) const ROW_NUMBER: &str = "quorate_row";
 type MappedRow = (usize, Vec<Value>);
 
 /// The number of rows that the states of one transaction have so far, by the index of the schema.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct RowCounts(BTreeMap<usize, usize>);
 
 /// Everything that the installed schemas derive from one state.

@@ -12,6 +12,8 @@ use quorate_storage::{Store, lease, migrate};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
+use crate::deposits::wait_for_warning;
+use crate::ledger_recovery::edit_database;
 use crate::world::*;
 
 /// An application that has only a table, with a row for every cash state.
@@ -173,10 +175,35 @@ async fn running_instance_refills_table_after_instance_without_it_has_left() {
     let old = start(&world, 1, &old_apps, "1.2.3").await.unwrap();
     issue(&old.client().await, "1").await;
     assert!(migrate::check_backfilled(&store).await.is_err());
+
+    // A damaged state stops the backfill until it is repaired.
+    let damage = "CREATE TABLE intact AS SELECT state FROM vault_states;
+                  UPDATE vault_states SET state = x'00'";
+    edit_database(&world, "PartyA", damage).await;
     old.stop().await;
+    wait_for_warning(&new, "backfill-failing", true).await;
+    let repair = "UPDATE vault_states SET state = (SELECT state FROM intact)";
+    edit_database(&world, "PartyA", repair).await;
     until("the table is complete", async || migrate::check_backfilled(&store).await).await;
+    wait_for_warning(&new, "backfill-failing", false).await;
     let query = VaultQuery::new(Criteria::column("coins", "amount", Cmp::Greater, 0i64));
     assert_eq!(store.vault_query(&query).await.unwrap().total, Some(1));
     store.close().await;
     stop_all([new, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_warns_while_the_application_switch_fails() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    let node = world.start("PartyA").await;
+    for (packages, is_raised) in [("damaged", true), ("[]", false)] {
+        let sql = format!("REPLACE INTO settings (name, value) VALUES ('apps', '{packages}')");
+        edit_database(&world, "PartyA", &sql).await;
+        until("the warning is up to date", async || {
+            let (_, body) = http(node.operations, "GET", "/healthz", None, "").await;
+            body.contains("app-switch-pending") == is_raised
+        })
+        .await;
+    }
+    node.stop().await;
 }

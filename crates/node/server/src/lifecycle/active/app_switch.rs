@@ -20,11 +20,21 @@ use crate::cordapps::{AppLoader, AppSet, Stages, are_filled, are_query_compatibl
 use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::prepared::PreparedNode;
+use crate::lifecycle::warnings::{ScopedWarning, Warning};
 
 /// The interval between checks whether the next stage may begin.
 const STAGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The interval between log entries while a stage waits. The first one also raises the warning.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+const FAILURE_REMEDY: &str = "Remove the cause, and the instance continues by itself.";
+
+const WAITING_MESSAGE: &str = "A new package waits until its tables are filled, and until every \
+    active instance has loaded it.";
+
+const WAITING_REMEDY: &str = "Wait if the vault is large. Otherwise check the health of every \
+    instance, and its rejected packages in `quorate app list`.";
 
 pub(crate) struct AppSwitch {
     loader: Arc<AppLoader>,
@@ -33,6 +43,7 @@ pub(crate) struct AppSwitch {
     flows: DriverHandle,
     host: Arc<FlowHost>,
     interval: Duration,
+    warning: ScopedWarning,
 }
 
 impl AppSwitch {
@@ -49,6 +60,7 @@ impl AppSwitch {
             flows: flows.clone(),
             host: Arc::clone(host),
             interval: prepared.configuration.cordapps.poll_interval,
+            warning: prepared.warnings.scoped("app-switch-pending"),
         }
     }
 
@@ -60,16 +72,21 @@ impl AppSwitch {
         let follow = async move {
             loop {
                 match Box::pin(self.catch_up()).await {
+                    Ok(()) => self.warning.set(None),
                     Err(NodeError::AppsChanged) => return needs_new_term.notify_one(),
                     Err(error) if !error.can_clear() => {
                         let error = error_chain(&error);
+                        let message = format!(
+                            "This instance cannot switch to the installed applications: {error}."
+                        );
+                        self.warning.set(Some(Warning::new(message, FAILURE_REMEDY)));
                         tracing::warn!(
                             error,
                             "cannot switch to the installed applications, retrying"
                         );
                     }
                     // The health checks report an outage of the database.
-                    _ => {}
+                    Err(_) => {}
                 }
                 tokio::select! {
                     () = sleep(self.interval) => {}
@@ -155,6 +172,7 @@ impl AppSwitch {
             }
             if Instant::now() >= log_at {
                 log_at += LOG_INTERVAL;
+                self.warning.set(Some(Warning::new(WAITING_MESSAGE, WAITING_REMEDY)));
                 tracing::info!(
                     "a new package waits until its tables are filled, and until every active instance \
                      has loaded it; `quorate app list` shows an instance's rejected packages"

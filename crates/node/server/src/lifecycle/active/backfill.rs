@@ -19,9 +19,14 @@ use crate::error::NodeError;
 use crate::lifecycle::membership::Profile;
 use crate::lifecycle::membership::compatibility::Compatibility;
 use crate::lifecycle::prepared::PreparedNode;
+use crate::lifecycle::warnings::{ScopedWarning, Warning};
 
-/// The interval between checks whether a table is incomplete and can be completed.
+/// The interval between checks whether a table is incomplete and can be completed, and between the
+/// attempts at a page.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const REMEDY: &str = "Remove the cause, and the instance continues by itself. `quorate node verify` \
+    finds damaged states.";
 
 /// Fills the tables, unless the instance has deferred the new packages. Spawns a task in `tasks` that
 /// keeps them complete.
@@ -37,6 +42,7 @@ pub(crate) async fn fill_tables(
         writer: writer.clone(),
         ours: Compatibility::of(prepared),
         apps: prepared.app_loader.progress(),
+        warning: prepared.warnings.scoped("backfill-failing"),
     };
     if prepared.app_loader.is_deferred() {
         tables.apps.mark_changed();
@@ -56,12 +62,13 @@ struct Tables {
     writer: Writer,
     ours: Compatibility,
     apps: watch::Receiver<SwitchProgress>,
+    warning: ScopedWarning,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pace {
     Full,
-    /// Each page is followed by a pause of the same length.
+    /// Each page is followed by a pause of the same length, and is repeated if it fails.
     Half,
 }
 
@@ -89,12 +96,39 @@ impl Tables {
         backfill.log();
         loop {
             let page_began = Instant::now();
-            let Some(unit) = backfill.next_unit().await? else { return Ok(()) };
-            self.writer.commit(unit).await?;
+            match self.fill_page(backfill.clone()).await {
+                Ok(Some(rest)) => backfill = rest,
+                Ok(None) => return Ok(()),
+                Err(error) if pace == Pace::Full => return Err(error),
+                Err(error) => {
+                    self.report_failure(&error);
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            }
+            self.warning.set(None);
             if pace == Pace::Half {
                 sleep(page_began.elapsed()).await;
             }
         }
+    }
+
+    /// Commits the next page, and returns the rest of `backfill`. Returns `None` if it had no page left.
+    async fn fill_page(&self, mut backfill: Backfill) -> Result<Option<Backfill>, NodeError> {
+        let Some(unit) = backfill.next_unit().await? else { return Ok(None) };
+        self.writer.commit(unit).await?;
+        Ok(Some(backfill))
+    }
+
+    fn report_failure(&self, error: &NodeError) {
+        // The health checks report an outage of the database.
+        if error.can_clear() {
+            return;
+        }
+        let error = error_chain(error);
+        let message = format!("This instance cannot complete the application tables: {error}.");
+        self.warning.set(Some(Warning::new(message, REMEDY)));
+        tracing::warn!(error, "cannot complete the application tables, retrying");
     }
 
     async fn keep_complete(mut self) {
@@ -114,9 +148,9 @@ impl Tables {
             };
             let result = attempt.await;
             has_failed = result.is_err();
-            if let Err(error) = result {
-                let error = error_chain(&error);
-                tracing::warn!(error, "cannot complete the application tables, retrying");
+            match result {
+                Ok(()) => self.warning.set(None),
+                Err(error) => self.report_failure(&error),
             }
         }
     }
