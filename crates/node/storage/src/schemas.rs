@@ -1,6 +1,6 @@
 //! The tables that applications declare, and the mapping of states to their rows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use quorate_ledger::TransactionState;
@@ -88,6 +88,7 @@ impl LiveSchemas {
 impl Schemas {
     pub(crate) fn new(engine: Engine, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
         let mut tables: Vec<MappedTable> = Vec::new();
+        let mut relations = BTreeSet::new();
         for schema in schemas {
             let invalid =
                 |reason: String| SchemaError::Invalid { schema: schema.name.to_owned(), reason };
@@ -96,6 +97,12 @@ impl Schemas {
             if others.any(|other| other.name == schema.name || other.table == schema.table) {
                 let reason = "another application has a schema or table with the same name";
                 return Err(invalid(reason.into()).into());
+            }
+            for name in relation_names(&table) {
+                if !relations.insert(name.clone()) {
+                    let reason = format!("another table or index also has the name {name}");
+                    return Err(invalid(reason).into());
+                }
             }
             let mut indexed = tables.iter().filter(|it| it.table.selection.is_some());
             let overlaps = |other: &MappedTable| {
@@ -258,6 +265,15 @@ impl MappedTable {
         let schema = self.schema.name.to_owned();
         MappingError::Row { schema, state_type: state.state_type.clone(), reason }
     }
+}
+
+/// Returns the names of a table and its indexes in the database, where they share one namespace with
+/// all others. None is long enough to be truncated, because [`MappedSchema::describe`] rejects that.
+fn relation_names(table: &TableDescription) -> Vec<String> {
+    // PostgreSQL calls the index of the primary key `<table>_pkey`.
+    let indexes = table.indexes.iter().map(|index| index.name).chain(["pkey"]);
+    let indexes = indexes.map(|index| format!("{}_{index}", table.name));
+    indexes.chain([table.name.to_owned()]).collect()
 }
 
 fn indexed_bytes(value: &ColumnValue) -> usize {

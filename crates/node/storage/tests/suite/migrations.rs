@@ -362,3 +362,21 @@ async fn custom_schema_works_with_restricted_user() {
     };
     assert_eq!(reason, "permission denied for schema party_b");
 }
+
+#[test]
+fn tables_and_indexes_need_distinct_names() {
+    let schema = |table: &'static str, index: &'static str| {
+        let index = SchemaChange::AddIndex { name: index, columns: vec!["currency"] };
+        let versions = vec![coins().versions.remove(0), index];
+        MappedSchema { name: table, table, versions, ..coins() }
+    };
+    let sql = |schemas: Vec<MappedSchema>| migrate::application_sql(Postgres, None, schemas);
+    sql(vec![schema("bond", "id"), schema("bond_holder", "id")]).unwrap();
+    for (schemas, name) in [
+        (vec![schema("bond", "holder_id"), schema("bond_holder", "id")], "bond_holder_id"),
+        (vec![schema("bond", "holder"), schema("bond_holder", "id")], "bond_holder"),
+        (vec![schema("bond", "pkey")], "bond_pkey"),
+    ] {
+        assert_contains(&sql(schemas).unwrap_err(), &format!("also has the name {name}"));
+    }
+}
