@@ -1,6 +1,9 @@
 //! Decides when a renewal is due, and passes renewed certificates between the instances of a node.
 
-use quorate_identity::{CertificatePath, Identity, NodeKeys, TrustStore, UnixTime};
+use quorate_identity::{
+    CertRole, CertificatePath, CrlPolicy, Identity, NodeKeys, PathError, TrustStore, UnixTime,
+    validate_path,
+};
 
 use crate::registration::abandon_renewal;
 use crate::{CertificatesDirectory, DirectoryContents, KeyOptions, NodeKeysError};
@@ -92,9 +95,39 @@ impl SharedCertificates {
         times(self) > times(other)
     }
 
+    /// Returns whether these and `other` certify different keys for the same purpose.
+    #[must_use]
+    pub fn have_other_keys_than(&self, other: &Self) -> bool {
+        self.paths().zip(other.paths()).any(|(a, b)| a.public_key() != b.public_key())
+    }
+
+    /// Checks that the network has issued these to the node that has `keys`, possibly for other keys.
+    ///
+    /// # Errors
+    /// Returns an error for the first path that belongs to another node, or that is not valid at `now`
+    /// under the trust store of `keys`. A missing or overdue CRL is not an error.
+    pub fn validate(&self, keys: &NodeKeys, now: UnixTime) -> Result<(), Box<PathError>> {
+        let trust = keys.trust().clone().with_crl_policy(CrlPolicy::Lenient);
+        for (path, role) in
+            [(&self.node_ca, CertRole::NodeCa), (&self.legal_identity, CertRole::LegalIdentity)]
+        {
+            let name = validate_path(path, &trust, now, role)?;
+            if name != *keys.name() {
+                return Err(Box::new(PathError::NameNotPermitted {
+                    issuer: keys.name().clone().into(),
+                    subject: name.into(),
+                }));
+            }
+        }
+        if let Some(service) = &self.notary_service {
+            validate_path(service, &trust, now, CertRole::ServiceIdentity)?;
+        }
+        Ok(())
+    }
+
     /// Returns whether these are newer than those of `keys`, and certify the same names and keys.
     #[must_use]
-    pub fn renew(&self, keys: &NodeKeys) -> bool {
+    pub fn is_renewal_of(&self, keys: &NodeKeys) -> bool {
         let own = Self::of(keys);
         let subjects = |it: &Self| {
             let leaves =
@@ -106,9 +139,9 @@ impl SharedCertificates {
             && self.legal_identity.certificates()[1..] == *self.node_ca.certificates()
     }
 
-    /// Writes these certificates and a new TLS certificate to the key stores, if they [renew](Self::renew)
-    /// those there. Returns whether they do. The old key stores are kept as by [`back_up`](crate::back_up). Blocks the calling
-    /// thread.
+    /// Writes these certificates and a new TLS certificate to the key stores, if they are a
+    /// [renewal](Self::is_renewal_of) of those there. Returns whether they are. The old key stores
+    /// are kept as by [`back_up`](crate::back_up). Blocks the calling thread.
     ///
     /// # Errors
     /// Returns an error if they are not valid at `now` under `trust`, which must have the network's CRLs, or
@@ -124,7 +157,7 @@ impl SharedCertificates {
         let DirectoryContents::Keys(keys) = dir.read()? else {
             return Err(dir.incomplete_error());
         };
-        if !self.renew(&keys) {
+        if !self.is_renewal_of(&keys) {
             return Ok(false);
         }
         let certify = |identity: &Identity, path: &CertificatePath| {

@@ -1,5 +1,6 @@
-//! Keeps a running instance on the certificates in its key stores, and shares them with the node's other
-//! instances (decision 0074). `active/renewal` obtains new ones.
+//! Reloads the key stores when they change, and shares their certificates with the node's other instances.
+//!
+//! Decision 0074 has the rules. `active/renewal` obtains new certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 const INSTALL_REMEDY: &str = "Make `certificates/` writable, or copy it from the instance that has \
     renewed the certificates.";
+
+const OTHER_KEYS_MESSAGE: &str =
+    "Another instance has newer certificates for other keys, so this instance's keys are outdated.";
+
+const OTHER_KEYS_REMEDY: &str =
+    "Copy `certificates/` from the instance that has the new keys, and restart this instance.";
+
+const INVALID_REMEDY: &str = "Give all instances the same roots, and check their clocks. If no \
+    instance has these certificates, check who has write access to the database, and restart this instance.";
 
 const RELOAD_REMEDY: &str =
     "Correct the files, or restart the instance if its password, roots or identity have changed.";
@@ -137,11 +147,13 @@ impl CertificateFollower {
     }
 
     async fn follow(&self, mut keys: watch::Receiver<Arc<NodeKeys>>) {
+        let mut replaced_with = None;
         loop {
             let current = Arc::clone(&keys.borrow_and_update());
-            let problem = match self.exchange(&current).await {
+            let problem = match self.exchange(&current, &mut replaced_with).await {
+                Ok(warning) => warning,
                 // The health checks report an outage or a quarantine of the database.
-                Ok(()) | Err(NodeError::Store(_)) => None,
+                Err(NodeError::Store(_)) => None,
                 Err(error) => Some(Warning::new(
                     format!(
                         "This instance cannot install renewed certificates: {}",
@@ -175,16 +187,45 @@ impl CertificateFollower {
     }
 
     /// Stores this instance's certificates if they are the newest. Otherwise writes the newest to the
-    /// key stores, which are then reloaded.
-    async fn exchange(&self, keys: &Arc<NodeKeys>) -> Result<(), NodeError> {
+    /// key stores, which are then reloaded. Returns a warning if the newest do not suit this instance.
+    ///
+    /// It also replaces newer certificates that are invalid, but only once with the same own ones, which
+    /// it keeps in `replaced_with`. An instance with other roots or another clock may accept the newer
+    /// ones and store them again, and the two must not overwrite each other for ever.
+    async fn exchange(
+        &self,
+        keys: &Arc<NodeKeys>,
+        replaced_with: &mut Option<SharedCertificates>,
+    ) -> Result<Option<Warning>, NodeError> {
         let own = SharedCertificates::of(keys);
         let text = self.store.setting(SETTING).await?;
-        match text.as_deref().and_then(SharedCertificates::decode) {
-            Some(shared) if shared.renew(keys) => self.install(shared, keys).await,
-            Some(shared) if !own.are_newer_than(&shared) => Ok(()),
-            _ if self.configuration.read_only => Ok(()),
-            _ => Ok(self.store.replace_setting(SETTING, text, own.encode()).await.map(drop)?),
+        let may_write = !self.configuration.read_only;
+        let shared = text.as_deref().and_then(SharedCertificates::decode);
+        let Some(shared) = shared.filter(|it| !own.are_newer_than(it)) else {
+            if may_write {
+                self.store.replace_setting(SETTING, text, own.encode()).await?;
+            }
+            return Ok(None);
+        };
+        if !shared.are_newer_than(&own) {
+            return Ok(None);
         }
+        if let Err(error) = shared.validate(keys, UnixTime(self.clock.now_seconds())) {
+            let error = error_chain(&error);
+            if !may_write || replaced_with.as_ref() == Some(&own) {
+                let message = format!("The certificates in the database are not valid: {error}");
+                return Ok(Some(Warning::new(message, INVALID_REMEDY)));
+            }
+            if self.store.replace_setting(SETTING, text, own.encode()).await? {
+                tracing::warn!(error, "replaced invalid certificates in the database");
+                *replaced_with = Some(own);
+            }
+        } else if shared.have_other_keys_than(&own) {
+            return Ok(Some(Warning::new(OTHER_KEYS_MESSAGE, OTHER_KEYS_REMEDY)));
+        } else if shared.is_renewal_of(keys) {
+            self.install(shared, keys).await?;
+        }
+        Ok(None)
     }
 
     async fn install(&self, shared: SharedCertificates, keys: &NodeKeys) -> Result<(), NodeError> {

@@ -1,14 +1,16 @@
-//! Tests nodes whose CA certificate is due for a renewal with the doorman.
+//! Tests the renewal of certificates with the doorman, and how instances share certificates.
 
 use quorate_identity::ca::CA_CERTIFICATE_DAYS;
 use quorate_identity::{
-    CertRole, CertificateAuthority, Identity, NodeKeys, SignatureScheme, TrustStore,
+    CertRole, CertificateAuthority, Identity, NodeKeys, SignatureScheme, TrustStore, UnixTime,
 };
 use quorate_node_config::Mode;
 use quorate_node_keys::load_or_create;
+use quorate_node_keys::renewal::SharedCertificates;
 use quorate_testkit::poll::until;
 
 use crate::instances::stop_instances;
+use crate::ledger_recovery::edit_database;
 use crate::map_server::{MapServer, now};
 use crate::map_service::{keys_in, save_keys, wait_for_warning};
 use crate::world::*;
@@ -81,4 +83,46 @@ async fn unwritable_keys_and_restarts_cause_no_requests() {
         run_until_warning("has rejected request").await;
         assert_eq!(server.state().certificates.len(), 1);
     }
+}
+
+/// Stores certificates for new keys of PartyA in its database, as another instance would.
+async fn share_other_keys(world: &TestNetwork, ca: &CertificateAuthority, issued: UnixTime) {
+    let keys = NodeKeys::generate(ca, &name("PartyA"), SignatureScheme::Ed25519, issued).unwrap();
+    let text = SharedCertificates::of(&keys).encode();
+    let sql = format!("REPLACE INTO settings (name, value) VALUES ('certificates', '{text}')");
+    edit_database(world, "PartyA", &sql).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_warns_of_newer_certificates_for_other_keys() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    world.start("PartyA").await.stop().await;
+    // Certificates are backdated by a day, so these are already valid.
+    let later = UnixTime(now().0 + 3_600);
+    share_other_keys(&world, &CertificateAuthority::development(), later).await;
+    let node = world.start("PartyA").await;
+    wait_for_warning(&node.client().await, "newer certificates for other keys").await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_shared_certificates_are_replaced_once() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    world.start("PartyA").await.stop().await;
+    let own = SharedCertificates::of(&keys_in(&world.directory("PartyA"))).encode();
+    let future = now().plus_days(1_000);
+    let forger =
+        CertificateAuthority::generate(&name("Forger"), SignatureScheme::Ed25519, future).unwrap();
+    share_other_keys(&world, &forger, future).await;
+    let node = world.start("PartyA").await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    let has_own = async || store.setting("certificates").await.unwrap().as_ref() == Some(&own);
+    until("the node has stored its own certificates", async || has_own().await).await;
+
+    // An instance that trusts another root would store its certificates again.
+    share_other_keys(&world, &forger, future).await;
+    wait_for_warning(&node.client().await, "in the database are not valid").await;
+    assert!(!has_own().await);
+    store.close().await;
+    node.stop().await;
 }
