@@ -68,6 +68,9 @@ pub enum KeyFileError {
     /// PKCS#12 content cannot be decoded or encoded.
     #[error("the PKCS#12 content is malformed or unsupported; use PEM instead")]
     Pkcs12(#[source] Box<Pkcs12Error>),
+    /// A PEM file is truncated or damaged.
+    #[error(transparent)]
+    MalformedPem(#[from] pem::MalformedBlock),
     /// A PEM private key is protected by a password.
     #[error("encrypted PEM keys are not supported; convert the key with `openssl pkcs12 -export`")]
     EncryptedPem,
@@ -164,6 +167,7 @@ impl Content {
     }
 
     fn add_pem(&mut self, text: &[u8]) -> Result<(), KeyFileError> {
+        pem::check(text)?;
         for block in pem::all(text) {
             if block.encrypted || block.label == "ENCRYPTED PRIVATE KEY" {
                 return Err(KeyFileError::EncryptedPem);

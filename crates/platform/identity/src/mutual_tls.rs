@@ -183,8 +183,9 @@ fn parse_pem_key(text: &[u8]) -> Result<Arc<dyn SigningKey>, MutualTlsError> {
     })
 }
 
-/// Parses all certificates in a PEM text, skipping blocks of other types.
+/// Parses all certificates in a PEM text, skipping blocks of other types. Rejects malformed blocks.
 fn parse_pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, MutualTlsError> {
+    pem::check(pem).map_err(|error| unreadable("certificates", error))?;
     let mut found = Vec::new();
     for block in pem::all(pem).filter(|block| block.label == "CERTIFICATE") {
         if found.len() == MAX_PEM_CERTIFICATES {
@@ -212,7 +213,7 @@ impl Roots {
     /// Creates a pool of all certificates in the given PEM texts.
     ///
     /// # Errors
-    /// Returns an error if a text contains no valid certificate.
+    /// Returns an error if a text contains a malformed PEM block or no valid certificate.
     pub fn from_pem<'a>(pems: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, MutualTlsError> {
         let roots = Self::default();
         roots.replace(pems)?;
@@ -229,7 +230,7 @@ impl Roots {
     /// certificates stay in effect.
     ///
     /// # Errors
-    /// Returns an error if a text contains no valid certificate.
+    /// Returns an error if a text contains a malformed PEM block or no valid certificate.
     pub fn replace<'a>(
         &self,
         pems: impl IntoIterator<Item = &'a [u8]>,

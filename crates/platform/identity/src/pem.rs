@@ -1,13 +1,14 @@
 //! Encodes PEM, and parses it as Go does, skipping malformed blocks and any text around the blocks.
 //!
 //! Fabric accepts a certificate under any label, whereas `rustls-pki-types` skips unknown labels.
+//! Call [`check`] first for a local TLS file, where a skipped block is a lost certificate.
 
 #![cfg(not(target_family = "wasm"))]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use memchr::memmem::find;
-use memchr::{memchr, memchr3};
+use memchr::{memchr, memchr_iter, memchr3};
 
 /// Standard base64 that ignores the unused bits of the last digit, as Go does.
 const BASE64: GeneralPurpose =
@@ -29,6 +30,40 @@ pub struct Block {
     pub encrypted: bool,
     /// The base64-decoded content of the block.
     pub bytes: Vec<u8>,
+}
+
+/// A PEM text has a block that is truncated or cannot be decoded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the PEM block at line {line} is truncated or malformed; replace the file")]
+pub struct MalformedBlock {
+    line: usize,
+}
+
+/// Checks that [`all`] skips no block of `text`. Other text around the blocks is allowed.
+///
+/// A text that was truncated exactly between two blocks passes.
+///
+/// # Errors
+/// Returns an error for a malformed or unterminated block, a partial `BEGIN` line, or an `END` line
+/// outside a block.
+pub fn check(text: &[u8]) -> Result<(), MalformedBlock> {
+    let mut rest = text;
+    while !rest.is_empty() {
+        if let Some(Valid(_, after)) = rest.strip_prefix(BEGIN).map(block) {
+            rest = after;
+            continue;
+        }
+        let (current, after) = line(rest);
+        let current = current.trim_ascii_start();
+        let is_marker = current.starts_with(BEGIN.trim_ascii_end()) || current.starts_with(END);
+        let ends_within_marker = BEGIN.starts_with(rest);
+        if is_marker || ends_within_marker {
+            let checked = &text[..text.len() - rest.len()];
+            return Err(MalformedBlock { line: memchr_iter(b'\n', checked).count() + 1 });
+        }
+        rest = after;
+    }
+    Ok(())
 }
 
 /// Returns the first valid PEM block in `text` and the remaining input, or `None` if there is no
@@ -188,9 +223,26 @@ mod tests {
         ] {
             assert_eq!(bytes(&format!("{malformed}{valid}")).unwrap(), b"sound", "{malformed}");
             assert_eq!(bytes(malformed), None);
+            let between = format!("{valid}{malformed}{valid}");
+            assert_eq!(check(between.as_bytes()), Err(MalformedBlock { line: 4 }));
         }
         let many = "-----BEGIN A-----\n!\n-----END A-----\n".repeat(MAX_MALFORMED_BLOCKS + 1);
         assert_eq!(bytes(&format!("{many}{valid}")), None);
+    }
+
+    #[test]
+    fn check_rejects_every_truncation_within_a_block() {
+        let pem = encode("X", b"sound");
+        for length in 1..pem.trim_end().len() {
+            let truncated = format!("{pem}{}", &pem[..length]);
+            assert!(check(truncated.as_bytes()).is_err(), "{truncated}");
+            assert!(check(format!("{truncated}{pem}").as_bytes()).is_err(), "{truncated}");
+        }
+        // `openssl s_client` prints such separators.
+        let annotated = format!("subject=A\n{pem}\n---\n{pem}---\n");
+        for text in [annotated.as_str(), pem.trim_end(), pem.replace('\n', "\r\n").as_str()] {
+            assert_eq!(check(text.as_bytes()), Ok(()), "{text}");
+        }
     }
 
     #[test]

@@ -56,6 +56,9 @@ pub enum RpcTlsError {
         /// What the PEM text should have contained: `certificate` or `private key`.
         expected: &'static str,
     },
+    /// A PEM text of certificates is truncated or damaged.
+    #[error(transparent)]
+    MalformedPem(#[from] pem::MalformedBlock),
     /// The private key is unsupported or does not match the certificate.
     #[error(
         "the private key is unsupported or does not match the certificate, or the certificate is \
@@ -149,7 +152,7 @@ impl RpcIdentity {
     /// key.
     ///
     /// # Errors
-    /// Returns [`RpcTlsError::Pem`] if either text does not have the expected content.
+    /// Returns an error if either text is malformed or does not have the expected content.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Self, RpcTlsError> {
         Ok(Self {
             certificates: certificates_from_pem(certificates)?,
@@ -327,6 +330,7 @@ fn root_store(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, RpcT
 }
 
 fn certificates_from_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, RpcTlsError> {
+    pem::check(text)?;
     let expected = "certificate";
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     match certificates {

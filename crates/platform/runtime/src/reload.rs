@@ -20,6 +20,10 @@ use crate::tasks::{blocking, error_chain};
 /// The interval between two comparisons.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long changed files must stay the same before they are loaded. A chain that is still being
+/// written may end between two certificates, which no parser can detect.
+const SETTLE_DELAY: Duration = Duration::from_millis(500);
+
 /// The delay after which unchanged files are tried again. A certificate may have become valid.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -41,8 +45,8 @@ impl WatchedFiles {
         Self { fingerprint: fingerprint(&paths), paths }
     }
 
-    /// Calls `reload` on a blocking thread after each change, until `tasks` stops. `subject` names the
-    /// files in the log.
+    /// Calls `reload` on a blocking thread after each change, once the files are stable, until `tasks`
+    /// stops. `subject` names the files in the log.
     ///
     /// If `reload` fails, it must keep what it has loaded before. It is called again after the next
     /// change, so a key may arrive later than its certificate, and otherwise once a minute.
@@ -61,12 +65,18 @@ impl WatchedFiles {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let is_due = retry_at.is_some_and(|at| at <= Instant::now());
+                let compared = paths.clone();
+                let comparison = blocking("comparing files", move || fingerprint(&compared));
+                let Ok(current) = comparison.await else { continue };
+                if !is_due && current == known {
+                    continue;
+                }
+                tokio::time::sleep(SETTLE_DELAY).await;
                 let paths = paths.clone();
                 let reload = reload.clone();
-                let previous = known.clone();
                 let change = blocking("reloading files", move || {
-                    let current = fingerprint(&paths);
-                    (is_due || current != previous).then(|| (current, reload()))
+                    let is_stable = fingerprint(&paths) == current;
+                    is_stable.then(|| (current, reload()))
                 });
                 let Ok(Some((current, result))) = change.await else { continue };
                 known = current;
@@ -137,6 +147,10 @@ mod tests {
         assert_eq!(loaded.recv().await.unwrap(), "x", "a failure is retried");
         publish("2");
         assert_eq!(loaded.recv().await.unwrap(), "2");
+        publish("3");
+        tokio::time::sleep(POLL_INTERVAL + SETTLE_DELAY / 2).await;
+        publish("34");
+        assert_eq!(loaded.recv().await.unwrap(), "34", "a file that still changes is not loaded");
         assert!(tasks.stop(Duration::from_secs(60)).await.is_clean());
     }
 }

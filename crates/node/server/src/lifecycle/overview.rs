@@ -78,7 +78,7 @@ impl Overview {
         let assessor = Assessor::new(prepared);
         assessor.export_expiry_times(prepared.metrics.clone(), tasks);
         if let Some(tls) = &prepared.rpc_tls {
-            tls.follow_files(&prepared.metrics, tasks);
+            tls.follow_files(&prepared.metrics, &warnings, tasks);
         }
         super::checks::retired_notaries::monitor(prepared, &warnings, tasks);
         activity::start_sampler(prepared, control.clone(), tasks);

@@ -9,10 +9,16 @@ use quorate_identity::rpc_tls::{
 };
 use quorate_node_config::{RpcSettings, RpcTls};
 use quorate_runtime::reload::WatchedFiles;
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Metrics, Tasks};
+
+use super::warnings::{Warning, Warnings};
 
 /// The name of the certificate in warnings and metrics.
 pub(crate) const PURPOSE: &str = "RPC TLS";
+
+const RELOAD_REMEDY: &str =
+    "Correct the files in `rpcSettings.ssl` before the next restart, which would use them.";
 
 pub(crate) struct RpcServerTls {
     /// It presents `credentials`.
@@ -42,20 +48,33 @@ impl RpcServerTls {
         Ok(Some(Self { config, credentials, source, files, clock }))
     }
 
-    /// Replaces the certificate whenever its files change, until `tasks` stops.
-    pub(crate) fn follow_files(&self, metrics: &Metrics, tasks: &Tasks) {
+    /// Replaces the certificate whenever its files change, until `tasks` stops. Raises a warning
+    /// while they are unusable.
+    pub(crate) fn follow_files(&self, metrics: &Metrics, warnings: &Warnings, tasks: &Tasks) {
         let credentials = self.credentials.clone();
         let clock = self.clock.clone();
         let source = self.source.clone();
         let metrics = metrics.clone();
-        self.files.clone().watch(tasks, "the RPC certificate", move || {
+        let warnings = warnings.clone();
+        let reload = move || {
             credentials.replace(&read(&source)?, clock())?;
             if let Some(expiry) = credentials.expires_at() {
                 metrics.set_certificate_expiry(PURPOSE, expiry.0);
             }
             Ok::<_, RpcTlsError>(())
+        };
+        self.files.clone().watch(tasks, "the RPC certificate", move || {
+            let result = reload();
+            warnings.set("rpc-certificate-reload", result.as_ref().err().map(reload_warning));
+            result
         });
     }
+}
+
+fn reload_warning(error: &RpcTlsError) -> Warning {
+    let cause = error_chain(error);
+    let message = format!("This instance does not use its changed RPC certificate files: {cause}");
+    Warning::new(message, RELOAD_REMEDY)
 }
 
 fn read(source: &RpcTls) -> Result<Credentials, RpcTlsError> {

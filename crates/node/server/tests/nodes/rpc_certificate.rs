@@ -6,7 +6,6 @@ use quorate_identity::UnixTime;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_client_config};
 use quorate_rpc::{Client, Options, Password, Tls};
 use quorate_runtime::Clock;
-use quorate_runtime::reload::POLL_INTERVAL;
 use quorate_testkit::poll::until;
 
 use crate::world::*;
@@ -37,13 +36,23 @@ async fn replaced_certificate_is_presented_to_new_connections() {
     };
     assert!(is_warned().await);
 
+    let reload_fails_with = async |cause: &str| {
+        let warnings = open.node_overview().await.unwrap().warnings;
+        warnings.iter().any(|it| it.code == "rpc-certificate-reload" && it.message.contains(cause))
+    };
     let expired = RpcIdentity::self_signed(&["localhost".to_owned()], now.plus_days(-4_000));
     expired.unwrap().save(&file, "hush").unwrap();
-    tokio::time::sleep(POLL_INTERVAL * 3 / 2).await;
+    until("the expiry is reported", async || reload_fails_with("has expired").await).await;
+    connect(&expiring).await;
+
+    let chain = renewed.certificates_pem() + &expiring.certificates_pem();
+    std::fs::write(&file, &chain[..chain.len() - 200]).unwrap();
+    until("the truncation is reported", async || reload_fails_with("is truncated").await).await;
     connect(&expiring).await;
 
     renewed.save(&file, "hush").unwrap();
     until("the warning has ended", async || !is_warned().await).await;
+    until("the files are usable", async || !reload_fails_with("").await).await;
     connect(&renewed).await;
     node.stop().await;
 }

@@ -63,7 +63,8 @@ struct KeyPairFiles {
 
 impl KeyPairFiles {
     fn reload(&self, clock: &Clock) -> Result<(), OrdererError> {
-        let renewed = read_credentials(self.section, &self.certificate, &self.key)?;
+        let chain = read_file(self.section, &self.certificate)?;
+        let renewed = credentials_of(self.section, &chain, &self.key)?;
         let key = |credentials: &Credentials| public_key(&credentials.certificate()).ok();
         if self.key_change == KeyChange::NeedsRestart && key(&renewed) != key(&self.credentials) {
             return Err(OrdererError::ConsenterKeyChanged { section: self.section });
@@ -314,7 +315,9 @@ impl Loader<'_> {
         let certificate = certificate.to_owned();
         let key = key.to_owned();
         let watched = WatchedFiles::new([certificate.clone(), key.clone()]);
-        let credentials = read_credentials(section, &certificate, &key)?;
+        let blocks = read_certificate_blocks(section, &certificate)?;
+        let chain = String::from_iter(blocks.iter().map(|der| pem::encode("CERTIFICATE", der)));
+        let credentials = credentials_of(section, chain.as_bytes(), &key)?;
         self.files.push(KeyPairFiles {
             section,
             certificate,
@@ -327,13 +330,23 @@ impl Loader<'_> {
     }
 }
 
-fn read_credentials(
+fn credentials_of(
     section: &'static str,
-    certificate: &Path,
+    chain: &[u8],
     key: &Path,
 ) -> Result<Credentials, OrdererError> {
-    Credentials::from_pem(&read_file(section, certificate)?, &read_file(section, key)?)
-        .map_err(tls_error(section))
+    Credentials::from_pem(chain, &read_file(section, key)?).map_err(tls_error(section))
+}
+
+/// Returns the DER content of the certificate blocks in `file`. It skips malformed blocks with a
+/// warning, because an orderer must start with the files that Fabric's accepts. A reload rejects them.
+fn read_certificate_blocks(key: &'static str, file: &Path) -> Result<Vec<Vec<u8>>, OrdererError> {
+    let text = read_file(key, file)?;
+    if let Err(error) = pem::check(&text) {
+        warn!(target: LOG_TARGET, "{key}: a part of {} is ignored: {error}", file.display());
+    }
+    let blocks = pem::all(&text).filter(|block| block.label == "CERTIFICATE");
+    Ok(blocks.map(|block| block.bytes).collect())
 }
 
 fn tls_error(section: &'static str) -> impl Fn(MutualTlsError) -> OrdererError {
@@ -344,11 +357,11 @@ fn tls_error(section: &'static str) -> impl Fn(MutualTlsError) -> OrdererError {
 fn read_cas(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
     let mut pems = Vec::new();
     for file in files {
-        let text = read_file(key, file)?;
+        let blocks = read_certificate_blocks(key, file)?;
         let earlier = pems.len();
         let file = file.display();
-        for block in pem::all(&text).filter(|block| block.label == "CERTIFICATE") {
-            match Certificate::from_der(&block.bytes) {
+        for der in blocks {
+            match Certificate::from_der(&der) {
                 Ok(certificate) => pems.push(certificate.to_pem().into_bytes()),
                 Err(error) => {
                     warn!(target: LOG_TARGET, "{key}: a certificate in {file} is ignored: {error}");
@@ -364,4 +377,35 @@ fn read_cas(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, Ordere
 
 fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, OrdererError> {
     fs::read(path).map_err(|source| OrdererError::ReadFile { key, path: path.to_owned(), source })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_runtime::tasks::error_chain;
+    use quorate_testkit::assert_contains;
+
+    use super::*;
+
+    const TLS: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../fixtures/fabric/crypto/ordererOrganizations/orderer.test",
+        "/orderers/orderer0.orderer.test/tls"
+    );
+
+    #[test]
+    fn truncated_chain_is_accepted_only_at_startup() {
+        let tls = Path::new(TLS);
+        let directory = tempfile::tempdir().unwrap();
+        let chain = directory.path().join("chain.crt");
+        let [leaf, ca] = ["server.crt", "ca.crt"].map(|name| fs::read(tls.join(name)).unwrap());
+        fs::write(&chain, [&leaf[..], &ca[..200]].concat()).unwrap();
+        let clock = Clock::system();
+        let mut loader = Loader { clock: &clock, files: Vec::new() };
+        let key = tls.join("server.key");
+        loader.credentials("Admin.TLS", &chain, &key, KeyChange::Allowed).unwrap();
+
+        let error = loader.files[0].reload(&clock).unwrap_err();
+        assert_contains(&error_chain(&error), "truncated or malformed");
+        assert_eq!(read_cas("Admin.TLS", &[chain]).unwrap().len(), 1);
+    }
 }

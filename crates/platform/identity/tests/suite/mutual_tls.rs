@@ -461,6 +461,9 @@ fn mismatched_certificate_and_key_are_rejected() {
     assert!(matches!(mismatched, Err(MutualTlsError::KeyMismatch)));
     assert!(Credentials::from_pem(&key, &certificate).is_err());
     assert!(Credentials::from_pem(b"", b"").is_err());
+    let truncated = [&certificate[..], &ca()[..200]].concat();
+    assert!(Credentials::from_pem(&truncated, &key).is_err());
+    assert!(Roots::from_pem([truncated.as_slice()]).is_err());
     assert!(format!("{:?}", Credentials::from_pem(&certificate, &key)).len() < 40);
 }
 

@@ -293,6 +293,8 @@ fn rpc_client_trusts_pinned_certificate_while_valid() {
     }
     assert!(rpc_client_config(b"nothing", &[], clock(NOW)).is_err());
     assert!(RpcIdentity::from_pem(b"nothing", b"nothing").is_err());
+    let truncated = server.certificates_pem() + "-----BEG";
+    assert!(rpc_client_config(truncated.as_bytes(), &[], clock(NOW)).is_err());
 
     // The identity round-trips through an encrypted key store.
     let dir = tempfile::tempdir().expect("a temporary directory");

@@ -130,11 +130,14 @@ fn read_roots(file: &Path) -> SqlResult<RootCertStore> {
 }
 
 fn read_certificates(parameter: &str, file: &Path) -> SqlResult<Vec<CertificateDer<'static>>> {
-    let read = || {
-        let found = CertificateDer::pem_file_iter(file)?.collect::<Result<Vec<_>, _>>()?;
-        if found.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(found) }
-    };
-    read().map_err(|error| pem_error(parameter, file, "CERTIFICATE", error))
+    let unusable = |error: pem::Error| pem_error(parameter, file, "CERTIFICATE", error);
+    let text = std::fs::read(file).map_err(|error| unusable(pem::Error::Io(error)))?;
+    quorate_identity::pem::check(&text).map_err(|error| {
+        DriverError::Settings(format!("{parameter} {}: {error}", file.display()))
+    })?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    let found = found.map_err(unusable)?;
+    if found.is_empty() { Err(unusable(pem::Error::NoItemsFound)) } else { Ok(found) }
 }
 
 fn pem_error(parameter: &str, file: &Path, expected: &str, error: pem::Error) -> DriverError {
