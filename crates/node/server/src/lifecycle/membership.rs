@@ -171,6 +171,8 @@ pub(crate) struct Membership {
     /// Whether this process may have written its lease row since it last left.
     has_joined: bool,
     standing: Standing,
+    /// When a standby last found the database quarantined.
+    quarantined_at: Option<Instant>,
     /// The latest renewal of an active lease in the first observation that had one.
     first_renewal: Option<Timestamp>,
     has_seen_database_in_use: Arc<AtomicBool>,
@@ -219,6 +221,7 @@ impl Membership {
             is_profile_changed: false,
             has_joined: false,
             standing: Standing::Unchecked,
+            quarantined_at: None,
             first_renewal: None,
             has_seen_database_in_use: Arc::clone(&prepared.has_seen_database_in_use),
         }
@@ -426,13 +429,27 @@ impl Membership {
         Ok(migrate::check_current(&self.store).await.map(drop)?)
     }
 
-    /// Checks that no process outside this node's instances serves the node's addresses.
-    pub(crate) async fn check_genuine(&mut self, prepared: &PreparedNode) -> Result<(), NodeError> {
+    /// Records that the database is quarantined now, so that a recovery may be running.
+    pub(crate) fn note_quarantine(&mut self) {
+        self.quarantined_at = Some(Instant::now());
+    }
+
+    /// Checks that no process outside this node's instances serves the node's addresses. Returns `false` if
+    /// one does that may be another instance's recovery command, so that the check must be repeated.
+    pub(crate) async fn check_genuine(
+        &mut self,
+        prepared: &PreparedNode,
+    ) -> Result<bool, NodeError> {
         PortClaim::check_absent(prepared)?;
         if self.standing == Standing::Unchecked {
             let standing = copies::probe(prepared).await;
             // A command may have started during the probe.
             PortClaim::check_absent(prepared)?;
+            let follows_recovery =
+                self.quarantined_at.is_some_and(|at| at.elapsed() < copies::RECOVERY_GRACE);
+            if standing != Standing::Genuine && follows_recovery {
+                return Ok(false);
+            }
             self.standing = standing;
             if self.standing != Standing::Genuine {
                 // The process may be an instance that has become active during the probe.
@@ -441,7 +458,7 @@ impl Membership {
         }
         match &self.standing {
             Standing::Duplicate(address) => Err(NodeError::AlreadyServed(address.clone())),
-            Standing::Unchecked | Standing::Genuine => Ok(()),
+            Standing::Unchecked | Standing::Genuine => Ok(true),
         }
     }
 

@@ -128,6 +128,27 @@ async fn copy_with_the_same_address_does_not_serve() {
     node.stop().await;
 }
 
+/// Another instance's recovery lifts the quarantine before it closes its port. The node stands in for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn port_that_closes_just_after_a_quarantine_is_no_copy() {
+    let world = TestNetwork::new(vec![node_spec(NODE)]).await;
+    world.start(NODE).await.stop().await;
+    let directory = copy(&world, "waiting", "messagingServerAddress");
+    let set_quarantine = |reason: Option<&str>| {
+        let connection = rusqlite::Connection::open(directory.join("persistence.db")).unwrap();
+        connection.execute("UPDATE database_state SET quarantine = ?1", [reason]).unwrap();
+    };
+    set_quarantine(Some("lost"));
+    let recovery = world.start(NODE).await;
+    let waiting = world.launch(NODE, &directory, world.apps(NODE)).await.unwrap();
+    until("it is quarantined", async || waiting.role().await == "quarantined").await;
+
+    set_quarantine(None);
+    until("it has probed the address", async || waiting.role().await == "standby").await;
+    recovery.stop().await;
+    waiting.wait_until_active().await.unwrap().stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_copy_neither_serves_nor_publishes_even_if_confirmed() {
     let (server, world) = MapServer::start(vec![node_spec(NODE), node_spec("PartyB")]).await;

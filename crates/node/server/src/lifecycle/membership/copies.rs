@@ -20,6 +20,9 @@ use crate::lifecycle::prepared::PreparedNode;
 /// Limits the delay of a start if an advertised address drops packets.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long after a quarantine a recovery command in another base directory may still have its P2P port open.
+pub(super) const RECOVERY_GRACE: Duration = Duration::from_secs(15);
+
 /// The file of the [`PortClaim`], in the base directory.
 const PORT_LOCK_FILE: &str = ".p2p-port.lock";
 

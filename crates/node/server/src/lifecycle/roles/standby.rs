@@ -187,6 +187,7 @@ impl<'a> Standby<'a> {
                 Err(error) if error.is_quarantine() => {
                     // The recovery will take the lease, which is no reason to exit.
                     self.state.interrupted = None;
+                    self.membership.note_quarantine();
                     last_failure = Some(error.message_with_code());
                     reporter.publish_quarantine(error, on_event);
                     POLL_INTERVAL
@@ -244,7 +245,9 @@ impl<'a> Standby<'a> {
             self.check_databases().await?;
         }
         self.membership.check_compatible(&members).await?;
-        self.membership.check_genuine(self.prepared).await?;
+        if !self.membership.check_genuine(self.prepared).await? {
+            return Ok(Poll::BackingOff);
+        }
         let force = promotion == Some(Promotion::Force);
         Ok(match self.membership.try_acquire(force).await? {
             AcquireOutcome::Acquired(fence) => {
