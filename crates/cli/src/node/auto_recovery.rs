@@ -19,26 +19,37 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Spawns the task in `tasks`. It recovers once the quarantine has lasted for `delay`.
 pub(super) fn spawn(store: Store, delay: Duration, tasks: &Tasks) {
-    let watch = async move {
-        let mut since = None;
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            // The health checks report an outage of the database.
-            let cause = store.quarantine_cause().await.ok().flatten();
-            if cause != Some(QuarantineCause::LostCommits) {
-                since = None;
-            } else if since.get_or_insert_with(Instant::now).elapsed() >= delay {
-                if let Err(error) = recover().await {
-                    tracing::error!("the automatic recovery has failed: {error:#}");
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
+    let cause = move || {
+        let store = store.clone();
+        // The health checks report an outage of the database.
+        async move { store.quarantine_cause().await.ok().flatten() }
     };
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("automatic recovery", async move {
-        let _: Option<()> = shutdown.run(watch).await;
+        let _: Option<()> = shutdown.run(watch(delay, cause, recover)).await;
     });
+}
+
+/// Polls the `cause` of the quarantine, and calls `recover` once a loss of commits has lasted for `delay`.
+async fn watch<C, R>(delay: Duration, cause: impl Fn() -> C, recover: impl Fn() -> R)
+where
+    C: Future<Output = Option<QuarantineCause>>,
+    R: Future<Output = Result<()>>,
+{
+    let mut since = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if cause().await != Some(QuarantineCause::LostCommits) {
+            since = None;
+        } else if since.get_or_insert_with(Instant::now).elapsed() >= delay {
+            match recover().await {
+                // The next poll may already find another quarantine, which gets its own delay.
+                Ok(()) => since = None,
+                Err(error) => tracing::error!("the automatic recovery has failed: {error:#}"),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
 }
 
 async fn recover() -> Result<()> {
@@ -57,4 +68,26 @@ async fn recover() -> Result<()> {
     let has_finished = matches!(output.status.code(), Some(0 | 3));
     anyhow::ensure!(has_finished, "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn quarantine_right_after_a_recovery_gets_its_own_delay() {
+        let delay = RETRY_DELAY * 10;
+        let runs = RefCell::new(Vec::new());
+        let cause = || ready(Some(QuarantineCause::LostCommits));
+        let recover = || {
+            runs.borrow_mut().push(Instant::now());
+            ready(anyhow::Ok(()))
+        };
+        tokio::time::timeout(delay * 3, watch(delay, cause, recover)).await.unwrap_err();
+        let runs = runs.into_inner();
+        assert!(runs[1] - runs[0] >= delay, "{runs:?}");
+    }
 }

@@ -17,6 +17,7 @@ use quorate_node_admin::recovery::{
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_storage::{DatabaseUrl, Options, Store};
 
 use super::{STOP_TIMEOUT, apps};
 use crate::progress::Progress;
@@ -96,6 +97,7 @@ pub(super) async fn run(
         member_timeout: Duration::from_secs(arguments.member_timeout),
         ..RecoveryOptions::default()
     };
+    let database = configuration.database.store_options();
     let report = with_node_options(configuration, apps, async |node| {
         let progress = Progress::new();
         let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
@@ -113,6 +115,9 @@ pub(super) async fn run(
             @ (RecoveryError::LeaseHeld { .. } | RecoveryError::Open(NodeError::Messaging(_))),
         ) if !arguments.take_over && !arguments.dry_run => {
             anyhow::bail!("{error}. To recover a running node, add --take-over")
+        }
+        Err(error) if arguments.take_over => {
+            return Err(Box::pin(explain_quarantine(error, database)).await);
         }
         result => result?,
     };
@@ -134,6 +139,35 @@ pub(super) async fn run(
     print_states(&report, options.dry_run);
     print_conclusion(&report, options.dry_run);
     Ok(exit_code(report.is_complete()))
+}
+
+/// Adds to the error of a failed `--take-over` that the node is still quarantined, if it is.
+async fn explain_quarantine(error: RecoveryError, database: Options) -> anyhow::Error {
+    use RecoveryError::{Commit, KeySuccession, NotReset, Notary};
+    // These are refusals with their own remedies.
+    if matches!(error, Notary | NotReset | KeySuccession) {
+        return error.into();
+    }
+    let state = match is_quarantined(database).await {
+        Ok(true) => "is",
+        Err(_) if matches!(error, RecoveryError::Store(_) | Commit(_)) => "may be",
+        Ok(false) | Err(_) => return error.into(),
+    };
+    anyhow::Error::new(error).context(format!(
+        "the node {state} left quarantined and out of service; remove the cause and repeat this \
+         command, which continues the recovery"
+    ))
+}
+
+async fn is_quarantined(database: Options) -> Result<bool> {
+    // Connecting would create the file.
+    if matches!(&database.url, DatabaseUrl::Sqlite { path } if !path.exists()) {
+        return Ok(false);
+    }
+    let store = Store::connect(database, Vec::new()).await?;
+    let reason = store.quarantine_status().await;
+    store.close().await;
+    Ok(reason?.is_some())
 }
 
 /// Returns the exit code of a node's or a notary's recovery.

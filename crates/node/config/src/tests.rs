@@ -985,6 +985,18 @@ fn obfuscated_values_are_decrypted_and_redacted() {
 }
 
 #[test]
+fn only_a_node_without_a_notary_recovers_automatically() {
+    let delay = |extra: &str| parse_valid(&minimal_with(extra)).database.auto_recover_after;
+    assert_eq!(delay(""), None);
+    assert_eq!(delay("database.autoRecoverAfter = 2m"), Some(Duration::from_secs(120)));
+    assert_rejected(
+        "database.autoRecoverAfter = 2m, notary.validating = false",
+        "database.autoRecoverAfter",
+        "cannot be set on a notary",
+    );
+}
+
+#[test]
 fn finished_flow_retention_is_decoded() {
     let retention = |line: &str| parse_valid(&minimal_with(line)).finished_flow_retention;
     let key = "finishedFlowRetentionPeriod";

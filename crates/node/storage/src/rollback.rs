@@ -72,9 +72,10 @@ impl<'a> Source<'a> {
 /// The kind of event that has quarantined a database. The discriminants are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QuarantineCause {
-    /// Any other cause, such as a command, a restored backup, or an empty or foreign database.
+    /// Any other cause, such as a command, a restore by `quorate`, or an empty or foreign database.
     Other = 0,
-    /// An instance has itself seen commits that the database now lacks.
+    /// An instance has itself seen commits that the database now lacks. A backup that another tool has
+    /// restored can have this cause too.
     LostCommits = 1,
     /// The database lacks a commit according to evidence that another node holds. A thief of this
     /// node's key can forge such evidence.

@@ -69,7 +69,10 @@ pub enum BackupError {
          notary.jpa.dataSourceProperties"
     )]
     NoSharedDatabase,
-    /// The node is running, or its applications conflict.
+    /// A node process is running in the base directory of a restore.
+    #[error("the node is running in {}; stop all its instances before you restore it", .0.display())]
+    Running(PathBuf),
+    /// The node's applications cannot be loaded, or conflict.
     #[error(transparent)]
     Node(#[from] Box<NodeError>),
     /// The database cannot be dumped or replaced.

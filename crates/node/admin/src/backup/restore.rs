@@ -169,7 +169,8 @@ impl Backup {
         options: RestoreOptions,
         progress: Progress<'_>,
     ) -> Result<RestoreReport, BackupError> {
-        check_not_running(&configuration.base_directory).map_err(Box::new)?;
+        check_not_running(&configuration.base_directory)
+            .map_err(|_| BackupError::Running(configuration.base_directory.clone()))?;
         self.check_staged(&staged, configuration)?;
         let identities = self.check_identity(configuration)?;
         let (entry, store_options, schemas, (owner_setting, owner)) = if options.shared_database {

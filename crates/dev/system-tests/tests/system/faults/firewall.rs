@@ -122,7 +122,9 @@ async fn payments_pass_through_firewalls() -> Result<()> {
     let take_over = ["recover", "--fetch-only", "--take-over"];
     let mut elsewhere = node.command(&take_over);
     elsewhere.env("QUORATE_messagingServerAddress", "192.0.2.1:10002");
-    ensure_contains(&run(&mut elsewhere).unwrap_err().to_string(), &["192.0.2.1"])?;
+    let refused = run(&mut elsewhere).unwrap_err().to_string();
+    ensure_contains(&refused, &["192.0.2.1"])?;
+    ensure!(!refused.contains("left quarantined"), "{refused}");
     assert_eq!(node.role().await, "active", "a refused command leaves the node alone");
     node.run(&take_over)?;
     node.wait_until_active().await?;

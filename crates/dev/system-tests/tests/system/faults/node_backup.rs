@@ -38,6 +38,8 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     node.run(&["backup", "--to", &backup])?;
     let restore = ["restore", "--from", &backup, "--overwrite"];
     ensure!(exit_code(&mut network, &restore)? == 1, "the node is running");
+    let refused = network.node("PartyB").run(&restore).unwrap_err();
+    ensure_contains(&format!("{refused:#}"), &["stop all its instances"])?;
 
     network.node("PartyA").kill()?;
     ensure!(exit_code(&mut network, &["ping", "PartyA"])? == 1);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use quorate_devtools::local_network::{DatabaseLocation, Engine, Mode, NodeSpec};
+use quorate_devtools::local_network::{DatabaseLocation, Engine, Mode, NodeSpec, run};
 use quorate_devtools::process::Process;
 use quorate_testkit::machine;
 use quorate_testkit::poll::within;
@@ -62,7 +62,16 @@ async fn recovery_takes_a_running_node_over() -> Result<()> {
     let node = network.node("PartyB");
     let refused = block_in_place(|| node.run(&["recover", "--fetch-only"])).unwrap_err();
     ensure_contains(&refused.to_string(), &["--take-over"])?;
-    block_in_place(|| node.run(&["recover", "--fetch-only", "--take-over"]))?;
+    let take_over = ["recover", "--fetch-only", "--take-over"];
+    // The command needs temporary files only after it has quarantined the database.
+    let mut failing = node.command(&take_over);
+    failing.env("TMPDIR", node.directory.join("missing"));
+    let failed = block_in_place(|| run(&mut failing)).unwrap_err();
+    ensure_contains(
+        &failed.to_string(),
+        &["is left quarantined", "repeat this command", "TMPDIR"],
+    )?;
+    block_in_place(|| node.run(&take_over))?;
     settled.push(payer.pay(2, 200).await?);
     audit(&network, &[(&payer, &settled)]).await?;
     network.finish().await

@@ -243,7 +243,8 @@ impl PreparedNode {
         } else if self.configuration.database.auto_recover_after.is_some() {
             "run `quorate node recover`, or bring back the latest copy of the database. After a \
              loss of commits, database.autoRecoverAfter starts a recovery that cannot be undone, \
-             unless the previous one is unacknowledged"
+             unless the previous one is unacknowledged. It starts none after `quorate node restore`, \
+             for an empty database, or if only a peer has reported the loss"
         } else {
             "run `quorate node recover`, or bring back the latest copy of the database"
         }
