@@ -134,6 +134,14 @@ impl Soak {
         Ok(Client::new(local_network::failover_client_options(&ports))?)
     }
 
+    /// Returns the label and process ID of every running node, notary worker and orderer.
+    fn processes(&self) -> Vec<(String, u32)> {
+        let nodes = self.cluster.network.nodes.iter().map(|it| (it.label.clone(), it.pid()));
+        let orderers = self.cluster.orderers.iter();
+        let orderers = orderers.filter_map(|it| Some((it.label.clone(), it.pid()?)));
+        nodes.filter(|(_, pid)| *pid != 0).chain(orderers).collect()
+    }
+
     /// Runs `quorate node` on the first instance of the hot-hot node.
     fn command(&mut self, arguments: &[&str]) -> Result<String> {
         block_in_place(|| self.node(SURVIVORS[0]).run(arguments))
@@ -219,7 +227,7 @@ impl Soak {
     }
 }
 
-/// What an instance holds at one time.
+/// What a process holds at one time.
 #[derive(Debug, Clone, Copy)]
 struct Usage {
     memory_kib: u64,
@@ -243,9 +251,9 @@ impl Usage {
     }
 }
 
-/// Checks that the later half of `samples` has about the same medians as the earlier one. Caches fill, and
-/// pools follow the load, so each value has some tolerance.
-fn check_flat(label: &str, samples: &[Usage]) -> Result<()> {
+/// Describes each value whose median is higher in the later half of `samples` than in the earlier one. Caches
+/// fill, and pools follow the load, so each value has some tolerance.
+fn growth(label: &str, samples: &[Usage]) -> Vec<String> {
     let (earlier, later) = samples.split_at(samples.len() / 2);
     let check = |name: &str, tolerance: u64, value: fn(&Usage) -> u64| {
         let [before, after] = [earlier, later].map(|half| {
@@ -254,12 +262,15 @@ fn check_flat(label: &str, samples: &[Usage]) -> Result<()> {
             values[values.len() / 2]
         });
         println!("{label}: {name} went from {before} to {after}");
-        ensure!(after <= before + tolerance.max(before / 10), "the {name} of {label} grow");
-        Ok(())
+        let grows = after > before + tolerance.max(before / 10);
+        grows.then(|| format!("the {name} of {label}"))
     };
-    check("KiB of memory", 8 * 1024, |it| it.memory_kib)?;
-    check("file descriptors", 4, |it| it.descriptors)?;
-    check("sockets", 4, |it| it.sockets)
+    let results = [
+        check("KiB of memory", 8 * 1024, |it| it.memory_kib),
+        check("file descriptors", 4, |it| it.descriptors),
+        check("sockets", 4, |it| it.sockets),
+    ];
+    results.into_iter().flatten().collect()
 }
 
 /// Returns the loads, and the latency of the slowest payment that has ended in each second.
@@ -306,17 +317,19 @@ async fn payments_continue_during_routine_work() -> Result<()> {
         marks.push((began..start.elapsed(), format!("{task:?}")));
     }
     tokio::time::sleep_until((start + duration / 2).into()).await;
-    let mut usages = SURVIVORS.map(|_| Vec::new());
+    let processes = soak.processes();
+    let mut usages = vec![Vec::new(); processes.len()];
     // Slow tasks must not shorten the observation.
     let end = Instant::now() + duration / 2;
     while Instant::now() < end {
-        for (label, usages) in SURVIVORS.iter().zip(&mut usages) {
-            usages.push(Usage::of(soak.node(label).pid())?);
+        for ((label, pid), usages) in processes.iter().zip(&mut usages) {
+            usages.push(Usage::of(*pid).with_context(|| label.clone())?);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
     drop(stop);
+    let planned = 2.0 * start.elapsed().div_duration_f64(interval);
     let ([from_a, from_b], latencies) = sampling.await?;
     let settled = [from_a.stop().await?, from_b.stop().await?];
     if let Some(path) = std::env::var_os("TEST_SOAK_CHART") {
@@ -331,12 +344,15 @@ async fn payments_continue_during_routine_work() -> Result<()> {
         block_in_place(|| soak.node(label).run(&["verify"]))?;
     }
     let slowest = settled.iter().flatten().map(|it| it.elapsed).max().unwrap_or_default();
-    println!("{} payments, of which the slowest took {slowest:.2?}", settled.concat().len());
+    let count = settled.concat().len();
+    println!("{count} of {planned:.0} planned payments, of which the slowest took {slowest:.2?}");
+    let growing = processes.iter().zip(&usages).flat_map(|((label, _), it)| growth(label, it));
+    let growing = Vec::from_iter(growing);
     let late = (0..).zip(&latencies).filter(|(_, latency)| **latency > MAX_LATENCY);
     ensure!(slowest <= MAX_LATENCY, "by second: {:.1?}", Vec::<(u32, _)>::from_iter(late));
-    for (label, usages) in SURVIVORS.iter().zip(&usages) {
-        check_flat(label, usages)?;
-    }
+    // A load skips its turn while all its coins are in use, which would hide a slow node.
+    ensure!(count as f64 >= 0.95 * planned, "the rate was not steady");
+    ensure!(growing.is_empty(), "these grow: {}", growing.join(", "));
     soak.cluster.stop().await?;
     soak.directory.set_keep(false);
     Ok(())
