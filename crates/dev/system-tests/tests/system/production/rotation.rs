@@ -74,10 +74,23 @@ impl Rotation {
         self.restart(organisation).await
     }
 
-    /// Like [`Self::roll_out`], and waits until all nodes have the node's new certificates.
-    async fn roll_out_identity(&mut self, organisation: &str) -> Result<()> {
+    /// Runs `renew` on a node's first instance. Waits until all its instances have reloaded their
+    /// certificates, and all nodes know them. Nothing is copied or restarted.
+    async fn renew_with(
+        &self,
+        organisation: &str,
+        renew: impl AsyncFnOnce(&LocalNode) -> Result<()>,
+    ) -> Result<()> {
         let before = self.identity_in_map(organisation, organisation).await?;
-        self.roll_out(organisation).await?;
+        let instances = Vec::from_iter(self.production.network.instances(organisation));
+        let reloads = |node: &LocalNode| node.log().matches("reloaded the key stores").count();
+        let earlier = Vec::from_iter(instances.iter().map(|node| reloads(node)));
+        renew(instances[0]).await?;
+        for (node, earlier) in instances.into_iter().zip(earlier) {
+            let has_reloaded = async || reloads(node) > earlier;
+            let reloaded = within(TIMEOUT, "the instance has the new certificates", has_reloaded);
+            reloaded.await.with_context(|| node.tail())?;
+        }
         for peer in ORGANISATIONS {
             within(TIMEOUT, "the new node info is distributed", async || {
                 let known = self.identity_in_map(peer, organisation).await?;
@@ -86,7 +99,7 @@ impl Rotation {
             })
             .await?;
         }
-        Ok(())
+        self.traffic.wait_for_progress().await
     }
 
     async fn identity_in_map(&self, peer: &str, organisation: &str) -> Result<Identity> {
@@ -97,10 +110,10 @@ impl Rotation {
         found.with_context(|| format!("{peer} does not know {organisation}"))
     }
 
-    async fn renew_with_doorman(&mut self, organisation: &str) -> Result<()> {
-        let node = self.production.network.node(organisation);
-        self.production.operator.register(node, &["--renew"]).await?;
-        self.roll_out_identity(organisation).await
+    async fn renew_with_doorman(&self, organisation: &str) -> Result<()> {
+        let operator = &self.production.operator;
+        let register = async |node: &LocalNode| operator.register(node, &["--renew"]).await;
+        self.renew_with(organisation, register).await
     }
 
     async fn restart_services(&mut self) -> Result<()> {
@@ -216,14 +229,14 @@ async fn node_renews_its_certificates_before_they_expire() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
+#[ignore = "full tier: starts a production network"]
 async fn tls_and_node_certificates_are_renewed() -> Result<()> {
     let _machine = machine::shared();
-    let mut rotation = Rotation::start(Engine::Sqlite, Mode::HotCold).await?;
+    let rotation = Rotation::start(Engine::Sqlite, Mode::HotCold).await?;
     let first = rotation.served_chain().await?;
 
-    rotation.node("PartyB").run(&["renew-certificates"])?;
-    rotation.roll_out_identity("PartyB").await?;
+    let reissue = async |node: &LocalNode| node.run(&["renew-certificates"]).map(drop);
+    rotation.renew_with("PartyB", reissue).await?;
     let second = rotation.served_chain().await?;
     ensure!(second[0].key_hash() != first[0].key_hash() && second[1] == first[1]);
 
@@ -234,7 +247,7 @@ async fn tls_and_node_certificates_are_renewed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
+#[ignore = "full tier: renews every node of a production network under load"]
 async fn intermediate_is_replaced_and_revoked() -> Result<()> {
     let _machine = machine::shared();
     let mut rotation = Rotation::start(Engine::Sqlite, Mode::HotWarm).await?;
