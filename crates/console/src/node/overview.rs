@@ -156,3 +156,66 @@ async fn optional<C: methods::Call>(session: &Session, call: C) -> RpcResult<C::
     let late = |_| RpcError::new(ErrorCode::TimedOut, "the database does not respond in time");
     tokio::time::timeout(CHARTS_TIMEOUT, session.call(call)).await.map_err(late)?
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_ledger::Timestamp;
+
+    use super::*;
+
+    fn page(stuck: u64, hospitalised: u64) -> OverviewPage {
+        let node = NodeOverview {
+            legal_name: "O=PartyA, L=London, C=GB".parse().unwrap(),
+            instance: "a:/node".to_owned(),
+            mode: "single".to_owned(),
+            health: NodeHealth::Healthy,
+            summary: String::new(),
+            warnings: Vec::new(),
+            instances: Vec::new(),
+            databases: Vec::new(),
+            notaries: Vec::new(),
+            peers: Vec::new(),
+            peer_count: 0,
+        };
+        let latest = ActivitySample {
+            at: Timestamp::from_micros(0),
+            interval_millis: 10_000,
+            completed: 0,
+            failed: 0,
+            mean_micros: None,
+            p95_micros: None,
+            unfinished: 9,
+            stuck,
+            hospitalised,
+            outbound: 0,
+            notarised: 0,
+            notary_batch_micros: None,
+            notary_queued: 0,
+            commit_micros: None,
+            round_trip_micros: None,
+            database_bytes: None,
+            replication_lag_micros: None,
+        };
+        OverviewPage {
+            topology: Topology::new(&node, true),
+            range: "10m",
+            charts: Err(RpcError::new(ErrorCode::TimedOut, "no charts")),
+            latest: Some(latest),
+            failed: 0,
+            has_flow_pages: true,
+            other_consoles: Vec::new(),
+            node,
+        }
+    }
+
+    #[test]
+    fn stuck_and_hospitalised_flows_are_counted_and_highlighted() {
+        let expected = [
+            ("Unfinished flows", 9, "neutral", "flows?state=unfinished"),
+            ("Stuck flows", 2, "warn", "flows?order=longestSuspended"),
+            ("Hospitalised flows", 3, "bad", "hospital"),
+        ];
+        assert_eq!(page(2, 3).counts()[..3], expected);
+        assert!(page(0, 0).counts().iter().all(|(_, _, tone, _)| *tone == "neutral"));
+    }
+}

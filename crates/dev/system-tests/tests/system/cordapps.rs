@@ -94,7 +94,7 @@ async fn wait_until_stored(database: &mut NodeDatabase, version: u32) {
 #[tokio::test(flavor = "multi_thread")]
 async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()> {
     let cash = || TestApp::new("apps/cash");
-    let bank = NodeSpec::single("PartyA");
+    let bank = NodeSpec::single("PartyA").with_config("cordapps.grants.cash.read = [notes]");
     let mut network =
         network_of(Engine::Postgres, bank.with_config("cordapps.replaceBuiltIn = [cash]"))?;
     network.node("Notary").start().await?;
@@ -120,6 +120,13 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
     assert_eq!(count(&client, Criteria::column("cash", "amount", Cmp::Equal, 500_i64)).await?, 2);
     let listed = app_command(node, RPC_USER, &["list"])?;
     ensure_contains(&listed, &["(superseded, built in)", "cash 7 (current)", &code.to_string()])?;
+    let page = crate::console::page(node.ports.web, "apps").await?;
+    let row = |status: &str| {
+        let mut rows = page.split("<tr>").filter(|row| row.contains(">cash</th>"));
+        rows.find(|row| row.contains(status)).with_context(|| page.clone())
+    };
+    ensure_contains(row(">superseded<")?, &["Not restricted"])?;
+    ensure_contains(row(">current<")?, &[">7</td>", "<p>Reads the states of notes</p>"])?;
 
     // While an upgrade waits for its table, flows continue on the version that it replaces.
     let mut database = NodeDatabase::open(&node.database).await?;

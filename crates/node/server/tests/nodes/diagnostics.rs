@@ -12,6 +12,7 @@ use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_runtime::{Clock, Tasks};
 use quorate_testkit::poll::until;
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
@@ -129,6 +130,16 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
         assert!(files[name].contains(part), "{name}: {}", files[name]);
     }
     assert!(!files["database.txt"].contains("GBP"));
+
+    for _ in 0..2 {
+        start_flow(&client, "test.Examine", json!({})).await;
+    }
+    let sample = until("a sample counts the stuck and the hospitalised flows", async || {
+        let latest = client.node_activity(None).await.unwrap().latest;
+        latest.filter(|it| (it.stuck, it.hospitalised) == (1, 2))
+    })
+    .await;
+    assert!(sample.round_trip_micros > Some(0), "{sample:?}");
 
     let stepped_down =
         until("the instance is a standby", async || a.control.report().role == "standby");

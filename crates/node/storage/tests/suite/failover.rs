@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{
-    Engine, Options, Relevance, RpcAuditFilter, Store, Topic, UnitOfWork, lease, migrate,
+    Activity, Engine, Options, Relevance, RpcAuditFilter, Store, Topic, UnitOfWork, lease, migrate,
 };
 use quorate_testkit::poll::until;
 use quorate_testkit::postgres::{Postgres, PostgresOptions, ReplicationMode, multi_host_url};
@@ -185,6 +185,18 @@ async fn standby_and_former_primary_are_avoided() {
     node.set("a", "1").await;
     let replication = node.store.replication().await.unwrap();
     assert!(replication.is_asynchronous_only(), "{replication:?}");
+
+    new.delay_replication(Duration::from_millis(200));
+    until("a sample has the replica's lag", async || {
+        // An idle replica has no lag.
+        node.set("a", "1").await;
+        let mut sample = Activity::default();
+        node.store.measure_database(&mut sample).await.unwrap();
+        sample.lag_micros.is_some_and(|lag| (200_000..60_000_000).contains(&lag))
+    })
+    .await;
+    new.delay_replication(Duration::ZERO);
+
     // The old primary keeps accepting writes.
     block_in_place(|| new.catch_up_with(&old).and_then(|()| new.promote())).unwrap();
     until("reads move to the new primary", async || {

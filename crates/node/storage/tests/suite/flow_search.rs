@@ -185,6 +185,8 @@ async fn activity_is_summed_over_instances_and_expires(#[values(Sqlite, Postgres
     let mut sample = Activity { completed: 3, unfinished: 2, ..Activity::default() };
     store.measure_database(&mut sample).await.unwrap();
     assert!(sample.database_bytes > Some(0) && sample.lag_micros.is_none(), "{sample:?}");
+    assert!(sample.round_trip_micros > Some(0), "{sample:?}");
+    sample.lag_micros = Some(7);
     for (instance, ends) in [("a", [-700_000, 10, 20]), ("a", [10, 20, 60]), ("b", [20, 60, 70])] {
         store.save_activity(instance, &ends.map(|it| (at(it), sample.clone()))).await.unwrap();
     }
@@ -194,6 +196,8 @@ async fn activity_is_summed_over_instances_and_expires(#[values(Sqlite, Postgres
     let found = Vec::from_iter(steps.iter().map(|it| (it.ends_at, it.intervals, it.sum.completed)));
     assert_eq!(found, [(at(60), 3, 15), (at(70), 1, 3)]);
     assert_eq!(steps[0].sum.database_bytes, sample.database_bytes);
+    assert_eq!(steps[0].sum.round_trip_micros, sample.round_trip_micros);
+    assert_eq!(steps[0].sum.lag_micros, sample.lag_micros);
 }
 
 #[tokio::test(flavor = "multi_thread")]

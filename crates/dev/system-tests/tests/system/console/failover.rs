@@ -34,7 +34,7 @@ async fn link(console: &ConsoleClient, name: &str) -> Result<String> {
 }
 
 /// Takes an action whose confirmation must contain `effect`, and returns its URL.
-async fn act(console: &ConsoleClient, name: &str, effect: &str) -> Result<String> {
+pub(super) async fn act(console: &ConsoleClient, name: &str, effect: &str) -> Result<String> {
     let url = link(console, name).await?;
     ensure_contains(&console.page(&url).await?, &[effect])?;
     let response = console.post(&url, &[]).await?;

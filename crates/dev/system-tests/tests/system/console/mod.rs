@@ -23,3 +23,8 @@ const VIEWER: &str = r#"rpcUsers += { user = viewer, password = viewer, permissi
 async fn log_in(port: u16) -> Result<ConsoleClient> {
     ConsoleClient::log_in(port, RPC_USER, RPC_USER).await
 }
+
+/// Returns the HTML of a page, as the user who has all permissions sees it.
+pub(crate) async fn page(port: u16, page: &str) -> Result<String> {
+    log_in(port).await?.page(page).await
+}

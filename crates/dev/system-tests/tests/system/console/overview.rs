@@ -14,6 +14,7 @@ use quorate_testkit::test_dir::TestDir;
 use serde_json::json;
 
 use super::client::ConsoleClient;
+use super::failover::act;
 use super::{VIEWER, log_in};
 use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::Network;
@@ -65,9 +66,10 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
     ensure!(console.get("?range=1y").await?.status == 400);
 
     wait_for(&console, "failover", &["Remove: PartyA-1"]).await?;
-    network.node("PartyA-2").run(&["remove-instance", "PartyA-1"])?;
+    act(&console, "Remove: PartyA-1", "is no longer listed or reported as down").await?;
     let page = wait_for(&console, "", &["No other instance is ready"]).await?;
     ensure!(!page.contains("is down"), "{page}");
+    ensure!(!console.page("failover").await?.contains("Remove: PartyA-1"));
 
     let node = network.node("PartyA-2");
     ensure_contains(&node.run(&["verify"])?, &["The ledger is consistent"])?;
@@ -108,7 +110,7 @@ async fn only_asynchronous_replication_causes_a_warning() -> Result<()> {
     wait_for(&console, "", &["asynchronous replication", "synchronous_standby_names"]).await?;
 
     node.servers()?.0.set("synchronous_standby_names", "*")?;
-    let page = wait_for(&console, "", &["Commits wait for a replica"]).await?;
+    let page = wait_for(&console, "", &["Commits wait for a replica", "Replication lag"]).await?;
     ensure!(!page.contains("asynchronous replication"), "{page}");
     network.finish().await
 }
