@@ -13,7 +13,8 @@ use super::{TableCleaner, TaskError};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 impl TableCleaner {
-    /// Deletes the data of finished transfers, now and then periodically, until the node stops.
+    /// Deletes the data of finished transfers, outdated pins and outdated drafts of attachments. It does so
+    /// at once and then periodically, until the node stops.
     pub async fn sweep_staging(self, clock: Clock) {
         while !self.shutdown.is_requested() {
             if let Some(Err(error)) = self.shutdown.run(self.delete_staged()).await {
