@@ -530,6 +530,8 @@ impl Flow for Cheat {
         let id = finalise(&ctx, &first, &[]).await?.id();
         match finalise(&ctx, &second, &[]).await {
             Err(FlowError::Notary { .. }) => Ok(id),
+            // A key succession between the two spends also refuses the second.
+            Err(FlowError::Coded { code, .. }) if code == "quorate.CutOff" => Ok(id),
             Ok(_) => panic!("the notary has missed a double spend"),
             Err(other) => Err(other),
         }
