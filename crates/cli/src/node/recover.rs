@@ -298,9 +298,9 @@ fn print_signed(signed: &OwnSignatureReport) {
         signed.transactions.count
     );
     print_examples(&signed.transactions, ToString::to_string);
-    if !signed.issued.is_empty() {
-        show!("The issuances among them have created:");
-        print_totals(&signed.issued);
+    if !signed.created.is_empty() {
+        show!("They have issued these amounts, and created or changed these other states:");
+        print_totals(&signed.created);
     }
 }
 

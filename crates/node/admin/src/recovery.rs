@@ -215,9 +215,9 @@ impl RecoveryReport {
             true => format!("nothing is known to be missing, but {UNDETECTABLE}"),
             false => self.problems().join("; "),
         };
-        let issued = &self.signed.issued;
-        if !issued.is_empty() {
-            warning += &format!("; issuances in this node's name were added: {issued}");
+        let created = &self.signed.created;
+        if !created.is_empty() {
+            warning += &format!("; added transactions in this node's name have created {created}");
         }
         warning
     }
@@ -230,8 +230,9 @@ impl RecoveryReport {
 pub struct OwnSignatureReport {
     /// Their IDs.
     pub transactions: Examples<TxId>,
-    /// All outputs of those that have no inputs, or a command whose name ends with `.Issue`.
-    pub issued: StateTotals,
+    /// The amounts by which their outputs exceed their inputs, and all their outputs that are not
+    /// fungible.
+    pub created: StateTotals,
 }
 
 /// What the notaries' workers returned of the node's deposits.

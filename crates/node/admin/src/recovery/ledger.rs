@@ -24,6 +24,7 @@ use quorate_storage::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::totals::Creation;
 use super::{OwnSignatureReport, StateTotals, consent};
 
 pub(super) struct Ledger<'a> {
@@ -173,17 +174,26 @@ impl<'a> Ledger<'a> {
             let ids = Vec::from_iter(own.iter().map(|it| it.transaction.id()));
             let stored = self.transactions(&ids).await?;
             let archived = self.node.prepared.store.tombstones(&ids).await?;
-            let mut report = lock(&self.unacknowledged);
+            let since = lock(&self.unacknowledged).since;
+            let batch = BTreeMap::from_iter(
+                unit.recordings.iter().map(|it| (it.transaction.id(), &it.transaction)),
+            );
+            let mut unreported = Vec::new();
             for Recording { transaction, states, .. } in own {
                 let id = transaction.id();
                 let is_unreported = match archived.get(&id) {
                     Some(before) => is_new(Some(*before), *states),
                     // A recovery has counted what it has stored as a backchain, or has held.
-                    None => stored.get(&id).is_none_or(|it| it.recorded_at < report.since),
+                    None => stored.get(&id).is_none_or(|it| it.recorded_at < since),
                 };
                 if is_unreported {
-                    self.note_signed(&mut report.signed, transaction.wire());
+                    unreported.push((id, self.creation_of(transaction.wire(), &batch).await?));
                 }
+            }
+            let mut report = lock(&self.unacknowledged);
+            for (id, creation) in unreported {
+                report.signed.transactions.add(id);
+                report.signed.created.add_creation(creation);
             }
             report.add_to(&mut unit);
         }
@@ -222,13 +232,22 @@ impl<'a> Ledger<'a> {
         lock(&self.needed_archives).clone()
     }
 
-    fn note_signed(&self, signed: &mut OwnSignatureReport, wire: &WireTransaction) {
-        signed.transactions.add(wire.id());
-        // An issuance of tokens may also move other tokens.
-        let has_issue_command = wire.commands().iter().any(|it| it.kind.ends_with(".Issue"));
-        if wire.inputs().is_empty() || has_issue_command {
-            wire.outputs().iter().for_each(|state| signed.issued.add_as_own(self.node, state));
-        }
+    /// Finds the inputs in `batch` or in the database. An input that is only in an archive counts as
+    /// absent, so the result may be too large, but never too small.
+    async fn creation_of(
+        &self,
+        wire: &WireTransaction,
+        batch: &BTreeMap<TxId, &SignedTransaction>,
+    ) -> Result<Creation, Error> {
+        let mut parents = BTreeSet::from_iter(wire.inputs().iter().map(|input| input.tx));
+        parents.retain(|id| !batch.contains_key(id));
+        let stored = self.transactions(&Vec::from_iter(parents)).await?;
+        let inputs = wire.inputs().iter().filter_map(|input| {
+            let in_batch = batch.get(&input.tx).copied();
+            let parent = in_batch.or_else(|| stored.get(&input.tx).map(|it| &it.transaction))?;
+            Some(parent.wire().output(input.index)?.state)
+        });
+        Ok(Creation::of(self.node, inputs, wire.outputs()))
     }
 
     /// Marks states whose keys are lost, and adds them to the report in the same commit.

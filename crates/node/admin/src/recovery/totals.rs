@@ -1,5 +1,6 @@
 //! Describes states for the operator, by type and amount.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use quorate_flow::Holding;
@@ -60,16 +61,24 @@ impl StateTotals {
     }
 
     fn add_as(&mut self, node: &OfflineNode, state: &TransactionState, is_observed: bool) {
-        let holding = node.prepared.applications().read_holding(state);
-        let kind = Kind {
-            is_observed,
-            state_type: state.state_type.clone(),
-            asset: holding.as_ref().map(|it| (describe_unit(node, it), it.decimals)),
-        };
+        let (kind, quantity) = classify(node, state);
+        self.add_kind(Kind { is_observed, ..kind }, 1, quantity);
+    }
+
+    /// Adds what a transaction has created.
+    pub(super) fn add_creation(&mut self, creation: Creation) {
+        for (kind, (count, quantity)) in creation.0 {
+            if kind.asset.is_none() || quantity > 0 {
+                self.add_kind(kind, count, quantity);
+            }
+        }
+    }
+
+    fn add_kind(&mut self, kind: Kind, count: u64, quantity: i128) {
         let index = match self.kinds.binary_search_by(|(other, _)| other.cmp(&kind)) {
             Ok(index) => index,
             Err(_) if self.kinds.len() >= MAX_KINDS => {
-                self.others += 1;
+                self.others += count;
                 return;
             }
             Err(index) => {
@@ -77,10 +86,54 @@ impl StateTotals {
                 index
             }
         };
-        let (count, quantity) = &mut self.kinds[index].1;
-        *count += 1;
-        *quantity += holding.map_or(0, |it| i128::from(it.quantity));
+        let total = &mut self.kinds[index].1;
+        total.0 += count;
+        total.1 += quantity;
     }
+}
+
+/// What one transaction has created: the amount by which its outputs of each asset exceed its inputs,
+/// and all its states that are not fungible. The commands do not matter, because only the contract
+/// knows which of them issue.
+#[derive(Default)]
+pub(super) struct Creation(BTreeMap<Kind, (u64, i128)>);
+
+impl Creation {
+    pub(super) fn of(
+        node: &OfflineNode,
+        inputs: impl Iterator<Item = TransactionState>,
+        outputs: &[TransactionState],
+    ) -> Self {
+        let inputs = inputs.map(|state| classify(node, &state));
+        Self::net(inputs, outputs.iter().map(|state| classify(node, state)))
+    }
+
+    fn net(
+        inputs: impl IntoIterator<Item = (Kind, i128)>,
+        outputs: impl IntoIterator<Item = (Kind, i128)>,
+    ) -> Self {
+        let mut creation = Self::default();
+        for (kind, quantity) in outputs {
+            let total = creation.0.entry(kind).or_default();
+            total.0 += 1;
+            total.1 += quantity;
+        }
+        for (kind, quantity) in inputs {
+            creation.0.entry(kind).and_modify(|total| total.1 -= quantity);
+        }
+        creation
+    }
+}
+
+/// Returns the kind of a state, and its quantity or 0.
+fn classify(node: &OfflineNode, state: &TransactionState) -> (Kind, i128) {
+    let holding = node.prepared.applications().read_holding(state);
+    let kind = Kind {
+        is_observed: false,
+        state_type: state.state_type.clone(),
+        asset: holding.as_ref().map(|it| (describe_unit(node, it), it.decimals)),
+    };
+    (kind, holding.map_or(0, |it| i128::from(it.quantity)))
 }
 
 impl fmt::Display for StateTotals {
@@ -128,4 +181,33 @@ fn printable(text: &str) -> String {
         short.push('…');
     }
     short.replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(unit: Option<&str>, quantity: i128) -> (Kind, i128) {
+        let asset = unit.map(|unit| (unit.to_owned(), 0));
+        (Kind { is_observed: false, state_type: "T".to_owned(), asset }, quantity)
+    }
+
+    #[test]
+    fn creation_is_the_surplus_of_each_asset_and_every_other_output() {
+        let inputs = [state(Some("GBP"), 10), state(Some("USD"), 10), state(None, 0)];
+        let outputs = [
+            state(Some("GBP"), 4),
+            state(Some("GBP"), 6),
+            state(Some("USD"), 17),
+            state(Some("EUR"), 3),
+            state(None, 0),
+        ];
+        let mut totals = StateTotals::default();
+        totals.add_creation(Creation::net(inputs, outputs));
+        // A redemption does not hide an issuance in another transaction.
+        totals.add_creation(Creation::net([state(Some("USD"), 9)], [state(Some("USD"), 1)]));
+        let expected =
+            ["1 state(s) of type T", "1 state(s) of type T: 3 EUR", "1 state(s) of type T: 7 USD"];
+        assert_eq!(totals.lines(), expected);
+    }
 }

@@ -158,7 +158,8 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
         // The accepted issuances were counted when they were held.
         recovered.assert_contains(&["1150.00 GBP issued by O=PartyB"]);
     } else {
-        recovered.assert_contains(&["lacked 2 transaction(s)", &theft, "issuances among them"]);
+        // The thief's payment has moved money, but has created none.
+        recovered.assert_contains(&["lacked 2 transaction(s)", &theft, ": 1000.00 GBP issued by"]);
     }
     node.run(&["acknowledge", "recovery"])?;
     node.start().await?;
