@@ -69,6 +69,12 @@ pub enum MutualTlsError {
         "the new certificate has expired or is not yet valid; check it and this machine's clock"
     )]
     NotCurrent,
+    /// A replacement lacks an intermediate CA that it needs and that the previous chain had.
+    #[error(
+        "the new chain lacks the intermediate CA '{0}', which the previous one had; append its \
+         certificate, or restart if all clients trust it directly"
+    )]
+    ChainShortened(String),
 }
 
 fn unreadable(expected: &'static str, reason: impl fmt::Display) -> MutualTlsError {
@@ -114,7 +120,9 @@ impl Credentials {
     /// Presents the certificate of `renewed` from now on. Open connections are not affected.
     ///
     /// # Errors
-    /// Returns [`MutualTlsError::NotCurrent`], and changes nothing, if it is not valid at `now`.
+    /// Changes nothing, and returns [`MutualTlsError::NotCurrent`] if it is not valid at `now`, or
+    /// [`MutualTlsError::ChainShortened`] if its chain ends early. No parser can detect a file that
+    /// was truncated between two certificates.
     pub fn replace(&self, renewed: &Self, now: UnixTime) -> Result<(), MutualTlsError> {
         if let Ok(leaf) = Certificate::from_der(&renewed.certificate())
             && (now < leaf.not_before() || now > leaf.not_after())
@@ -122,6 +130,9 @@ impl Credentials {
             return Err(MutualTlsError::NotCurrent);
         }
         let renewed = renewed.current();
+        if let Some(missing) = dropped_intermediate(&self.current().cert, &renewed.cert) {
+            return Err(MutualTlsError::ChainShortened(missing.subject().to_owned()));
+        }
         *self.certified.write().unwrap_or_else(PoisonError::into_inner) = renewed;
         Ok(())
     }
@@ -145,6 +156,22 @@ impl Credentials {
     pub(crate) fn resolver(&self) -> Arc<Self> {
         Arc::new(self.clone())
     }
+}
+
+/// Returns a CA of the `previous` chain that is an issuer in the `renewed` one, but is missing from it.
+/// Clients must have a root anyway, so it may be omitted.
+fn dropped_intermediate(
+    previous: &[CertificateDer<'_>],
+    renewed: &[CertificateDer<'_>],
+) -> Option<Certificate> {
+    let parse = |der: &CertificateDer<'_>| Certificate::from_der(der).ok();
+    let renewed = Vec::from_iter(renewed.iter().filter_map(parse));
+    previous.iter().skip(1).filter_map(parse).find(|ca| {
+        let name = ca.raw_subject();
+        name != ca.raw_issuer()
+            && renewed.iter().any(|it| it.raw_issuer() == name)
+            && renewed.iter().all(|it| it.raw_subject() != name)
+    })
 }
 
 impl ResolvesServerCert for Credentials {

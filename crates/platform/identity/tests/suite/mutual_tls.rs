@@ -290,6 +290,13 @@ struct Variation {
 
 /// Returns the root PEM, the intermediate PEM and the leaf credentials of a new certificate path.
 fn path(variation: &Variation) -> (String, String, Credentials) {
+    let (root, mut chain, key) = pem_path(variation);
+    let credentials = Credentials::from_pem(chain.concat().as_bytes(), key.as_bytes()).unwrap();
+    (root, chain.pop().unwrap(), credentials)
+}
+
+/// Returns the root, the chain without it, leaf first, and the leaf's key, all in PEM.
+fn pem_path(variation: &Variation) -> (String, Vec<String>, String) {
     let params = |name: &str| {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -337,14 +344,31 @@ fn path(variation: &Variation) -> (String, String, Credentials) {
     leaf.extended_key_usages.clone_from(&variation.leaf_usage);
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let leaf = leaf.signed_by(&key, issuer).unwrap();
-    let mut chain = leaf.pem();
+    let mut chain = vec![leaf.pem()];
     if variation.two_intermediates {
-        chain.push_str(&below.pem());
+        chain.push(below.pem());
     }
-    chain.push_str(&middle.pem());
-    let credentials =
-        Credentials::from_pem(chain.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
-    (root.pem(), middle.pem(), credentials)
+    chain.push(middle.pem());
+    (root.pem(), chain, key.serialize_pem())
+}
+
+#[test]
+fn renewed_chain_must_keep_its_intermediates() {
+    let renewal = |length: usize| {
+        let variation = Variation { two_intermediates: true, ..Variation::default() };
+        let (root, mut chain, key) = pem_path(&variation);
+        chain.push(root);
+        Credentials::from_pem(chain[..length].concat().as_bytes(), key.as_bytes()).unwrap()
+    };
+    let presented = renewal(4);
+    let before = presented.certificate();
+    for (length, missing) in [(1, "'CN=second'"), (2, "'CN=intermediate'")] {
+        let error = presented.replace(&renewal(length), UnixTime(NOW)).unwrap_err();
+        assert!(error.to_string().contains(missing), "{error}");
+        assert_eq!(presented.certificate(), before);
+    }
+    presented.replace(&renewal(3), UnixTime(NOW)).unwrap();
+    assert_ne!(presented.certificate(), before);
 }
 
 #[test]
