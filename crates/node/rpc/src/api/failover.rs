@@ -61,7 +61,8 @@ pub struct InstanceStatus {
     /// The instance's name, in the form `machine:base_directory`.
     pub instance: String,
     /// `active`, `starting`, `standby`, or `down` if it has stopped or its lease has expired. The
-    /// responding instance is `waiting` instead of `down`.
+    /// responding instance is `waiting` instead of `down`, and the others are `unknown` during a
+    /// quarantine.
     pub role: String,
     /// The release that it runs or ran last. A recovery command has none.
     pub release: Option<String>,

@@ -118,6 +118,8 @@ async fn idle_node_waits_for_recovery_when_its_generation_goes_back() {
     let store = connect_store(&world.directory("PartyA")).await;
     let lease = lease::current(&store, "node").await.unwrap().unwrap();
     assert_eq!((lease.generation, lease.released), (1, true));
+    let is_unknown = async || reports.socket.instances().await.unwrap()[0].role == "unknown";
+    until("the running instance is not listed as down", is_unknown).await;
 
     recover(&store).await;
     wait_until_ready(a.operations).await;

@@ -78,7 +78,7 @@ impl Instances {
     }
 
     pub(crate) async fn list(&self) -> Result<Vec<InstanceStatus>, InstancesError> {
-        Ok(self.statuses(&self.members().await?))
+        Ok(self.statuses(&self.members().await?).await?)
     }
 
     pub(crate) async fn history(&self) -> Result<api::FailoverHistory, InstancesError> {
@@ -91,7 +91,7 @@ impl Instances {
             now: timeline.now,
             failback_delay_millis: self.failback_delay.as_millis() as u64,
             handover_backoff_millis: HANDOVER_BACKOFF.as_millis() as u64,
-            instances: self.statuses(&members),
+            instances: self.statuses(&members).await?,
             periods: timeline.periods.into_iter().map(period).collect(),
             transfers: timeline.transfers.into_iter().map(transfer).collect(),
         })
@@ -106,10 +106,17 @@ impl Instances {
         (!self.is_read_only).then(|| self.holder.instance())
     }
 
-    fn statuses(&self, members: &[Member]) -> Vec<InstanceStatus> {
+    async fn statuses(&self, members: &[Member]) -> Result<Vec<InstanceStatus>, StoreError> {
         let own = self.own_name();
-        let status = |member: &Member| status(member, own == Some(member.lease.holder.instance()));
-        members.iter().map(status).collect()
+        let is_quarantined = self.store.quarantine_status().await?.is_some();
+        let status = |member: &Member| {
+            let role = match state_of(member) {
+                State::Gone if own == Some(member.lease.holder.instance()) => "waiting",
+                state => role_name(state, is_quarantined),
+            };
+            status(member, role)
+        };
+        Ok(members.iter().map(status).collect())
     }
 
     /// Makes the instance `name` the preferred instance.
@@ -192,15 +199,20 @@ impl Instances {
     }
 }
 
-fn status(member: &Member, is_this_process: bool) -> InstanceStatus {
-    let lease = &member.lease;
-    let role = match state_of(member) {
-        State::Gone if is_this_process => "waiting",
+/// Returns the role under which another instance is listed.
+pub(crate) fn role_name(state: State, is_quarantined: bool) -> &'static str {
+    match state {
+        // No instance sends heartbeats to a quarantined database, even if it is running.
+        State::Gone if is_quarantined => "unknown",
         State::Gone => "down",
         State::Standby => "standby",
         State::Starting => "starting",
         State::Active => "active",
-    };
+    }
+}
+
+fn status(member: &Member, role: &str) -> InstanceStatus {
+    let lease = &member.lease;
     let profile = Profile::of(lease);
     InstanceStatus {
         instance: lease.holder.instance(),

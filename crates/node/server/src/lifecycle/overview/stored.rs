@@ -17,7 +17,7 @@ use quorate_storage::{Engine, Error as StoreError, Store};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::lifecycle::membership::instances::Instances;
+use crate::lifecycle::membership::instances::{Instances, role_name};
 use crate::lifecycle::membership::{Profile, state_of};
 use crate::lifecycle::placement::State;
 use crate::lifecycle::prepared::PreparedNode;
@@ -79,7 +79,8 @@ impl StoredReader {
         let members = self.instances.members().await?;
         let queues = self.store.outbox_peers().await?;
         stored.is_draining = is_draining(&self.store).await?;
-        stored.instances = members.iter().filter_map(instance).collect();
+        let is_quarantined = self.store.quarantine_status().await?.is_some();
+        stored.instances = members.iter().filter_map(|it| instance(it, is_quarantined)).collect();
         // Messages are stamped by the database's clock.
         let now = members.first().map(|member| member.lease.database_now);
         for queue in queues {
@@ -120,21 +121,17 @@ async fn describe(
     }
 }
 
-fn instance(member: &Member) -> Option<api::InstanceOverview> {
+fn instance(member: &Member, is_quarantined: bool) -> Option<api::InstanceOverview> {
     let lease = &member.lease;
     let state = state_of(member);
     let release = Profile::of(lease).map(|profile| profile.compatibility.release);
-    let role = match state {
-        State::Gone if release.is_none() || lease.age() > DOWN_RETENTION => return None,
-        State::Gone => "down",
-        State::Standby => "standby",
-        State::Starting => "starting",
-        State::Active => "active",
-    };
+    if state == State::Gone && (release.is_none() || lease.age() > DOWN_RETENTION) {
+        return None;
+    }
     let served = lease.partitions.iter().filter(|_| state == State::Active);
     Some(api::InstanceOverview {
         instance: lease.holder.instance(),
-        role: role.to_owned(),
+        role: role_name(state, is_quarantined).to_owned(),
         release,
         partitions: served.map(|partition| partition.index().into()).collect(),
         drained: lease.drained,
