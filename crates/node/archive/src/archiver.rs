@@ -11,8 +11,8 @@ use quorate_storage::{Operation, RunId, Store, UnitOfWork, Writer};
 
 use crate::error::{ArchiveError, Result};
 use crate::job::{Job, JobState, Task};
+use crate::pacer::Pacer;
 use crate::run::Run;
-use crate::throttle::Throttle;
 use crate::{export, import};
 
 /// The interval between checks for a new job, and between the progress reports of a running one.
@@ -89,10 +89,10 @@ impl Archiver {
     /// Works on `job` until it ends, is cancelled, or meets a transient error.
     async fn attempt(&self, job: Job, is_last: bool) -> Result<()> {
         tracing::info!(task = ?job.task, "starting or resuming an archive job");
-        let throttle = Throttle::new(self.clock.clone());
+        let pacer = Pacer::new(self.clock.clone());
         let result = tokio::select! {
-            result = Box::pin(self.perform(&job.task, &throttle)) => result,
-            () = self.report_progress(&job, &throttle) => return Ok(()),
+            result = Box::pin(self.perform(&job.task, &pacer)) => result,
+            () = self.report_progress(&job, &pacer) => return Ok(()),
         };
         let state = match result {
             Ok(state) => state,
@@ -121,11 +121,9 @@ impl Archiver {
     }
 
     /// Returns when the job has ended elsewhere.
-    async fn report_progress(&self, job: &Job, throttle: &Throttle) {
-        while !matches!(
-            self.store_state(job, JobState::Running(throttle.progress())).await,
-            Ok(false)
-        ) {
+    async fn report_progress(&self, job: &Job, pacer: &Pacer) {
+        while !matches!(self.store_state(job, JobState::Running(pacer.progress())).await, Ok(false))
+        {
             self.clock.sleep(POLL_INTERVAL).await;
         }
     }
@@ -145,7 +143,7 @@ impl Archiver {
         Ok(true)
     }
 
-    async fn perform(&self, task: &Task, throttle: &Throttle) -> Result<JobState> {
+    async fn perform(&self, task: &Task, pacer: &Pacer) -> Result<JobState> {
         let cutoff = match task {
             Task::Archive { cutoff, .. } => self.store.now().await?.min(*cutoff),
             // An import needs no pins. Its run only keeps a former owner's job from committing.
@@ -160,7 +158,7 @@ impl Archiver {
             writer: &self.writer,
             forgeries: &self.forgeries,
             shutdown: &self.shutdown,
-            throttle,
+            pacer,
         };
         match task {
             Task::Archive { directory, .. } => {

@@ -32,7 +32,7 @@ pub(crate) async fn archive(
     // This reports an unusable directory before the long work starts.
     let header = ArchiveHeader { node: run.node.to_owned(), created_at: cutoff, cutoff };
     drop(PartialFile::create(directory, header.clone()).await?);
-    let pace = |stage, done, total| run.throttle.step(stage, done, total);
+    let pace = |stage, done, total| run.pacer.step(stage, done, total);
     let mut plan = Box::pin(run.store.plan_archive(cutoff, pace)).await?;
     let batches = plan.batches();
     for first in batches.clone().step_by(BATCHES_PER_FILE as usize) {
@@ -41,7 +41,7 @@ pub(crate) async fn archive(
         let file = PartialFile::create(directory, header).await?;
         let file = Box::pin(write(run, &mut plan, batches.clone(), file)).await?;
         for number in batches {
-            run.throttle.step("Pruning (batches)", number.into(), plan.batches().end.into()).await;
+            run.pacer.step("Pruning (batches)", number.into(), plan.batches().end.into()).await;
             check_present(&file).await?;
             Box::pin(prune(run, &mut plan, number, &file)).await?;
         }
@@ -62,7 +62,7 @@ async fn write(
     let mut transactions = 0;
     // The plan lists children first, for pruning. An import needs parents first.
     for (done, number) in (0..).zip(batches.clone().rev()) {
-        run.throttle.step("Writing a file (batches)", done, batches.len() as u64).await;
+        run.pacer.step("Writing a file (batches)", done, batches.len() as u64).await;
         for id in plan.unwritten_attachments(number).await? {
             file = write_attachment(run, file, id).await?;
         }
@@ -73,7 +73,7 @@ async fn write(
         file = file.append(records.collect()).await?;
     }
     let written = file.finish().await?;
-    let pace = |done, total| run.throttle.step("Verifying the file (bytes)", done, total);
+    let pace = |done, total| run.pacer.step("Verifying the file (bytes)", done, total);
     let verified = verify(&written.temporary, pace).await?;
     if verified.checksum != written.checksum || verified.transactions != transactions {
         let reason = "it differs from what was written; check the disk";
@@ -89,7 +89,7 @@ async fn write_attachment(
 ) -> Result<PartialFile> {
     let Some(stored) = run.store.attachment(&id).await? else { return Ok(file) };
     for range in pieces(stored.handle.size) {
-        run.throttle.step("Writing an attachment (bytes)", range.start, stored.handle.size).await;
+        run.pacer.step("Writing an attachment (bytes)", range.start, stored.handle.size).await;
         let piece = ArchivedAttachment {
             id,
             uploader: stored.uploader.clone(),

@@ -58,7 +58,7 @@ async fn identify<'a>(run: &Run<'_>, path: &'a Path) -> Result<KnownFile<'a>> {
     let mut checksums = Vec::new();
     while let Some(batch) = reader.next_batch().await? {
         checksums.push(batch.checksum);
-        run.throttle.step("Checking a file (bytes)", batch.end, reader.size).await;
+        run.pacer.step("Checking a file (bytes)", batch.end, reader.size).await;
     }
     let number = run.store.archive_number(checksums.last().unwrap_or(&SecureHash::ZERO)).await?;
     let number = number.ok_or_else(|| ArchiveError::UnknownArchive(path.to_owned()))?;
@@ -77,7 +77,7 @@ async fn import_file(run: &Run<'_>, file: &KnownFile<'_>, outcome: &mut Outcome)
             import_piece(run.store, run.writer, &mut draft, piece).await?;
         }
         outcome.restored += Box::pin(restore(run, genuine)).await?;
-        run.throttle.step("Importing a file (bytes)", batch.end, reader.size).await;
+        run.pacer.step("Importing a file (bytes)", batch.end, reader.size).await;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@
 //! | `export` | Writes a file, reads it back, and only then prunes |
 //! | `import` | Reverses the pruning |
 //! | `file`, `reader` | The file format, and its verification |
-//! | `throttle` | Leaves most of the time to payments |
+//! | `pacer` | Leaves most of the time to payments, and tracks the progress |
 //!
 //! The store decides what can be archived ([`Store::plan_archive`](quorate_storage::Store::plan_archive)).
 //! Decisions 0035 and 0072 explain the design. Start reading at [`Archiver::run`].
@@ -24,9 +24,9 @@ mod file;
 pub mod fuzzing;
 mod import;
 mod job;
+mod pacer;
 mod reader;
 mod run;
-mod throttle;
 
 pub use archiver::Archiver;
 pub use error::ArchiveError;

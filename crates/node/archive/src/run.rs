@@ -4,7 +4,7 @@ use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_runtime::Shutdown;
 use quorate_storage::{RunId, Store, Writer};
 
-use crate::throttle::Throttle;
+use crate::pacer::Pacer;
 
 /// The open run, and what its steps need. The database rejects its commits once another run has opened.
 pub(crate) struct Run<'a> {
@@ -15,5 +15,5 @@ pub(crate) struct Run<'a> {
     pub(crate) writer: &'a Writer,
     pub(crate) forgeries: &'a Forgeries,
     pub(crate) shutdown: &'a Shutdown,
-    pub(crate) throttle: &'a Throttle,
+    pub(crate) pacer: &'a Pacer,
 }

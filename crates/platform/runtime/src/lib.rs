@@ -17,6 +17,7 @@
 //! * [`traces`]: export of OpenTelemetry spans.
 //! * [`simulation`]: the interface through which a simulator replaces the operating system.
 //! * [`reload`]: following files that another program replaces.
+//! * [`throttle`]: pauses that leave time to other work.
 //! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
@@ -47,6 +48,7 @@ pub mod reload;
 pub mod simulation;
 pub mod tasks;
 pub mod telemetry;
+pub mod throttle;
 pub mod traces;
 
 pub use backoff::Backoff;
