@@ -336,12 +336,19 @@ async fn payments_continue_during_routine_work() -> Result<()> {
         fs::write(path, chart::draw(&latencies, &marks, MAX_LATENCY))?;
     }
     let paid = settled.each_ref().map(|it| it.iter().map(|payment| payment.quantity).sum::<i64>());
+    let mut checks = Vec::new();
     for (index, label) in ["PartyA", SURVIVORS[0]].into_iter().enumerate() {
         payers[index].verify_results(&settled[index]).await?;
         let expected = opening[index] - paid[index] + paid[1 - index];
         let is_exact = async || balance(&clients[index]).await.is_ok_and(|it| it == expected);
         within(TIMEOUT, "the balance is exact", is_exact).await?;
-        block_in_place(|| soak.node(label).run(&["verify"]))?;
+        // Each check pauses half of the time, so both can run at once.
+        let mut check = soak.node(label).command(&["verify"]);
+        checks.push(tokio::task::spawn_blocking(move || check.output()));
+    }
+    for check in checks {
+        let output = check.await??;
+        ensure!(output.status.success(), "{output:?}");
     }
     let slowest = settled.iter().flatten().map(|it| it.elapsed).max().unwrap_or_default();
     let count = settled.concat().len();

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_flow::{Found, StatesToRecord};
 use quorate_identity::{Party, X500Name};
@@ -15,10 +14,10 @@ use quorate_node::{Findings, LEASE_RESOURCE, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::notary_status::ask_notary;
 use quorate_runtime::tasks::error_chain;
+use quorate_runtime::throttle::Throttle;
 use quorate_storage::{
     Error, ListedTransaction, MAX_ROWS, RowStatus, SchemaError, Store, VaultRow, lease, migrate,
 };
-use tokio::time::{Instant, sleep};
 
 use super::ledger::{self, Ledger};
 use super::notaries::with_successors;
@@ -34,9 +33,9 @@ const STATES_PER_PAGE: u32 = 32;
 /// The number of states per round of queries to the notaries.
 const STATES_PER_ROUND: usize = 2_000;
 
-/// Beside an active instance, the verification pauses for this long each time it has worked for this long.
-/// At full speed, it would take a core and a database session from the payments.
-const TIME_SLICE: Duration = Duration::from_millis(20);
+/// Beside an active instance, the verification pauses for as long as it has worked. At full speed, it
+/// would take a core and a database session from the payments.
+const PAUSE_FACTOR: u32 = 1;
 
 /// What a verification has found.
 #[derive(Debug, Default)]
@@ -87,6 +86,7 @@ pub async fn verify_ledger(
     on_progress: OnProgress<'_>,
 ) -> Result<VerificationReport, RecoveryError> {
     options.configuration.database.run_migration = false;
+    let clock = options.clock.clone();
     let node = Box::pin(OfflineNode::open_beside_instance(options)).await?;
     let store = &node.prepared.store;
     let result = ledger::dry_run(&node, true, async |ledger| {
@@ -94,9 +94,9 @@ pub async fn verify_ledger(
         let report = VerificationReport::default();
         let leases = lease::all(store, LEASE_RESOURCE).await?;
         let is_serving = leases.iter().any(|it| !it.released && it.is_valid_for_holder());
-        let resumed_at = is_serving.then(Instant::now);
+        let throttle = Throttle::new(clock, if is_serving { PAUSE_FACTOR } else { 0 });
         let mut verification =
-            Verification { ledger, store, acknowledged_position, resumed_at, report };
+            Verification { ledger, store, acknowledged_position, throttle, report };
         let (transactions, states) = store.ledger_size().await?;
         verification.report.is_quarantined = store.quarantine_status().await?.is_some();
         verification.report.archived = store.count_archived().await?;
@@ -122,8 +122,7 @@ struct Verification<'a> {
     store: &'a Store,
     /// See [`Findings::acknowledged_position`].
     acknowledged_position: u64,
-    /// The end of the last pause, or `None` if no instance was active at the start.
-    resumed_at: Option<Instant>,
+    throttle: Throttle,
     report: VerificationReport,
 }
 
@@ -139,13 +138,6 @@ struct Question {
 type Questions = BTreeMap<Party, Vec<Question>>;
 
 impl Verification<'_> {
-    async fn pause_if_due(&mut self) {
-        if self.resumed_at.is_some_and(|at| at.elapsed() >= TIME_SLICE) {
-            sleep(TIME_SLICE).await;
-            self.resumed_at = Some(Instant::now());
-        }
-    }
-
     async fn check_transactions(
         &mut self,
         total: u64,
@@ -167,7 +159,7 @@ impl Verification<'_> {
                     continue;
                 }
                 self.report.transactions += 1;
-                self.pause_if_due().await;
+                self.throttle.pause().await;
                 match self.check_transaction(&listed).await {
                     Err(RecoveryError::Store(error @ Error::Corrupt { .. })) => {
                         self.add_fault(format!(
@@ -268,7 +260,7 @@ impl Verification<'_> {
             after = Some(last.reference);
             for row in page {
                 self.report.states += 1;
-                self.pause_if_due().await;
+                self.throttle.pause().await;
                 match self.check_state(&row, &mut questions).await {
                     // The check of the transactions has reported it.
                     Err(Error::Corrupt { .. }) => {}
@@ -371,7 +363,7 @@ impl Verification<'_> {
     }
 
     /// Reports the states that the vault and the notary agree are `spent`, if the consuming transaction
-    /// is missing. Like a recovery, it omits the losses that the operator has acknowledged.
+    /// is missing. It omits an acknowledged loss only if the database has never had that transaction.
     async fn report_missing_consumers(
         &mut self,
         spent: BTreeMap<StateRef, HashedTxId>,
@@ -381,9 +373,6 @@ impl Verification<'_> {
             let Some((named, position)) = self.store.missing_consumer(state).await? else {
                 continue;
             };
-            if position.0 <= self.acknowledged_position {
-                continue;
-            }
             // A conflict or a recovery stores the hashed id. Only a commit that stores the transaction
             // writes the real one.
             if named != Some(consumer.placeholder()) {
@@ -391,7 +380,7 @@ impl Verification<'_> {
                     "state {state} is consumed by a transaction that is neither stored nor \
                      archived; run `quorate node recover`"
                 ));
-            } else if !observed.contains(&state) {
+            } else if !observed.contains(&state) && position.0 > self.acknowledged_position {
                 self.report.spent_elsewhere.add(state);
             }
         }

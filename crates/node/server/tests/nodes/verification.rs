@@ -143,6 +143,11 @@ async fn each_kind_of_damage_is_found() {
     edit_database(&world, "PartyA", &acknowledge).await;
     assert_consistent(&world, "PartyA").await;
     put_back(&world, "PartyA", &intact);
+    // An acknowledgement does not cover a transaction that the database has lost since.
+    edit_database(&world, "PartyA", &format!("{delete_payment} {acknowledge}")).await;
+    let faults = verify(&world, "PartyA").await.faults;
+    assert_contains(&faults.first.join("\n"), "neither stored nor archived");
+    put_back(&world, "PartyA", &intact);
 
     // A rollback leaves a database that only the notary contradicts.
     let a = world.start("PartyA").await;
