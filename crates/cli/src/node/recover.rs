@@ -301,6 +301,9 @@ fn print_signed(signed: &OwnSignatureReport) {
     if !signed.created.is_empty() {
         show!("They have issued these amounts, and created or changed these other states:");
         print_totals(&signed.created);
+        if signed.lacks_inputs {
+            show!("These amounts may include payments, because some inputs were only in archives.");
+        }
     }
 }
 

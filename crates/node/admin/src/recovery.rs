@@ -217,7 +217,8 @@ impl RecoveryReport {
         };
         let created = &self.signed.created;
         if !created.is_empty() {
-            warning += &format!("; added transactions in this node's name have created {created}");
+            let bound = if self.signed.lacks_inputs { "at most " } else { "" };
+            warning += &format!("; transactions in this node's name have created {bound}{created}");
         }
         warning
     }
@@ -233,6 +234,8 @@ pub struct OwnSignatureReport {
     /// The amounts by which their outputs exceed their inputs, and all their outputs that are not
     /// fungible.
     pub created: StateTotals,
+    /// Whether some inputs were only in archives, so that `created` may include payments.
+    pub lacks_inputs: bool,
 }
 
 /// What the notaries' workers returned of the node's deposits.

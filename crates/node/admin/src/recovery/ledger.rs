@@ -193,6 +193,7 @@ impl<'a> Ledger<'a> {
             let mut report = lock(&self.unacknowledged);
             for (id, creation) in unreported {
                 report.signed.transactions.add(id);
+                report.signed.lacks_inputs |= creation.lacks_inputs;
                 report.signed.created.add_creation(creation);
             }
             report.add_to(&mut unit);
@@ -232,17 +233,20 @@ impl<'a> Ledger<'a> {
         lock(&self.needed_archives).clone()
     }
 
-    /// Finds the inputs in `batch` or in the database. An input that is only in an archive counts as
-    /// absent, so the result may be too large, but never too small.
+    /// Finds the inputs in `batch` or in the database.
     async fn creation_of(
         &self,
         wire: &WireTransaction,
         batch: &BTreeMap<TxId, &SignedTransaction>,
     ) -> Result<Creation, Error> {
+        // It keeps the amounts, but may change the type of the states.
+        if wire.is_contract_upgrade() {
+            return Ok(Creation::default());
+        }
         let mut parents = BTreeSet::from_iter(wire.inputs().iter().map(|input| input.tx));
         parents.retain(|id| !batch.contains_key(id));
         let stored = self.transactions(&Vec::from_iter(parents)).await?;
-        let inputs = wire.inputs().iter().filter_map(|input| {
+        let inputs = wire.inputs().iter().map(|input| {
             let in_batch = batch.get(&input.tx).copied();
             let parent = in_batch.or_else(|| stored.get(&input.tx).map(|it| &it.transaction))?;
             Some(parent.wire().output(input.index)?.state)

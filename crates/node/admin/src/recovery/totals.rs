@@ -67,7 +67,7 @@ impl StateTotals {
 
     /// Adds what a transaction has created.
     pub(super) fn add_creation(&mut self, creation: Creation) {
-        for (kind, (count, quantity)) in creation.0 {
+        for (kind, (count, quantity)) in creation.kinds {
             if kind.asset.is_none() || quantity > 0 {
                 self.add_kind(kind, count, quantity);
             }
@@ -96,16 +96,22 @@ impl StateTotals {
 /// and all its states that are not fungible. The commands do not matter, because only the contract
 /// knows which of them issue.
 #[derive(Default)]
-pub(super) struct Creation(BTreeMap<Kind, (u64, i128)>);
+pub(super) struct Creation {
+    kinds: BTreeMap<Kind, (u64, i128)>,
+    /// Whether an input was not found, and so was not subtracted.
+    pub(super) lacks_inputs: bool,
+}
 
 impl Creation {
     pub(super) fn of(
         node: &OfflineNode,
-        inputs: impl Iterator<Item = TransactionState>,
+        inputs: impl Iterator<Item = Option<TransactionState>>,
         outputs: &[TransactionState],
     ) -> Self {
-        let inputs = inputs.map(|state| classify(node, &state));
-        Self::net(inputs, outputs.iter().map(|state| classify(node, state)))
+        let inputs = Vec::from_iter(inputs.map(|state| Some(classify(node, &state?))));
+        let lacks_inputs = inputs.contains(&None);
+        let outputs = outputs.iter().map(|state| classify(node, state));
+        Self { lacks_inputs, ..Self::net(inputs.into_iter().flatten(), outputs) }
     }
 
     fn net(
@@ -114,12 +120,12 @@ impl Creation {
     ) -> Self {
         let mut creation = Self::default();
         for (kind, quantity) in outputs {
-            let total = creation.0.entry(kind).or_default();
+            let total = creation.kinds.entry(kind).or_default();
             total.0 += 1;
             total.1 += quantity;
         }
         for (kind, quantity) in inputs {
-            creation.0.entry(kind).and_modify(|total| total.1 -= quantity);
+            creation.kinds.entry(kind).and_modify(|total| total.1 -= quantity);
         }
         creation
     }
