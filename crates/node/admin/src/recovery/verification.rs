@@ -363,7 +363,7 @@ impl Verification<'_> {
     }
 
     /// Reports the states that the vault and the notary agree are `spent`, if the consuming transaction
-    /// is missing. It omits an acknowledged loss only if the database has never had that transaction.
+    /// is missing. An acknowledgement covers only the transactions that the database has never stored.
     async fn report_missing_consumers(
         &mut self,
         spent: BTreeMap<StateRef, HashedTxId>,
@@ -375,12 +375,16 @@ impl Verification<'_> {
             };
             // A conflict or a recovery stores the hashed id. Only a commit that stores the transaction
             // writes the real one.
+            let was_stored = named.is_some_and(|id| HashedTxId::of(&id) == consumer);
+            if !was_stored && position.0 <= self.acknowledged_position {
+                continue;
+            }
             if named != Some(consumer.placeholder()) {
                 self.add_fault(format!(
                     "state {state} is consumed by a transaction that is neither stored nor \
                      archived; run `quorate node recover`"
                 ));
-            } else if !observed.contains(&state) && position.0 > self.acknowledged_position {
+            } else if !observed.contains(&state) {
                 self.report.spent_elsewhere.add(state);
             }
         }
