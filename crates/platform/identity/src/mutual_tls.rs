@@ -46,6 +46,8 @@ use verify::{PeerCertificateError, Purpose};
 /// The maximum number of certificates in one PEM text.
 pub const MAX_PEM_CERTIFICATES: usize = 256;
 
+const LAST_DAY_SECONDS: i64 = 24 * 60 * 60;
+
 /// The reason why TLS certificates or keys cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -121,8 +123,9 @@ impl Credentials {
     ///
     /// # Errors
     /// Changes nothing, and returns [`MutualTlsError::NotCurrent`] if it is not valid at `now`, or
-    /// [`MutualTlsError::ChainShortened`] if its chain ends early. No parser can detect a file that
-    /// was truncated between two certificates.
+    /// [`MutualTlsError::ChainShortened`] if its chain ends early, as in a file that was truncated
+    /// between two certificates. That is accepted in the last day of the current certificate, because
+    /// a CA may also shorten its chain on purpose.
     pub fn replace(&self, renewed: &Self, now: UnixTime) -> Result<(), MutualTlsError> {
         if let Ok(leaf) = Certificate::from_der(&renewed.certificate())
             && (now < leaf.not_before() || now > leaf.not_after())
@@ -130,7 +133,9 @@ impl Credentials {
             return Err(MutualTlsError::NotCurrent);
         }
         let renewed = renewed.current();
-        if let Some(missing) = dropped_intermediate(&self.current().cert, &renewed.cert) {
+        if self.expires_at().is_some_and(|expiry| expiry.0 - now.0 > LAST_DAY_SECONDS)
+            && let Some(missing) = dropped_intermediate(&self.current().cert, &renewed.cert)
+        {
             return Err(MutualTlsError::ChainShortened(missing.subject().to_owned()));
         }
         *self.certified.write().unwrap_or_else(PoisonError::into_inner) = renewed;

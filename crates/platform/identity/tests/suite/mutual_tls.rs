@@ -286,6 +286,8 @@ struct Variation {
     intermediate_usage: Vec<ExtendedKeyUsagePurpose>,
     leaf_usage: Vec<ExtendedKeyUsagePurpose>,
     two_intermediates: bool,
+    /// The leaf expires this many days later.
+    extra_days: i64,
 }
 
 /// Returns the root PEM, the intermediate PEM and the leaf credentials of a new certificate path.
@@ -342,6 +344,7 @@ fn pem_path(variation: &Variation) -> (String, Vec<String>, String) {
     let issuer = if variation.two_intermediates { &below } else { &middle };
     let mut leaf = params("leaf");
     leaf.extended_key_usages.clone_from(&variation.leaf_usage);
+    leaf.not_after += time::Duration::days(variation.extra_days);
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let leaf = leaf.signed_by(&key, issuer).unwrap();
     let mut chain = vec![leaf.pem()];
@@ -355,7 +358,8 @@ fn pem_path(variation: &Variation) -> (String, Vec<String>, String) {
 #[test]
 fn renewed_chain_must_keep_its_intermediates() {
     let renewal = |length: usize| {
-        let variation = Variation { two_intermediates: true, ..Variation::default() };
+        let variation =
+            Variation { two_intermediates: true, extra_days: 2, ..Variation::default() };
         let (root, mut chain, key) = pem_path(&variation);
         chain.push(root);
         Credentials::from_pem(chain[..length].concat().as_bytes(), key.as_bytes()).unwrap()
@@ -369,6 +373,8 @@ fn renewed_chain_must_keep_its_intermediates() {
     }
     presented.replace(&renewal(3), UnixTime(NOW)).unwrap();
     assert_ne!(presented.certificate(), before);
+    // A shorter chain is better than an expired certificate.
+    presented.replace(&renewal(1), UnixTime(NOW + 2 * 86_400)).unwrap();
 }
 
 #[test]
