@@ -201,7 +201,7 @@ async fn health_warns_while_the_application_switch_fails() {
         edit_database(&world, "PartyA", &sql).await;
         until("the warning is up to date", async || {
             let (_, body) = http(node.operations, "GET", "/healthz", None, "").await;
-            body.contains("app-switch-pending") == is_raised
+            body.contains("app-switch-incomplete") == is_raised
         })
         .await;
     }

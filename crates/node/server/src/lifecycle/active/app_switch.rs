@@ -60,7 +60,7 @@ impl AppSwitch {
             flows: flows.clone(),
             host: Arc::clone(host),
             interval: prepared.configuration.cordapps.poll_interval,
-            warning: prepared.warnings.scoped("app-switch-pending"),
+            warning: prepared.warnings.scoped("app-switch-incomplete"),
         }
     }
 
