@@ -434,12 +434,12 @@ impl Membership {
         self.quarantined_at = Some(Instant::now());
     }
 
-    /// Checks that no process outside this node's instances serves the node's addresses. Returns `false` if
-    /// one does that may be another instance's recovery command, so that the check must be repeated.
+    /// Checks that no process outside this node's instances serves the node's addresses. The result is
+    /// [`Standing::Unchecked`] if one does that may be another instance's recovery command.
     pub(crate) async fn check_genuine(
         &mut self,
         prepared: &PreparedNode,
-    ) -> Result<bool, NodeError> {
+    ) -> Result<Standing, NodeError> {
         PortClaim::check_absent(prepared)?;
         if self.standing == Standing::Unchecked {
             let standing = copies::probe(prepared).await;
@@ -448,7 +448,7 @@ impl Membership {
             let follows_recovery =
                 self.quarantined_at.is_some_and(|at| at.elapsed() < copies::RECOVERY_GRACE);
             if standing != Standing::Genuine && follows_recovery {
-                return Ok(false);
+                return Ok(Standing::Unchecked);
             }
             self.standing = standing;
             if self.standing != Standing::Genuine {
@@ -458,7 +458,7 @@ impl Membership {
         }
         match &self.standing {
             Standing::Duplicate(address) => Err(NodeError::AlreadyServed(address.clone())),
-            Standing::Unchecked | Standing::Genuine => Ok(true),
+            Standing::Unchecked | Standing::Genuine => Ok(Standing::Genuine),
         }
     }
 
