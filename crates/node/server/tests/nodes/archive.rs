@@ -493,19 +493,18 @@ async fn pruning_stops_when_its_file_vanishes() {
     let (world, store) = node_with_chain(false, 600).await;
     let directory = world.directory("PartyA");
     let a = world.start("PartyA").await;
-    Job::submit(&store, everything_into(directory.clone())).await.unwrap();
-    let deleting = tokio::task::spawn_blocking(move || {
+    let task = everything_into(directory.clone());
+    let delete = move || {
         let is_complete = |path: &PathBuf| path.extension().is_some_and(|it| it == "archive");
-        let deadline = std::time::Instant::now() + TIMEOUT;
-        while std::time::Instant::now() < deadline {
-            if let Some(path) = archive_files_in(&directory).into_iter().find(is_complete) {
-                return std::fs::remove_file(path).unwrap();
-            }
-            std::thread::sleep(std::time::Duration::from_millis(1));
+        for path in archive_files_in(&directory).into_iter().filter(is_complete) {
+            // Other tests in this process also pass the failpoint.
+            let _ = std::fs::remove_file(path);
         }
-    });
-    deleting.await.unwrap();
+    };
+    fail::cfg_callback("archive::after_pruning", delete).unwrap();
+    Job::submit(&store, task).await.unwrap();
     let state = wait_for_job(&store).await.state;
+    fail::remove("archive::after_pruning");
     assert_contains(&format!("{state:?}"), "was moved, deleted or changed");
     a.stop().await;
 }
