@@ -71,7 +71,15 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
     ensure!(!page.contains("is down"), "{page}");
     ensure!(!console.page("failover").await?.contains("Remove: PartyA-1"));
 
+    // It is listed again once it has started, and the command removes it too.
+    let removed = network.node("PartyA-1");
+    removed.spawn()?;
+    removed.wait_for_role("standby").await?;
+    removed.run(&["stop"])?;
     let node = network.node("PartyA-2");
+    within(TIMEOUT, "it is down", async || node.run(&["remove-instance", "PartyA-1"])).await?;
+    ensure!(!node.run(&["status"])?.contains("PartyA-1"));
+
     ensure_contains(&node.run(&["verify"])?, &["The ledger is consistent"])?;
     node.run(&["stop", "--timeout", "5"])?;
     ensure!(!node.is_running()?, "the command has returned before the exit");
