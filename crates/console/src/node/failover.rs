@@ -13,7 +13,9 @@ use axum::Router;
 use axum::extract::Query;
 use axum::routing::get;
 use quorate_ledger::Timestamp;
-use quorate_rpc::api::{FailoverHistory, InstanceStatus, OwnershipTransfer, Partitions};
+use quorate_rpc::api::{
+    FailoverHistory, InstanceStatus, OwnershipTransfer, Partitions, is_running,
+};
 use quorate_rpc::methods;
 
 use self::range::{Range, RangeQuery};
@@ -178,7 +180,7 @@ impl<'a> InstanceRow<'a> {
         let consoles = consoles.into_iter().filter_map(|(label, url)| {
             let url = format!("{}{PAGE}", url.as_ref()?);
             let is_http = url.starts_with("http://") || url.starts_with("https://");
-            (is_http && status.role != "down").then_some(Link { label, url })
+            (is_http && is_running(&status.role)).then_some(Link { label, url })
         });
         Self {
             status,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_rpc::api::FailoverHistory;
+use quorate_rpc::api::{FailoverHistory, is_running};
 
 use crate::format;
 
@@ -41,7 +41,7 @@ pub(super) fn other_consoles(
     let mut labels = labels(history.instances.iter().map(|it| it.instance.as_str()).collect());
     let others = history.instances.iter();
     let others =
-        others.filter(|it| it.role != "down" && Some(&it.instance) != history.instance.as_ref());
+        others.filter(|it| is_running(&it.role) && Some(&it.instance) != history.instance.as_ref());
     let links = others.filter_map(|it| {
         let url = it.web_url.as_ref().filter(|_| is_on_web_port).or(it.operations_url.as_ref())?;
         let is_http = url.starts_with("http://") || url.starts_with("https://");

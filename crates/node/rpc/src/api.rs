@@ -36,7 +36,7 @@ pub use self::control::{
     HealthCheck, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
 };
 pub use self::failover::{
-    FailoverHistory, InstanceStatus, OwnershipPeriod, OwnershipTransfer, Partitions,
+    FailoverHistory, InstanceStatus, OwnershipPeriod, OwnershipTransfer, Partitions, is_running,
 };
 pub use self::failure::{FailureKind, FlowFailure};
 pub use self::flows::{

@@ -180,7 +180,7 @@ impl ControlClient {
         let (instance, all) = self.resolve(name).await?;
         self.call(methods::SetInstanceDrained { instance: instance.clone(), drained }).await?;
         let can_take_over = |other: &InstanceStatus| {
-            let is_running = !matches!(other.role.as_str(), "down" | "unknown" | "waiting");
+            let is_running = api::is_running(&other.role) && other.role != "waiting";
             other.instance != instance && is_running && !other.drained
         };
         Ok(if !drained {

@@ -3,7 +3,7 @@
 use axum::extract::Query;
 use axum::http::StatusCode;
 use axum::response::Response;
-use quorate_rpc::api::InstanceStatus;
+use quorate_rpc::api::{InstanceStatus, is_running};
 use quorate_rpc::{Method, methods};
 use serde::Deserialize;
 
@@ -212,7 +212,7 @@ impl<'a> Effects<'a> {
     fn others(&self) -> impl Iterator<Item = &'a InstanceStatus> + use<'a> {
         let all = &self.history.data.instances;
         let target = self.target;
-        all.iter().filter(move |it| it.instance != target.instance && it.role != "down")
+        all.iter().filter(move |it| it.instance != target.instance && is_running(&it.role))
     }
 
     fn names(&self, filter: fn(&&InstanceStatus) -> bool, separator: &str) -> String {

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use quorate_ledger::Timestamp;
-use quorate_rpc::api::{OwnershipPeriod, Partitions};
+use quorate_rpc::api::{OwnershipPeriod, Partitions, is_running};
 
 use super::range::{DAY, Range, round_up};
 use super::{Change, History};
@@ -84,7 +84,7 @@ impl Timeline {
     pub(super) fn new(history: &History, range: Range, changes: &[Change<'_>]) -> Self {
         let data = &history.data;
         let periods = data.periods.iter().filter(|it| range.overlaps(it.from, it.until));
-        let running = data.instances.iter().filter(|it| it.role != "down");
+        let running = data.instances.iter().filter(|it| is_running(&it.role));
         let owners = periods.clone().rev().map(|it| &it.instance);
         let mut names = Vec::new();
         for name in owners.chain(running.map(|it| &it.instance)) {

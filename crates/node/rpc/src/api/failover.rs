@@ -54,6 +54,11 @@ impl fmt::Display for Partitions {
     }
 }
 
+/// Returns whether an instance that is listed with `role` is known to be running.
+pub fn is_running(role: &str) -> bool {
+    !matches!(role, "down" | "unknown")
+}
+
 /// One instance of a node, as the database shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

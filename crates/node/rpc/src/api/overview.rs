@@ -69,8 +69,8 @@ pub struct NodeWarning {
 pub struct InstanceOverview {
     /// The instance's name, as `machine:base_directory`.
     pub instance: String,
-    /// `active`, `standby`, `starting` or `down`, which is `unknown` during a quarantine. The responding
-    /// instance may also be `read-only`, `quarantined` or `stopping`.
+    /// `active`, `standby`, `starting` or `down`. During a quarantine, `unknown` replaces `down`. The
+    /// responding instance may also be `read-only`, `quarantined` or `stopping`.
     pub role: String,
     /// The release that it runs or ran last. A recovery command has none.
     pub release: Option<String>,

@@ -203,7 +203,7 @@ impl Overview {
         let position = instances.iter().position(|it| it.instance == self.info.instance);
         let row = position.map(|position| instances.remove(position));
         // Without standbys, another row is left from a former directory or machine.
-        instances.retain(|it| self.mode != "single" || it.role != "down");
+        instances.retain(|it| self.mode != "single" || api::is_running(&it.role));
         instances.push(api::InstanceOverview {
             instance: self.info.instance.clone(),
             release: Some(self.info.release.clone()),

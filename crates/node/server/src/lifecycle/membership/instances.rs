@@ -161,8 +161,11 @@ impl Instances {
         }
         let instance = self.resolve(name).await?;
         let members = self.members().await?;
-        let is_down =
-            |it: &&Member| it.lease.holder.instance() == instance && state_of(it) == State::Gone;
+        let is_quarantined = self.store.quarantine_status().await?.is_some();
+        let is_down = |it: &&Member| {
+            it.lease.holder.instance() == instance
+                && role_name(state_of(it), is_quarantined) == "down"
+        };
         match members.iter().find(is_down).filter(|_| !self.is_own(&instance)) {
             Some(down) if lease::remove(&self.store, &down.lease).await? => Ok(()),
             _ => Err(InstancesError::NotDown(instance)),

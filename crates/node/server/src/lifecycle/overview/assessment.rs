@@ -10,7 +10,7 @@ use quorate_node_config::Mode;
 use quorate_node_keys::EXPIRY_WARNING_DAYS;
 use quorate_node_network::map_service::{MapService, MapStatus};
 use quorate_rpc::api::{
-    DatabaseOverview, NodeHealth, NodeOverview, NodeWarning, NotaryWorker, Reachability,
+    DatabaseOverview, NodeHealth, NodeOverview, NodeWarning, NotaryWorker, Reachability, is_running,
 };
 
 use crate::lifecycle::databases::quarantine::Database;
@@ -211,7 +211,7 @@ fn map_warnings(status: &MapStatus, now: Timestamp) -> Vec<NodeWarning> {
 }
 
 fn release_warning(overview: &NodeOverview) -> Option<NodeWarning> {
-    let running = overview.instances.iter().filter(|it| it.role != "down");
+    let running = overview.instances.iter().filter(|it| is_running(&it.role));
     let releases: BTreeSet<_> = running.filter_map(|it| it.release.as_deref()).collect();
     (releases.len() > 1).then(|| {
         let releases = Vec::from_iter(releases).join(" and ");
