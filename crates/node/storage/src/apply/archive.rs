@@ -29,13 +29,17 @@ batch!(READ_STATES, 0, [tx: Bytes],
      WHERE v.state IS NOT NULL");
 // A transaction that arrived again has inherited the visibility of its tombstone.
 batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
-    "INSERT INTO archived_transactions (tx_id, archive, visibility, states, first_archive, evidence)
+    "INSERT INTO archived_transactions (tx_id, archive, visibility, states, outputs, first_archive,
+         evidence)
      SELECT d.tx, $1, t.visibility,
          (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = d.tx AND v.state IS NOT NULL),
+         (SELECT COALESCE(string_agg(CAST(v.idx AS TEXT) || ',', ''), '') FROM vault_states v
+          WHERE v.tx_id = d.tx AND v.state IS NOT NULL),
          $1, d.evidence
      FROM {rows} JOIN transactions t ON t.tx_id = {key d.tx}
      WHERE true ON CONFLICT (tx_id) DO UPDATE SET archive = excluded.archive,
-         visibility = excluded.visibility, states = archived_transactions.states + excluded.states");
+         visibility = excluded.visibility, states = archived_transactions.states + excluded.states,
+         outputs = archived_transactions.outputs || excluded.outputs");
 // A row without content stays, because its state may still be recorded with a higher visibility.
 batch!(DELETE_STATES, 0, [tx: Bytes],
     "DELETE FROM vault_states WHERE state IS NOT NULL AND tx_id {in d.tx}");

@@ -30,7 +30,7 @@ const MAX_PREDICTED_BYTES: usize = 256 * 1024;
 // are not produced again.
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes,
-        COALESCE(t.accepted, 0), t.version, COALESCE(t.hidden, 0)
+        COALESCE(t.accepted, 0), t.version, COALESCE(t.hidden, 0), a.outputs
      FROM {rows} LEFT JOIN transactions t ON t.tx_id = {key d.tx}
      LEFT JOIN archived_transactions a ON a.tx_id = {key d.tx}
      WHERE COALESCE(t.visibility, a.visibility) IS NOT NULL");
@@ -89,6 +89,9 @@ pub(super) struct TransactionRow {
     /// The outputs that the node has agreed to keep by recording the transaction as in flight.
     accepted: StatesToRecord,
     is_hidden: bool,
+    /// The sorted indexes of the outputs that were pruned from the vault. `visibility` does not imply
+    /// them if the node has lost a key since, or if [`review_outputs`] has reset it.
+    pruned_outputs: Vec<u32>,
     /// The encoded transaction. It is decoded only if signatures must be merged.
     bytes: Vec<u8>,
     /// The tag to store, unless the row has one.
@@ -109,7 +112,7 @@ enum Stored {
 impl TransactionRow {
     /// Returns the row's size in memory, in bytes.
     pub(super) fn size(&self) -> usize {
-        size_of::<Self>() + self.bytes.len()
+        size_of::<Self>() + self.bytes.len() + self.pruned_outputs.len() * size_of::<u32>()
     }
 }
 
@@ -151,6 +154,7 @@ impl RecordingReads {
                 visibility,
                 accepted: row.visibility(4)?,
                 is_hidden: row.int(6)? != 0,
+                pruned_outputs: parse_indexes(&row.opt_text(7)?.unwrap_or_default())?,
                 bytes: row.opt_bytes(3)?.unwrap_or_default(),
                 client_tag: None,
                 changed: false,
@@ -159,6 +163,14 @@ impl RecordingReads {
         }
         Ok(stored)
     }
+}
+
+/// Parses a tombstone's column `outputs`, and sorts the result.
+fn parse_indexes(column: &str) -> Result<Vec<u32>, Error> {
+    let parsed: Result<Vec<u32>, _> = column.split_terminator(',').map(str::parse).collect();
+    let mut indexes = parsed.map_err(|error| Error::corrupt("tombstone", error))?;
+    indexes.sort_unstable();
+    Ok(indexes)
 }
 
 /// Stores the ledger transactions of `units`, and applies them to the vault. Returns those that had no
@@ -332,6 +344,7 @@ fn merge<'a>(
         visibility: 0,
         accepted: StatesToRecord::None,
         is_hidden: false,
+        pruned_outputs: Vec::new(),
         bytes: Vec::new(),
         client_tag: None,
         changed: true,
@@ -377,8 +390,11 @@ fn merge<'a>(
         _ => true,
     };
     // An earlier recording may have produced some of the outputs.
-    let is_new =
-        |output: &&PreparedOutput| is_visible(output, after.1) && !is_visible(output, before.1);
+    let is_new = |output: &&PreparedOutput| {
+        is_visible(output, after.1)
+            && !is_visible(output, before.1)
+            && existing.pruned_outputs.binary_search(&output.state.reference.index).is_err()
+    };
     let inputs: &[StateRef] = if becomes_final { &recording.inputs } else { &[] };
     let outputs = recording.outputs.iter();
     Ok(Some(VaultEffect { tx: recording.tx, inputs, outputs: outputs.filter(is_new).collect() }))
@@ -435,6 +451,7 @@ mod tests {
                 visibility: 1,
                 accepted: StatesToRecord::None,
                 is_hidden: false,
+                pruned_outputs: Vec::new(),
                 bytes: vec![0; 100],
                 client_tag: None,
                 changed: false,

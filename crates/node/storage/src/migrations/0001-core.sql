@@ -309,6 +309,7 @@ CREATE TABLE archives (
 -- visibility: which outputs the vault had kept, coded as in transactions.
 -- states: the number of its vault states that are only in archives. A transaction that has arrived again
 --     is pruned into a second archive without them, and its tombstone must outlast the import of that one.
+-- outputs: the indexes of its vault states that were pruned, each followed by a comma.
 -- first_archive: the archive that the tombstone names again after that import.
 -- evidence: what a recovering notary needs to record the inputs as spent, or NULL.
 CREATE TABLE archived_transactions (
@@ -316,6 +317,7 @@ CREATE TABLE archived_transactions (
     archive BIGINT NOT NULL,
     visibility BIGINT NOT NULL,
     states BIGINT NOT NULL,
+    outputs {text} NOT NULL,
     first_archive BIGINT NOT NULL,
     evidence {bytes}
 );

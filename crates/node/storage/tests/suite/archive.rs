@@ -11,7 +11,7 @@ use quorate_ledger::{
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
     ArchivePlan, CommitError, Engine, Import, MAX_ARCHIVE_BATCH_STATES, Operation, Pruning,
-    RejectionError, RunId, Store, UnitOfWork,
+    RejectionError, Relevance, RunId, Store, UnitOfWork,
 };
 use rstest::rstest;
 
@@ -315,4 +315,57 @@ async fn pruned_transaction_changes_the_vault_only_once(
     node.record(&received).await;
     assert_eq!(updates(Cursor::START).await, history);
     assert_eq!(updates(cursor).await, []);
+}
+
+/// Records a final transaction with our output and a foreign one, and spends ours.
+async fn receive_and_spend_first_of_two(node: &Node) -> SignedTransaction {
+    let received = signed(transaction(&[], [coin(1, "GBP", &us()), coin(2, "GBP", &them())]));
+    node.record(&received).await;
+    spend(node, &received).await;
+    received
+}
+
+/// Without its key, the archived output looks like a foreign one that the vault has never had.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn observing_after_a_key_loss_does_not_revive_an_archived_state(
+    #[values(Sqlite, Postgres)] engine: Engine,
+    #[values(false, true)] arrives_in_backchain: bool,
+) {
+    let mut node = new_node(engine).await;
+    let received = receive_and_spend_first_of_two(&node).await;
+    let archive = prune(&node, plan(&node, Timestamp::MAX).await).await;
+
+    let fence = take_lease(&node.store, "b").await;
+    let (without_keys, service) = node.store.writer(fence, Relevance::default());
+    node.writer = without_keys;
+    node.service = tokio::spawn(service.run());
+    if arrives_in_backchain {
+        node.commit(recording(&received, StatesToRecord::None, Finality::Final)).await;
+    }
+    node.commit(recording(&received, StatesToRecord::AllVisible, Finality::Final)).await;
+    assert_eq!(node.store.vault_indexes(&received.id()).await.unwrap(), [1]);
+
+    node.commit(UnitOfWork::import(archive)).await;
+    assert!(node.store.unimported_archives().await.unwrap().is_empty());
+    assert_eq!(node.store.vault_indexes(&received.id()).await.unwrap(), [0, 1]);
+    let spent = output(&received, 0);
+    assert!(node.store.consumed_among(&[spent]).await.unwrap().contains(&spent));
+}
+
+/// A recovery that holds a transaction resets its visibility, although the vault keeps some outputs.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn recording_a_held_transaction_does_not_revive_an_archived_state(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let received = receive_and_spend_first_of_two(&node).await;
+    node.commit(UnitOfWork::of(Operation::ReviewOutputs(vec![output(&received, 1)]))).await;
+    let archive = prune(&node, plan(&node, Timestamp::MAX).await).await;
+
+    node.record(&received).await;
+    assert_eq!(node.store.unconsumed_references(None, 10).await.unwrap(), []);
+    node.commit(UnitOfWork::import(archive)).await;
+    assert!(node.store.unimported_archives().await.unwrap().is_empty());
 }
