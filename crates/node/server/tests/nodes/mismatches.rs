@@ -176,18 +176,29 @@ async fn running_instance_refills_table_after_instance_without_it_has_left() {
     issue(&old.client().await, "1").await;
     assert!(migrate::check_backfilled(&store).await.is_err());
 
-    // A damaged state stops the backfill until it is repaired.
+    // A page has 500 states, so the backfill stops in the middle of its second page.
     let damage = "CREATE TABLE intact AS SELECT state FROM vault_states;
-                  UPDATE vault_states SET state = x'00'";
+        WITH RECURSIVE copies (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM copies WHERE n < 599)
+        INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants,
+            status, produced_seq, recorded_at)
+        SELECT tx_id, n, state_type, contract, notary, state, participants,
+            status, produced_seq + n, recorded_at
+        FROM vault_states CROSS JOIN copies;
+        UPDATE vault_states SET state = x'00' WHERE idx = 550";
     edit_database(&world, "PartyA", damage).await;
     old.stop().await;
     wait_for_warning(&new, "backfill-failing", true).await;
-    let repair = "UPDATE vault_states SET state = (SELECT state FROM intact)";
-    edit_database(&world, "PartyA", repair).await;
+
+    // The damage moves to the first page, so only a backfill that resumes after that page can finish.
+    let move_damage = "UPDATE vault_states
+        SET state = CASE idx WHEN 0 THEN x'00' ELSE (SELECT state FROM intact) END";
+    edit_database(&world, "PartyA", move_damage).await;
     until("the table is complete", async || migrate::check_backfilled(&store).await).await;
     wait_for_warning(&new, "backfill-failing", false).await;
+    let repair = "UPDATE vault_states SET state = (SELECT state FROM intact)";
+    edit_database(&world, "PartyA", repair).await;
     let query = VaultQuery::new(Criteria::column("coins", "amount", Cmp::Greater, 0i64));
-    assert_eq!(store.vault_query(&query).await.unwrap().total, Some(1));
+    assert_eq!(store.vault_query(&query).await.unwrap().total, Some(600));
     store.close().await;
     stop_all([new, notary]).await;
 }
