@@ -27,9 +27,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The health is shown without the charts if they take longer. A later refresh gets them.
 const CHARTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The name and the length in seconds of each range of the charts.
-const RANGES: [(&str, u32); 5] =
-    [("10m", 600), ("1h", 3_600), ("6h", 21_600), ("24h", 86_400), ("7d", 604_800)];
+/// The ranges of the charts: the name, the length in seconds, and the label of the failure count.
+const RANGES: [(&str, u32, &str); 5] = [
+    ("10m", 600, "Failed in the last 10 minutes"),
+    ("1h", 3_600, "Failed in the last hour"),
+    ("6h", 21_600, "Failed in the last 6 hours"),
+    ("24h", 86_400, "Failed in the last 24 hours"),
+    ("7d", 604_800, "Failed in the last 7 days"),
+];
 
 #[derive(Deserialize)]
 struct RangeQuery {
@@ -58,6 +63,7 @@ struct OverviewPage {
     latest: Option<ActivitySample>,
     /// The number of flows that have failed in the range.
     failed: u64,
+    failed_label: &'static str,
     has_flow_pages: bool,
     other_consoles: Vec<(String, String)>,
     node: NodeOverview,
@@ -74,7 +80,7 @@ impl OverviewPage {
     }
 
     fn ranges() -> [&'static str; 5] {
-        RANGES.map(|(name, _)| name)
+        RANGES.map(|(name, ..)| name)
     }
 
     /// Returns the label, number, tone and page of each count of flows.
@@ -95,12 +101,7 @@ impl OverviewPage {
                 tone(latest.hospitalised, "bad"),
                 "hospital",
             ),
-            (
-                "Failed in range (sampled)",
-                self.failed,
-                tone(self.failed, "warn"),
-                "flows?state=failed",
-            ),
+            (self.failed_label, self.failed, tone(self.failed, "warn"), "flows?state=failed"),
         ]
     }
 
@@ -111,8 +112,8 @@ impl OverviewPage {
 
 async fn overview(session: Session, query: RangeQuery) -> Result<Page, PageError> {
     let selected =
-        RANGES.into_iter().find(|(name, _)| query.range.as_ref().is_none_or(|it| it == name));
-    let (range, seconds) = selected.ok_or_else(|| {
+        RANGES.into_iter().find(|(name, ..)| query.range.as_ref().is_none_or(|it| it == name));
+    let (range, seconds, failed_label) = selected.ok_or_else(|| {
         PageError::invalid(format!(
             "the range must be one of {}",
             OverviewPage::ranges().join(", ")
@@ -137,6 +138,7 @@ async fn overview(session: Session, query: RangeQuery) -> Result<Page, PageError
         range,
         latest: activity.as_ref().ok().and_then(|it| it.latest.clone()),
         failed: samples.map(|sample| sample.failed).sum(),
+        failed_label,
         charts: activity.map(|it| Charts::new(&it, history.as_ref(), is_notary)),
         has_flow_pages: session.is_on_web_port(),
         other_consoles: history
@@ -202,6 +204,7 @@ mod tests {
             charts: Err(RpcError::new(ErrorCode::TimedOut, "no charts")),
             latest: Some(latest),
             failed: 0,
+            failed_label: RANGES[0].2,
             has_flow_pages: true,
             other_consoles: Vec::new(),
             node,
@@ -214,8 +217,9 @@ mod tests {
             ("Unfinished flows", 9, "neutral", "flows?state=unfinished"),
             ("Stuck flows", 2, "warn", "flows?order=longestSuspended"),
             ("Hospitalised flows", 3, "bad", "hospital"),
+            ("Failed in the last 10 minutes", 0, "neutral", "flows?state=failed"),
         ];
-        assert_eq!(page(2, 3).counts()[..3], expected);
+        assert_eq!(page(2, 3).counts(), expected);
         assert!(page(0, 0).counts().iter().all(|(_, _, tone, _)| *tone == "neutral"));
     }
 }

@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::Query;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_rpc::api::{FlowDetails, FlowEntry, FlowEventKind, FlowId, FlowState};
+use quorate_rpc::api::{FailureKind, FlowDetails, FlowEntry, FlowEventKind, FlowId, FlowState};
 use quorate_rpc::{ErrorCode, Method, methods};
 use serde::Deserialize;
 use serde_json::Value;
@@ -52,10 +52,11 @@ struct Detail {
     error: Option<String>,
     buttons: Vec<Button>,
     may_open_transactions: bool,
+    may_open_vault: bool,
 }
 
 impl Detail {
-    fn new(details: FlowDetails, buttons: Vec<Button>, may_open_transactions: bool) -> Self {
+    fn new(details: FlowDetails, buttons: Vec<Button>, may_call: impl Fn(Method) -> bool) -> Self {
         let status = &details.flow.status;
         // A responder's only argument is its session, and it rarely returns a value.
         let is_responder = initiator(&details.flow).is_some();
@@ -70,9 +71,16 @@ impl Detail {
             result: (status.state == FlowState::Completed && !is_result_empty).then(result),
             error: status.error.as_ref().map(|it| format::truncate(it, MAX_TEXT_CHARS)),
             buttons,
-            may_open_transactions,
+            may_open_transactions: may_call(Method::TransactionDetails),
+            may_open_vault: may_call(Method::VaultQuery),
             flow: details.flow,
         }
+    }
+
+    /// The node reports an unknown outcome instead of any other failure if the flow has a
+    /// transaction in doubt, or has finalised one with another party.
+    fn is_outcome_unknown(&self) -> bool {
+        self.flow.status.failure.as_ref().is_some_and(|it| it.kind == FailureKind::OutcomeUnknown)
     }
 }
 
@@ -96,7 +104,7 @@ pub(super) async fn page(
     let buttons = Action::buttons(&session, &[details.flow.status.state], |name| {
         format!("flow-action?action={name}&id={id}")
     });
-    let detail = Detail::new(details, buttons, session.may_call(Method::TransactionDetails));
+    let detail = Detail::new(details, buttons, |method| session.may_call(method));
     Page::new(SECTION, &detail.flow.status.class, &detail)
 }
 
@@ -174,7 +182,7 @@ mod tests {
         });
         let mut details: FlowDetails = serde_json::from_value(details).unwrap();
         details.flow.status.result = Some(Value::Null);
-        Detail::new(details, Vec::new(), false).render().unwrap()
+        Detail::new(details, Vec::new(), |_| false).render().unwrap()
     }
 
     #[test]
@@ -185,6 +193,24 @@ mod tests {
         for expected in [">a.No<", "Error reported by", "Failed: Bob reported an error"] {
             assert!(page.contains(expected), "{page}");
         }
+    }
+
+    #[test]
+    fn failure_says_whether_money_may_have_moved() {
+        for (state, kind, is_unknown) in [
+            ("failed", "insufficient", false),
+            ("killed", "killed", false),
+            ("failed", "outcomeUnknown", true),
+            ("killed", "outcomeUnknown", true),
+        ] {
+            let failure = json!({ "kind": kind, "retryable": false });
+            let page = render("user ops", json!({ "state": state, "failure": failure }));
+            assert_eq!(page.contains("Money may have moved, or may still"), is_unknown, "{page}");
+            assert_eq!(page.contains("finalised no transaction"), !is_unknown, "{page}");
+            assert!(page.contains("and the vault."), "{page}");
+        }
+        let page = render("user ops", json!({ "state": "completed" }));
+        assert!(!page.contains("may have moved"), "{page}");
     }
 
     #[test]

@@ -174,7 +174,10 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
     for expected in ["Killed 1 flow.", in_doubt, "may have been notarised"] {
         assert_contains(&report, expected);
     }
-    assert_contains(&second.page(&early).await?, "Killed");
+    let killed = second.page(&early).await?;
+    for expected in ["Killed", "finalised no transaction with another party", "vault?status=all"] {
+        assert_contains(&killed, expected);
+    }
     let pause = confirm(&second, "action=pause&type=cash.Payment", "Pause 2 flows?").await?;
     assert_eq!(second.post(&pause, &[]).await?.status, 303);
 

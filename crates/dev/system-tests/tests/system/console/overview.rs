@@ -58,7 +58,8 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
 
     // The charts keep the samples of the dead instance, and mark the failover.
     network.node("PartyA-1").kill()?;
-    let after = ["Degraded", "1 instance is down", "data-chart", "Show the reasons"];
+    let failed = "Failed in the last 24 hours";
+    let after = ["Degraded", "1 instance is down", "data-chart", "Show the reasons", failed];
     let page = wait_for(&console, "?range=24h", &after).await?;
     ensure!(!page.contains("mixed releases") && !page.contains("partitions"), "{page}");
     ensure!(!page.contains("Replication lag"), "{page}");
