@@ -1,4 +1,4 @@
-// The pages of both consoles, for the tests and the screenshots.
+// The pages of all consoles, for the tests and the screenshots.
 "use strict";
 
 const { asAdministrator, withTab } = require("./browser");
@@ -81,4 +81,17 @@ async function visitOrdererPages(visit) {
   });
 }
 
-module.exports = { visitNodePages, visitOrdererPages };
+function visitNetworkServicesPages(visit) {
+  return withTab(settings.networkServices, async (tab) => {
+    await tab.open("./");
+    await tab.waitForText("2 pending requests", "#requests");
+    await tab.waitForText("O=PartyA", "#members");
+    const pages = {
+      "operator": ["./"],
+      "operator-empty": ["./?name=missing"],
+    };
+    await visitEach(tab, "network-services", pages, visit);
+  });
+}
+
+module.exports = { visitNetworkServicesPages, visitNodePages, visitOrdererPages };

@@ -6,7 +6,7 @@ const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { DESKTOP, main, withTab } = require("./browser");
 const { PARTY_A, PARTY_B, control, hospitalise, issue, leadingOrderer, openAccount, pay, runFlow, settings } = require("./network");
-const { visitNodePages, visitOrdererPages } = require("./pages");
+const { visitNetworkServicesPages, visitNodePages, visitOrdererPages } = require("./pages");
 
 // The time between faults, which spreads them over the timeline. It exceeds the lease's duration.
 const FAULT_INTERVAL_MS = 11000;
@@ -88,4 +88,5 @@ main(async () => {
   const hospitalised = await hospitalise("/mnt/accounting/invoices");
   await visitNodePages({ ...ledger, hospitalised }, save);
   await visitOrdererPages(save);
+  await visitNetworkServicesPages(save);
 });

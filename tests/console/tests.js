@@ -11,7 +11,7 @@ const {
   PARTY_A, PARTY_B, settings,
   api, control, hospitalise, instanceWithRole, issue, leadingOrderer, openAccount, pay, runFlow, until,
 } = require("./network");
-const { visitNodePages, visitOrdererPages } = require("./pages");
+const { visitNetworkServicesPages, visitNodePages, visitOrdererPages } = require("./pages");
 
 // Without escaping, this creates an element in text, in an attribute and in an SVG title.
 const MARKUP = `'"></title><img id=injected src=x onerror=alert(1)>`;
@@ -385,6 +385,8 @@ step("every orderer page is accessible and fits", async () => {
   await control(`restart-orderer ${await leadingOrderer()}`);
   await visitOrdererPages(inspect);
 });
+
+step("the network operator's page is accessible and fits", () => visitNetworkServicesPages(inspect));
 
 main(async () => {
   const selected = steps.filter(({ name }) => name.match(process.env.TEST_STEPS ?? ""));

@@ -1,4 +1,4 @@
-//! Starts nodes and orderers for the Playwright scripts in `tests/console`, which make the checks.
+//! Starts the servers for the Playwright scripts in `tests/console`, which make the checks.
 //!
 //! A script receives the addresses as JSON in its first argument. To inject a fault, it prints a
 //! line such as `kill PartyB-1` to standard output, and waits for a line on standard input.
@@ -14,6 +14,7 @@ use quorate_devtools::local_orderers::genesis_block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::HeaderType;
 use quorate_fabric::proto::orderer::BatchTimeout;
+use quorate_identity::{CertRole, Csr, KeyPair, SignatureScheme};
 use quorate_testkit::ports::free_port;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -27,6 +28,7 @@ use crate::faults::support::network::{Network, with_peers};
 use crate::npm;
 use crate::orderer_harness::CHANNEL;
 use crate::orderer_harness::client::{envelope, orderer_group, update};
+use crate::production::support::Operator;
 
 /// A legal name cannot contain `<`, `>` or `"`. This one has character references, URL and template
 /// syntax, an apostrophe, and a word that is wider than a phone.
@@ -40,7 +42,7 @@ async fn consoles_work_in_chromium() -> Result<()> {
     let party_b = NodeSpec::in_mode("PartyB", Mode::HotWarm, 2).with_config(VIEWER);
     let party_c = NodeSpec::single("PartyC");
     let party_c = party_c.with_config(&format!("myLegalName = \"{HOSTILE_NAME}\""));
-    run("tests.js", party_b, party_c).await
+    run("tests.js", party_b, party_c, HOSTILE_NAME).await
 }
 
 /// `scripts/screenshots` runs this test.
@@ -49,7 +51,7 @@ async fn consoles_work_in_chromium() -> Result<()> {
 async fn screenshots_are_generated() -> Result<()> {
     let party_b = NodeSpec::in_mode("PartyB", Mode::HotHot, 3);
     let party_b = party_b.with_wait_interval(Duration::from_secs(4));
-    run("screenshots.js", party_b, NodeSpec::single("PartyC")).await
+    run("screenshots.js", party_b, NodeSpec::single("PartyC"), "O=PartyC, L=Paris, C=FR").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,20 +112,24 @@ async fn single_sign_on_works_with_a_real_provider() -> Result<()> {
     network.finish().await
 }
 
-async fn run(script: &str, party_b: NodeSpec, party_c: NodeSpec) -> Result<()> {
+async fn run(script: &str, party_b: NodeSpec, party_c: NodeSpec, applicant: &str) -> Result<()> {
     let mut nodes = Vec::from(with_peers(party_b));
     nodes.push(party_c);
     let mut network = Network::new(Engine::Postgres, &nodes)?;
     for node in &mut network.nodes {
         node.launcher = vec!["env".into(), "TEST_INVOICES=1".into()];
     }
+    let operator = start_network_services(&network.path().join("operator"), applicant).await?;
     network.start().await?;
     let balancer = Balancer::start(&network, "PartyB").await?;
     let mut cluster = start_orderers().await?;
     let mut settings = settings(&network, &balancer);
     settings["orderers"] = cluster.orderers.iter().map(|it| it.console_url()).collect();
     settings["adminTls"] = json!(cluster.orderers[0].admin_tls(""));
+    settings["networkServices"] = console_url(operator.operations_port).into();
     run_script(script, &settings, &mut network, Some(&mut cluster)).await?;
+    // Stop the services before `finish` deletes their directory.
+    drop(operator);
     network.finish().await
 }
 
@@ -178,6 +184,35 @@ fn settings(network: &Network, balancer: &Balancer) -> Value {
         "directory": network.path(),
         "target": Path::new(env!("CARGO_TARGET_TMPDIR")).parent(),
     })
+}
+
+/// Starts network services with two members, proposed parameters, and two pending requests: one
+/// from `applicant`, and one with a warning. The nodes do not use these services.
+async fn start_network_services(directory: &Path, applicant: &str) -> Result<Operator> {
+    const NOTARY: &str = "O=Notary, L=London, C=GB";
+    const MEMBER: &str = "O=PartyA, L=London, C=GB";
+    let mut operator = Operator::new(directory, "")?;
+    let succeed = |arguments: &[&str]| operator.run(arguments).assert_success(&[]);
+    for (name, role) in [
+        (NOTARY, CertRole::ServiceIdentity),
+        (MEMBER, CertRole::NodeCa),
+        (applicant, CertRole::NodeCa),
+        ("O=N0tary, L=London, C=GB", CertRole::NodeCa),
+    ] {
+        let key = KeyPair::generate(SignatureScheme::Ed25519).into();
+        let csr = Csr::create(&name.parse()?, None, role, &key)?;
+        std::fs::write(directory.join("request.csr"), csr.to_pem())?;
+        succeed(&["requests", "submit", "request.csr"]);
+        if [NOTARY, MEMBER].contains(&name) {
+            succeed(&["requests", "approve", name]);
+        }
+    }
+    succeed(&["parameters", "set", "--notary", NOTARY]);
+    let description = "--description=Drop silent members sooner";
+    let deadline = "--deadline=2099-01-01T00:00:00Z";
+    succeed(&["parameters", "propose", "--event-horizon=9", description, deadline]);
+    operator.start().await?;
+    Ok(operator)
 }
 
 /// Starts three orderers with several channels. Block 1 of [`CHANNEL`] changes its configuration.
