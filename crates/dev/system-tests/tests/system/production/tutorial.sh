@@ -162,8 +162,10 @@ for user in "${members[@]}" erin; do
 done
 payments_continue
 
-for _ in trust signers renew remove; do
+for step in trust signers renew remove; do
+    earlier_pids="$(pids)"
     block "Rotate the root CA"
+    [ $step != renew ] || equal "process ids after the renewal" "$(pids)" "$earlier_pids"
     payments_continue
 done
 for user in "${members[@]}"; do
