@@ -1,8 +1,7 @@
 //! `quorate database`: inspects and migrates the schema of a node's database, prepares a database
 //! that was restored from a backup, and exports the RPC audit log and a notary's spent states.
 //!
-//! Stop the node before a migration. On PostgreSQL the migration does not wait for a running node,
-//! and on SQLite it is rejected. The audit log can be read while the node is running.
+//! On SQLite, a migration is rejected while the node is running. The audit log can be read at any time.
 
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::path::PathBuf;

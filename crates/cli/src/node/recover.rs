@@ -367,7 +367,7 @@ fn print_conclusion(report: &RecoveryReport, dry_run: bool) {
         show!("This was a dry run, so the database is unchanged.");
         return;
     }
-    let again = "stop the node and run `quorate node recover --fetch-only";
+    let again = "run `quorate node recover --take-over --fetch-only";
     if report.can_fetch_more() {
         show!("To fetch the rest, remove the causes above, {again}`.");
     }

@@ -93,8 +93,8 @@ impl RestoredIds {
             );
             return Err(RpcError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
                 "repeat the request after the operator has run `quorate node recover \
-                 --fetch-only` with all notary workers running, or has accepted the loss with \
-                 `quorate node acknowledge recovery`",
+                 --take-over --fetch-only` with all notary workers running, or has accepted the \
+                 loss with `quorate node acknowledge recovery`",
             ));
         }
         Ok(())

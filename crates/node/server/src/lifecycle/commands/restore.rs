@@ -59,7 +59,7 @@ const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not
 
 /// The health warning after `quorate database restored`.
 const NOT_FETCHED: &str = "the vault lacks all transactions since the backup, until `quorate node \
-     recover --fetch-only` has run";
+     recover --take-over --fetch-only` has run";
 
 /// An error that prevents a node's database from being recovered.
 #[derive(Debug, thiserror::Error)]
