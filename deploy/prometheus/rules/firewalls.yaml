@@ -1,5 +1,5 @@
 # Alerts for the firewall. Floats that back each other up share one `job`, and so do bridges.
-# The setup and the runbooks are in docs/how-to/alerts.md.
+# The setup is in docs/how-to/alerts.md, and the runbooks are in docs/reference/alerts.md.
 groups:
   - name: quorate-firewalls
     rules:
@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "No process of {{ $labels.job }} can forward connections."
-          runbook_url: https://book.example/how-to/alerts.html#quoratefirewallunavailable
+          runbook_url: https://book.example/reference/alerts.html#quoratefirewallunavailable
 
       - alert: QuorateFirewallNotReady
         expr: quorate_ready{quorate="firewall"} == 0
@@ -19,7 +19,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot forward connections."
-          runbook_url: https://book.example/how-to/alerts.html#quoratefirewallnotready
+          runbook_url: https://book.example/reference/alerts.html#quoratefirewallnotready
 
       - alert: QuorateFirewallRefusingConnections
         expr: rate(quorate_firewall_refused_total[5m]) > 1
@@ -28,4 +28,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} refuses many connections."
-          runbook_url: https://book.example/how-to/alerts.html#quoratefirewallrefusingconnections
+          runbook_url: https://book.example/reference/alerts.html#quoratefirewallrefusingconnections

@@ -112,7 +112,7 @@ pub(super) fn format_report(report: &Report) -> String {
     }
     if !report.is_intact() {
         text.push_str(
-            "  to repair it (see docs/how-to/operate-an-orderer.md, \"A damaged ledger\"): \
+            "  to repair it (see docs/how-to/repair-an-orderer.md, \"A damaged ledger\"): \
              restore the ledger from a backup. If there is no backup, make the running \
              orderer leave and rejoin the channel (`quorate channel remove`, then `join` with \
              the newest configuration block), so that it fetches the blocks from the other \

@@ -12,7 +12,7 @@ use crate::documentation::anchors;
 use crate::workspace_root;
 
 /// The page of the book that has the runbooks, without its extension.
-const RUNBOOKS: &str = "how-to/alerts";
+const RUNBOOKS: &str = "reference/alerts";
 
 fn files(dir: &str) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(workspace_root().join(dir)).unwrap();

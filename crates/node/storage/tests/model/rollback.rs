@@ -391,7 +391,7 @@ impl Model for Rollback {
         let mut expect = |applies: bool, name, condition| {
             properties.extend(applies.then(|| Property::sometimes(name, condition)));
         };
-        // The exceptions, as in "Losses that cannot be detected" in the disaster recovery guide.
+        // The exceptions, as in "Losses that cannot be detected" in `rollback-detection.md`.
         expect(self.instances > 1, "only the other instance has evidence", |_, state: &State| {
             state.database.has_lost(state.released[1]) && !state.database.lacks(&state.marks[0])
         });

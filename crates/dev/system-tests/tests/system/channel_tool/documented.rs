@@ -55,7 +55,11 @@ fn documented_commands_parse() {
     for (page, least) in [
         ("tutorials/ordering-service.md", 6),
         ("how-to/reconfigure-a-channel.md", 9),
-        ("how-to/operate-an-orderer.md", 6),
+        ("how-to/change-consenters.md", 4),
+        ("how-to/orderer-certificates.md", 2),
+        ("how-to/operate-an-orderer.md", 2),
+        ("how-to/back-up-an-orderer.md", 3),
+        ("how-to/prune-an-orderer.md", 1),
     ] {
         let commands = commands(page);
         assert!(commands.len() >= least, "{page}: {commands:?}");

@@ -1,4 +1,4 @@
-//! The failure table of the operator's guide, with one test per row.
+//! The failure table of the reference, with one test per row.
 //!
 //! Where a healthy instance exists, payments continue. Otherwise health names the cause in time.
 //! No running process fails its liveness probe, service returns when the fault ends, and the books
@@ -24,7 +24,7 @@ use crate::faults::slow_instance;
 use crate::faults::support::network::Network;
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
-const GUIDE: &str = include_str!("../../../../../../docs/how-to/operate-a-node.md");
+const GUIDE: &str = include_str!("../../../../../../docs/reference/failure-scenarios.md");
 
 /// A request for health that starts within this time must name the fault.
 const DETECTION_LIMIT: Duration = Duration::from_secs(10);
@@ -190,7 +190,7 @@ fn guide_has_the_same_rows() {
         expected += &format!("| {fault} | {outcome} |\n");
     }
     expected.push('\n');
-    assert!(GUIDE.contains(&expected), "operate-a-node.md must contain:\n{expected}");
+    assert!(GUIDE.contains(&expected), "failure-scenarios.md must contain:\n{expected}");
 }
 
 impl Target {

@@ -1,5 +1,5 @@
-//! The procedures of `docs/how-to/rotate-certificates.md`. PartyB has two instances, and payments
-//! run in both directions throughout.
+//! The procedures of `docs/how-to/rotate-certificates.md` and `rotate-a-ca.md`. PartyB has two
+//! instances, and payments run in both directions throughout.
 
 use std::fs;
 use std::path::Path;

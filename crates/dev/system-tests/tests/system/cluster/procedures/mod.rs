@@ -1,4 +1,5 @@
-//! Runs the procedures of `docs/how-to/reconfigure-a-channel.md` on real clusters under load.
+//! Runs the procedures of `docs/how-to/reconfigure-a-channel.md`, `change-consenters.md` and
+//! `orderer-certificates.md` on real clusters under load.
 //! No acknowledged envelope may be lost, all chains must be equal, and unsafe changes must be
 //! rejected before they are submitted.
 
