@@ -3,7 +3,7 @@
 etcd, the API server and the controllers are real. This module replaces the scheduler, the kubelet,
 kube-proxy and DNS. It runs each container as a process with the pod's user, network namespace,
 variables, mounts and probes, on a read-only root with this machine's programs. It pulls no image,
-never restarts a container, and never updates a mounted Secret or ConfigMap.
+starts no sidecar, never restarts a container, and never updates a mounted Secret or ConfigMap.
 """
 
 import base64
@@ -193,7 +193,7 @@ class Pod:
         mounts = [(Path(path), path, True) for path in "/usr /bin /lib /lib64 /etc /dev".split()]
         mounts = [mount for mount in mounts if mount[0].exists()]
         mounts += [(Path("/proc"), "/proc", False), (WORK / "bin", "/usr/local/bin", True)]
-        for mount in container["volumeMounts"]:
+        for mount in container.get("volumeMounts", []):
             source = self.volumes[mount["name"]] / mount.get("subPath", "")
             mounts.append((source, mount["mountPath"], mount.get("readOnly")))
         script = [f"mkdir -p {self.root}", f"mount -t tmpfs root {self.root}"]
@@ -274,6 +274,8 @@ class Pod:
             for volume in self.spec["volumes"]:
                 self.create_volume(volume)
             for container in self.spec.get("initContainers", []) + self.spec["containers"]:
+                if container.get("restartPolicy") == "Always":
+                    continue
                 status = self.run_container(container)
                 if self.deleted.is_set():
                     return

@@ -1,12 +1,15 @@
-"""Installs, uses, upgrades and drains each variant of the Helm chart. Run scripts/test-helm."""
+"""Renders, installs, upgrades and drains each variant of the Helm chart. Run scripts/test-helm."""
 
 import json
 import re
+import subprocess
+import tempfile
 import unittest
 import urllib.request
 from pathlib import Path
 
 import cluster
+import yaml
 from cluster import CORE, HOST, WORK, api, create, get, pods, run, until
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
@@ -16,6 +19,35 @@ PASSWORD = '[pass"${word}#'
 TRUST_PASSWORD = "trust-password"
 TOKEN = "0123456789abcdef" * 2
 MODES = ["hot-cold", "hot-warm", "hot-hot"]
+DIGEST = "sha256:" + "0" * 64
+SIDECAR = {
+    "name": "sidecar",
+    "image": "sidecar",
+    "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+}
+OWN_TERM = {"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "database"}}}
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+# The optional values that apply to every component.
+CUSTOM = {
+    "fullnameOverride": "custom",
+    "nameOverride": "ledger",
+    "commonLabels": {"team": "payments"},
+    "podLabels": {"tier": "backend"},
+    "image": {"repository": "quorate", "digest": DIGEST},
+    "serviceAccount": {"create": True, "name": "account", "annotations": {"role": "ledger"}},
+    "priorityClassName": "ledger",
+    "affinity": {"podAntiAffinity": {REQUIRED: [OWN_TERM]}},
+    "topologySpreadConstraints": [
+        {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway"}
+    ],
+    "extraContainers": [SIDECAR | {"volumeMounts": [{"name": "logs", "mountPath": "/logs"}]}],
+    "proxy": {"extraContainers": [SIDECAR]},
+    "service": {"type": "NodePort", "nodePort": 30100},
+    "networkPolicy": {"enabled": True, "peers": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]},
+    "serviceMonitor": {"enabled": True, "labels": {"team": "payments"}},
+    "prometheusRule": {"enabled": True, "bookUrl": "https://example.com/book/"},
+}
+INGRESS = {"ingress": {"enabled": True, "host": "example.com", "className": "a", "tlsSecret": "b"}}
 servers = []
 
 
@@ -41,23 +73,25 @@ def identity(release):
     """
 
 
-def setUpModule():
+def start_cluster():
     servers.extend(cluster.start())
-    # The Prometheus Operator's resource, without its schema.
+    # The Prometheus Operator's resources, without their schemas.
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    definition = {
-        "metadata": {"name": "servicemonitors.monitoring.coreos.com"},
-        "spec": {
-            "group": "monitoring.coreos.com",
-            "scope": "Namespaced",
-            "names": {"plural": "servicemonitors", "kind": "ServiceMonitor"},
-            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-        },
-    }
-    api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+    for kind in ["ServiceMonitor", "PrometheusRule"]:
+        plural = f"{kind.lower()}s"
+        definition = {
+            "metadata": {"name": f"{plural}.monitoring.coreos.com"},
+            "spec": {
+                "group": "monitoring.coreos.com",
+                "scope": "Namespaced",
+                "names": {"plural": plural, "kind": kind},
+                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+            },
+        }
+        api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
 
     (WORK / "password").write_text(PASSWORD)
-    for release in [*MODES, "restored"]:
+    for release in [*MODES, "restored", "custom"]:
         write_config(f"network/{release}_node.conf", identity(release))
     hosts = ",".join(f"DNS:{name}" for name in ["services", *(f"{mode}-rpc" for mode in MODES)])
     run(f"""
@@ -196,7 +230,19 @@ def scrape(workload):
         yield labels["job"], labels["quorate"], get(request)
 
 
+def helm_test(release, *workloads):
+    """Runs `helm test`, after adding the DNS records of the workloads' headless Services."""
+    for workload in workloads:
+        for pod in members(workload):
+            run(f"echo {pod.ip} {workload} >>hosts")
+    return run(f"helm test {release} --timeout 2m")
+
+
 class Chart(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        start_cluster()
+
     def tearDown(self):
         failures = cluster.failures.copy()
         cluster.failures.clear()
@@ -298,6 +344,17 @@ class Chart(unittest.TestCase):
         helm("hot-hot", {"service": {"type": "LoadBalancer"}, "node": {"replicas": 3}})
         await_healthy("hot-hot-node", 3)
 
+    def test_optional_values(self):
+        priority = {"metadata": {"name": "ledger"}, "value": 1000}
+        api("/apis/scheduling.k8s.io/v1/priorityclasses", priority)
+        values = node_values("custom", "hot-warm", "network/custom") | CUSTOM | INGRESS
+        helm("renamed", values, "--wait")
+        self.check_targets("custom-node", ["custom-node"] * 2, "node")
+        until(lambda: get("https://custom-console:10004/console/login"))
+        helm_test("renamed", "custom-node")
+        # The API server would reject a change of a selector or a volume claim template.
+        self.check_upgrade("renamed", {"commonLabels": {"team": "other"}}, "custom-node")
+
     def test_backup_and_restore(self):
         values = node_values("restored", "hot-hot", "network/restored")
         values["node"]["replicas"] = 1
@@ -341,6 +398,7 @@ class Chart(unittest.TestCase):
         restart(stopped)
         await_healthy("notary-orderer", 3)
         until(lambda: pods["notary-worker-1"].exec("quorate node ping --notary"))
+        until(lambda: helm_test("notary", *workloads))
 
     def test_network_services(self):
         write_config("services/network.conf", 'address = "127.0.0.1:10000"')
@@ -398,6 +456,243 @@ class Chart(unittest.TestCase):
         pod = {"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
         with self.assertRaisesRegex(OSError, "violates PodSecurity"):
             api(f"{CORE}/pods", pod)
+
+
+NODE = {
+    "node": {"legalName": legal_name("a"), "p2pAddress": "a:10002"},
+    "network": {"configMap": "network"},
+    "keys": {"secret": "keys", "passwordSecret": "passwords"},
+    "tls": {"secret": "tls"},
+    "database": {"url": "jdbc:postgresql://db/a", "secret": "database"},
+}
+VARIANTS = {
+    "hot-warm": NODE,
+    "hot-hot": NODE | {"node": NODE["node"] | {"mode": "hot-hot"}},
+    "notary": {
+        "component": "notary-cluster",
+        "notaryCluster": {"secret": "notary"},
+        "network": {"configMap": "network"},
+    },
+    "services": NODE | {"component": "network-services"},
+}
+
+
+def local(*command, input=None):
+    """Runs a program that needs no cluster."""
+    done = subprocess.run(command, input=input, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def offline_helm(command, variant, values, *arguments, chart=CHART):
+    common = {"image": {"repository": "quorate"}, "operations": {"secret": "token"}}
+    text = json.dumps(common | VARIANTS[variant] | values)
+    return local("helm", command, "release", chart, "-f", "-", *arguments, input=text)
+
+
+def render(variant, values, *arguments, chart=CHART):
+    """Returns the objects by kind and name."""
+    text = offline_helm("template", variant, values, *arguments, chart=chart)
+    return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
+
+
+def pod_templates(objects):
+    for (kind, _), item in objects.items():
+        if kind in ["StatefulSet", "Deployment", "Job"]:
+            yield item["spec"]["template"]
+        elif kind == "Pod":
+            yield item
+
+
+def role(labels):
+    return labels.get("app.kubernetes.io/component", "release")
+
+
+def admitted(objects):
+    """Returns the sources that the NetworkPolicies admit, by role and port."""
+
+    def describe(source):
+        if "ipBlock" in source:
+            return "peers"
+        selector = source["podSelector"]
+        return role(selector["matchLabels"]) if selector else "namespace"
+
+    found = {}
+    for (kind, _), item in objects.items():
+        if kind == "NetworkPolicy":
+            target = role(item["spec"]["podSelector"]["matchLabels"])
+            for rule in item["spec"]["ingress"]:
+                sources = {describe(source) for source in rule.get("from", [])} or {"any"}
+                for port in rule.get("ports", [{"port": "any"}]):
+                    found.setdefault(f"{target}:{port['port']}", set()).update(sources)
+    return {key: " ".join(sorted(sources)) for key, sources in found.items()}
+
+
+class Render(unittest.TestCase):
+    """These tests need no cluster."""
+
+    def test_optional_objects_are_off_by_default(self):
+        for variant in VARIANTS:
+            objects = render(variant, {})
+            kinds = {kind for kind, _ in objects}
+            self.assertFalse(kinds & {"ServiceAccount", "Ingress", "PrometheusRule"})
+            proxied = {"node:10006": "any", "node:any": "proxy"}
+            self.assertEqual(admitted(objects), proxied if variant == "hot-warm" else {})
+
+    def test_pod_values_reach_every_pod(self):
+        for variant in VARIANTS:
+            objects = render(variant, CUSTOM)
+            for pod in pod_templates(objects):
+                labels = pod["metadata"]["labels"]
+                spec = pod["spec"]
+                own = {key: text for key, text in labels.items() if key.startswith("app.")}
+                self.assertEqual(labels, own | {"team": "payments", "tier": "backend"})
+                self.assertIn(("ServiceAccount", spec["serviceAccountName"]), objects)
+                self.assertEqual(spec["priorityClassName"], "ledger")
+                selector = {"labelSelector": {"matchLabels": own}}
+                terms = [OWN_TERM, selector | {"topologyKey": "kubernetes.io/hostname"}]
+                self.assertEqual(spec["affinity"], {"podAntiAffinity": {REQUIRED: terms}})
+                [constraint] = CUSTOM["topologySpreadConstraints"]
+                self.assertEqual(spec["topologySpreadConstraints"], [constraint | selector])
+                [container] = spec["containers"]
+                if role(labels) != "proxy":
+                    self.assertEqual(container["image"], f"quorate@{DIGEST}")
+                if role(labels) != "test":
+                    sidecar = spec["initContainers"][0]
+                    self.assertEqual(sidecar, sidecar | SIDECAR | {"restartPolicy": "Always"})
+                if role(labels) in ["migration", "orderer", "network"]:
+                    self.assertIn({"name": "logs", "emptyDir": {}}, spec["volumes"])
+
+    def test_affinity_without_the_built_in_rule(self):
+        values = {"affinity": CUSTOM["affinity"], "antiAffinityTopologyKey": ""}
+        for pod in pod_templates(render("hot-warm", values)):
+            self.assertEqual(pod["spec"]["affinity"], CUSTOM["affinity"])
+
+    def test_names_and_labels(self):
+        for variant in VARIANTS:
+            for (kind, name), item in render(variant, CUSTOM).items():
+                self.assertRegex(name, "^account" if kind == "ServiceAccount" else "^custom")
+                self.assertNotIn("release-", json.dumps(item))
+                self.assertEqual(item["metadata"]["labels"]["team"], "payments")
+                self.assertEqual(item["metadata"]["labels"]["app.kubernetes.io/name"], "ledger")
+                for key in ["selector", "podSelector", "volumeClaimTemplates"]:
+                    self.assertNotRegex(json.dumps(item.get("spec", {}).get(key)), "team|tier")
+
+    def test_migration_hook_has_a_service_account(self):
+        objects = render("hot-warm", CUSTOM)
+        annotations = objects["ServiceAccount", "account-migration"]["metadata"]["annotations"]
+        self.assertEqual((annotations["role"], annotations["helm.sh/hook-weight"]), ("ledger", "-1"))
+        without_hooks = CUSTOM | {"migration": {"useHelmHooks": False}}
+        for values in [without_hooks, {"serviceAccount": {"name": "account"}}]:
+            objects = render("hot-warm", values)
+            self.assertNotIn(("ServiceAccount", "account-migration"), objects)
+            names = {pod["spec"]["serviceAccountName"] for pod in pod_templates(objects)}
+            self.assertEqual(names, {"account"})
+
+    def test_node_ports(self):
+        for variant in VARIANTS:
+            ports = [
+                port["nodePort"]
+                for (kind, _), item in render(variant, CUSTOM).items()
+                if kind == "Service" and item["spec"].get("type") == "NodePort"
+                for port in item["spec"]["ports"]
+            ]
+            self.assertCountEqual(ports, range(30100, 30106 if variant == "notary" else 30101))
+        service = render("services", {"service": {"type": "NodePort"}})["Service", "release"]
+        self.assertNotIn("nodePort", service["spec"]["ports"][0])
+
+    def test_ingress(self):
+        plain = {"tls": {"secret": ""}, "config": "# rpc-without-tls"}
+        for variant, values, target, scheme in [
+            ("hot-warm", {}, "proxy", "https"),
+            ("hot-hot", plain, "node", "http"),
+        ]:
+            objects = render(variant, INGRESS | values)
+            ingress = objects["Ingress", "release-console"]
+            self.assertIn(scheme.upper(), ingress["metadata"]["annotations"].values())
+            self.assertEqual(ingress["spec"]["tls"], [{"hosts": ["example.com"], "secretName": "b"}])
+            [path] = ingress["spec"]["rules"][0]["http"]["paths"]
+            self.assertEqual(path["path"], "/console")
+            backend = path["backend"]["service"]
+            service = objects["Service", backend["name"]]["spec"]
+            self.assertEqual(role(service["selector"]), target)
+            [port] = service["ports"]
+            self.assertEqual([backend["port"]["name"], port["name"], port["appProtocol"]], [scheme] * 3)
+
+    def test_network_policies(self):
+        peers = "peers release"
+        operations = "namespace test"
+        expected = {
+            "hot-warm": {"proxy:10002": peers, "proxy:10003": "namespace", "proxy:10004": "namespace"}
+            | {f"node:{port}": "proxy" for port in (10002, 10003, 10004)}
+            | {"node:10006": "namespace proxy test"},
+            "hot-hot": {"node:10002": peers, "node:10003": "namespace", "node:10004": "namespace"}
+            | {"node:10006": operations, "node:10007": "node"},
+            "notary": {"worker:11002": peers, "worker:10006": operations}
+            | {"orderer:7050": "orderer worker", "orderer:10006": operations},
+            "services": {"network:10000": peers, "network:10006": operations},
+        }
+        for variant, sources in expected.items():
+            objects = render(variant, {"networkPolicy": CUSTOM["networkPolicy"]})
+            self.assertEqual(admitted(objects), sources)
+        self.assertEqual(admitted(render("notary", CUSTOM))["orderer:7050"], peers)
+
+        empty = {"networkPolicy": {"enabled": True, "clients": [], "monitoring": []}}
+        objects = render("hot-hot", empty)
+        sources = {"node:10002": "any", "node:10006": "test", "node:10007": "node"}
+        self.assertEqual(admitted(objects), sources)
+        self.assertIn("0.0.0.0:10007", json.dumps(objects["StatefulSet", "release-node"]))
+
+    def test_packaged_chart_has_the_alert_rules(self):
+        node = ["common", "nodes", "members", "notaries"]
+        with tempfile.TemporaryDirectory() as directory:
+            local("helm", "package", CHART, "--destination", directory)
+            [package] = Path(directory).iterdir()
+            for variant, names in [
+                ("hot-warm", node),
+                ("notary", [*node, "orderers"]),
+                ("services", ["common", "network-services"]),
+            ]:
+                spec = render(variant, CUSTOM, chart=package)["PrometheusRule", "custom"]["spec"]
+                local("promtool", "check", "rules", "/dev/stdin", input=json.dumps(spec))
+                for name, group in zip(names, spec["groups"], strict=True):
+                    text = (DEPLOY / f"prometheus/rules/{name}.yaml").read_text()
+                    text = text.replace("https://book.example", "https://example.com/book")
+                    [source] = yaml.safe_load(text)["groups"]
+                    for rule in source["rules"]:
+                        jobs = "default/custom-(node|worker-[0-9]+|orderer|network)"
+                        rule["expr"] = f'({rule["expr"].strip()}) and on (job) up{{job=~"{jobs}"}}'
+                    self.assertEqual(group, source)
+
+    def test_notes_and_test_pod(self):
+        for variant, command, check in [
+            ("hot-warm", "exec custom-node-1", "custom-node /readyz"),
+            ("notary", "statefulset/custom-worker", "custom-worker /healthz"),
+            ("services", "deployment/custom-network", "custom-network /readyz"),
+        ]:
+            output = offline_helm("install", variant, CUSTOM, "--dry-run=client")
+            self.assertIn(command, output.split("NOTES:")[1])
+            pod = render(variant, CUSTOM)["Pod", "custom-test"]
+            self.assertEqual(pod["metadata"]["annotations"]["helm.sh/hook"], "test")
+            self.assertIn(f"check {check}", pod["spec"]["containers"][0]["command"][-1])
+
+    def test_oldest_kubernetes_version(self):
+        render("hot-warm", {}, "--kube-version", "1.30.0-vendor")
+        with self.assertRaisesRegex(AssertionError, "kubeVersion"):
+            render("hot-warm", {}, "--kube-version", "1.29.9")
+
+    def test_contradictory_values_are_refused(self):
+        for variant, values, reason in [
+            ("notary", INGRESS, "needs component: node"),
+            ("hot-warm", {"ingress": {"enabled": True}}, "set ingress.host"),
+            ("hot-warm", {"service": {"nodePort": 30100}}, "needs service.type"),
+            ("hot-warm", {"prometheusRule": {"enabled": True}}, "needs serviceMonitor"),
+            ("hot-warm", {"podLabels": {"app.kubernetes.io/name": "a"}}, "reserved"),
+            ("hot-warm", {"image": {"digest": "latest"}}, "does not match"),
+            ("hot-warm", {"fullnameOverride": "a.b"}, "no dots"),
+        ]:
+            with self.assertRaisesRegex(AssertionError, reason):
+                render(variant, values)
 
 
 if __name__ == "__main__":

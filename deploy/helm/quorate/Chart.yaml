@@ -3,4 +3,5 @@ name: quorate
 description: A Quorate ledger node, a notary cluster, or the network services
 version: 0.1.0
 appVersion: 0.1.0
-kubeVersion: ">=1.32.0-0"
+# 1.30 is the first version that enables the `sleep` action of the preStop hook by default.
+kubeVersion: ">=1.30.0-0"

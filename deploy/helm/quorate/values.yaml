@@ -1,13 +1,24 @@
-# See docs/how-to/kubernetes.md. No value holds a secret: the chart refers to existing Secrets.
+# See docs/how-to/kubernetes.md and docs/reference/helm-chart.md.
+# No value holds a secret: the chart refers to existing Secrets.
 
 # What this release runs: node, notary-cluster or network-services.
 component: node
+
+# Set these two only at installation.
+# Replaces the release name in the names of all objects, including the volumes.
+fullnameOverride: ""
+# Replaces `quorate` in the label app.kubernetes.io/name. No object name contains the chart's name.
+nameOverride: ""
+# Labels for every object and pod. They never enter a selector or a volume claim template.
+commonLabels: {}
 
 image:
   # Required. Your copy of the image from deploy/images/node.Dockerfile.
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
+  # sha256:… If it is set, the tag is ignored.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -80,9 +91,36 @@ migration:
 
 # The Service for other members. RPC and the web console have a separate, internal Service.
 service:
+  # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
+  # 0 lets Kubernetes choose. A notary cluster takes two consecutive ports per Service from here on.
+  nodePort: 0
   annotations: {}
   loadBalancerSourceRanges: []
+
+# An Ingress for /console/ of a node. Browsers must use HTTPS.
+ingress:
+  enabled: false
+  className: ""
+  # Required.
+  host: ""
+  # A Secret with the certificate for the host. The default is the controller's certificate.
+  tlsSecret: ""
+  # With tls.secret, the controller must connect to the node with TLS. Depending on the controller,
+  # that takes an annotation on the Ingress or on its Service.
+  annotations: {}
+  serviceAnnotations: {}
+
+# Restricts incoming connections. Each list has the format of `from` in a NetworkPolicy.
+networkPolicy:
+  enabled: false
+  # The other members. An empty list admits any source.
+  peers: []
+  # RPC clients, and the Ingress controller. An empty list admits none. The default is the pods of
+  # the release's namespace.
+  clients: [{ podSelector: {} }]
+  # Prometheus, for the operations port. An empty list admits none.
+  monitoring: [{ podSelector: {} }]
 
 # HAProxy, which routes connections to the active instance of a hot-cold or hot-warm node.
 proxy:
@@ -95,6 +133,8 @@ proxy:
   resources:
     requests: { cpu: 50m, memory: 128Mi }
     limits: { memory: 512Mi }
+  # Like extraContainers below, for the proxies' pods.
+  extraContainers: []
 
 # The base directory of each node instance.
 persistence:
@@ -110,6 +150,13 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
+# The alert rules for this release. Needs serviceMonitor.enabled.
+prometheusRule:
+  enabled: false
+  labels: {}
+  # The URL of your copy of the documentation. Without it, the alerts have no runbook_url.
+  bookUrl: ""
+
 # How long a new pod must be ready before an update replaces the next one.
 minReadySeconds: 10
 
@@ -121,7 +168,18 @@ resources:
   requests: { cpu: 500m, memory: 512Mi }
   limits: { memory: 2Gi }
 
-# These apply to every pod.
+# Sidecars for the servers' pods and the migration's. They start before Quorate and stop after it.
+# They can mount `logs` and the entries of `volumes`.
+extraContainers: []
+
+# These apply to every pod, including the proxies, the migration and the test.
+serviceAccount:
+  # With migration.useHelmHooks, this also creates NAME-migration for the Job.
+  create: false
+  # The default is the release name with `create`, and otherwise the namespace's default account.
+  name: ""
+  annotations: {}
+podLabels: {}
 podAnnotations: {}
 podSecurityContext:
   runAsNonRoot: true
@@ -132,5 +190,10 @@ podSecurityContext:
   seccompProfile: { type: RuntimeDefault }
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+# A constraint without a labelSelector counts the pods of the same role.
+topologySpreadConstraints: []
+# The rule of antiAffinityTopologyKey is added to these rules, and a pod must satisfy all of them.
+affinity: {}
 # Replicas of one role never share a value of this label of Kubernetes nodes. "" removes the rule.
 antiAffinityTopologyKey: kubernetes.io/hostname

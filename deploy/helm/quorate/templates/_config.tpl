@@ -51,6 +51,9 @@ rpcSettings { useSsl = true, {{ . }} }
 rpcSettings.trustedProxies = {{ .Values.proxy.podNetworks | toRawJson }}
 {{- end }}
 highAvailability.mode = {{ .Values.node.mode }}
+{{- if and .Values.networkPolicy.enabled (eq .Values.node.mode "hot-hot") }}
+highAvailability.forwardingAddress = "0.0.0.0:10007"
+{{- end }}
 keyStorePassword = ${KEY_STORE_PASSWORD}
 trustStorePassword = ${TRUST_STORE_PASSWORD}
 {{ include "quorate.config.database" . }}
@@ -108,13 +111,13 @@ frontend operations
 backend instances
     option httpchk GET /readyz
     {{- range until (int .Values.node.replicas) }}
-    server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:10006 check
+    server node{{ add1 . }} {{ include "quorate.fullname" $ }}-node-{{ add1 . }}:10006 check
     {{- end }}
 {{ range $name, $port := dict "p2p" 10002 "rpc" 10003 "web" 10004 }}
 listen {{ $name }}
     bind {{ include "quorate.proxyBind" (list $ $port) }}
     {{- range until (int $.Values.node.replicas) }}
-    server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:{{ $port }} track instances/node{{ add1 . }}{{ if ne $name "p2p" }} send-proxy-v2{{ end }}
+    server node{{ add1 . }} {{ include "quorate.fullname" $ }}-node-{{ add1 . }}:{{ $port }} track instances/node{{ add1 . }}{{ if ne $name "p2p" }} send-proxy-v2{{ end }}
     {{- end }}
 {{ end }}
 {{- end }}

@@ -1,10 +1,11 @@
 {{/* The Kubernetes objects of a role. _pod.tpl describes roles. */}}
 
+{{/* A role may also have `objectName` and further `labels`. */}}
 {{- define "quorate.metadata" -}}
 metadata:
   name: {{ default (include "quorate.name" .) .objectName | quote }}
   namespace: {{ quote .root.Release.Namespace }}
-  labels: {{- include "quorate.labels" . | nindent 4 }}
+  labels: {{- include "quorate.labels" (list . .labels) | nindent 4 }}
 {{- end }}
 
 {{/* The pods of a role, with their disruption budget and monitoring. */}}
@@ -18,7 +19,7 @@ spec:
   replicas: {{ .replicas }}
   minReadySeconds: {{ $values.minReadySeconds }}
   selector:
-    matchLabels: {{- include "quorate.labels" . | nindent 6 }}
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
   {{- if .storage }}
   serviceName: {{ include "quorate.name" . }}
   ordinals: { start: 1 }
@@ -54,30 +55,26 @@ spec:
   # Otherwise a database outage, which makes every pod unready, would block all drains.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
-    matchLabels: {{- include "quorate.labels" . | nindent 6 }}
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
 {{- if .monitor }}
 ---
 apiVersion: v1
 kind: Service
-{{ include "quorate.metadata" . }}
-    quorate/metrics: "true"
+{{ include "quorate.metadata" (dict "root" .root "name" .name "labels" (dict "quorate/metrics" "true")) }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "quorate.labels" . | nindent 4 }}
+  selector: {{- include "quorate.selector" . | nindent 4 }}
   ports:
     - { name: operations, port: 10006, targetPort: operations }
 {{- if $values.serviceMonitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-{{ include "quorate.metadata" . }}
-    {{- with $values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+{{ include "quorate.metadata" (dict "root" .root "name" .name "labels" $values.serviceMonitor.labels) }}
 spec:
   selector:
-    matchLabels: {{- include "quorate.labels" . | nindent 6 }}
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
       quorate/metrics: "true"
   endpoints:
     - port: operations
@@ -105,6 +102,14 @@ only the pods with that number, whether or not they are ready. With `public`, ot
 */}}
 {{- define "quorate.service" }}
 {{- $service := .root.Values.service }}
+{{- $nodePort := 0 }}
+{{- if and .public $service.nodePort }}
+{{- if eq $service.type "ClusterIP" }}
+{{- fail "service.nodePort needs service.type NodePort or LoadBalancer" }}
+{{- end }}
+{{- /* The Services of a notary cluster take consecutive ports. */}}
+{{- $nodePort = add $service.nodePort (mul (sub (default 1 .index) 1) (len .ports)) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -113,21 +118,53 @@ kind: Service
   annotations: {{ toJson $service.annotations }}
   {{- end }}
 spec:
-  {{- if and .public (eq $service.type "LoadBalancer") }}
-  type: LoadBalancer
+  {{- if and .public (ne $service.type "ClusterIP") }}
+  type: {{ $service.type }}
+  {{- if eq $service.type "LoadBalancer" }}
   loadBalancerSourceRanges: {{ toJson $service.loadBalancerSourceRanges }}
+  {{- end }}
   # Local preserves the clients' addresses, by which the servers limit requests. It cannot work for
   # a worker and an orderer, which share a Service but not a machine.
   externalTrafficPolicy: {{ empty .index | ternary "Local" "Cluster" }}
   {{- end }}
-  selector: {{- include "quorate.labels" . | nindent 4 }}
+  selector: {{- include "quorate.selector" . | nindent 4 }}
   {{- with .index }}
     apps.kubernetes.io/pod-index: {{ quote . }}
   publishNotReadyAddresses: true
   {{- end }}
   ports:
     {{- range $name, $port := .ports }}
-    - { name: {{ $name }}, port: {{ $port }}, targetPort: {{ $name }} }
+    - name: {{ $name }}
+      port: {{ $port }}
+      targetPort: {{ $name }}
+      {{- if $nodePort }}
+      nodePort: {{ $nodePort }}
+      {{- $nodePort = add1 $nodePort }}
+      {{- end }}
+    {{- end }}
+{{- end }}
+
+{{- define "quorate.serviceAccount" }}
+---
+apiVersion: v1
+kind: ServiceAccount
+{{ include "quorate.metadata" (set . "objectName" (include "quorate.serviceAccountName" .)) }}
+  annotations: {{ merge (dict) (default (dict) .hook) .root.Values.serviceAccount.annotations | toJson }}
+automountServiceAccountToken: false
+{{- end }}
+
+{{/* The NetworkPolicy of the role `name`. Without `from`, one of the `rules` admits any source. */}}
+{{- define "quorate.networkPolicy" }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "quorate.metadata" . }}
+spec:
+  podSelector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  ingress:
+    {{- range .rules }}
+    - {{ toJson . }}
     {{- end }}
 {{- end }}
 
@@ -135,6 +172,12 @@ spec:
 {{- $migration := .root.Values.migration }}
 {{- if $migration.enabled }}
 {{- $pod := include "quorate.pod" . }}
+{{- if and $migration.useHelmHooks .root.Values.serviceAccount.create }}
+{{- include "quorate.serviceAccount" (dict "root" .root "name" .name "hook" (dict
+  "helm.sh/hook" "pre-install,pre-upgrade"
+  "helm.sh/hook-weight" "-1"
+  "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded")) }}
+{{- end }}
 ---
 apiVersion: batch/v1
 kind: Job

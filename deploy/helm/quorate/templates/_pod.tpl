@@ -3,7 +3,7 @@ The parts of a pod. Each template takes a *role*, which is a dictionary that des
 identical pods:
 
   root       the root context
-  name       node, proxy, worker, orderer, network or migration
+  name       node, proxy, worker, orderer, network, migration or test
   replicas   the number of pods
   args       the arguments of `quorate`
   config     the text of the configuration file
@@ -14,20 +14,84 @@ identical pods:
   logs       the size of a second one for the logs, so that they cannot fill the first
   env        additional environment variables by name
   monitor    the Prometheus target label `quorate`, if the pods export metrics
+  hook       the annotations that make a pod a Helm hook
 */}}
 
-{{- define "quorate.name" -}}
-{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" .root.Release.Name) }}
-{{- fail "the release name must start with a letter, and have at most 40 characters and no dots" }}
+{{/* The prefix of all object names. It takes the root context. */}}
+{{- define "quorate.fullname" -}}
+{{- $name := default .Release.Name .Values.fullnameOverride }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" $name) }}
+{{- fail "the release name or fullnameOverride must start with a letter, and have at most 40 characters and no dots" }}
 {{- end }}
-{{- .root.Release.Name }}-{{ .name }}
+{{- $name }}
 {{- end }}
 
-{{- define "quorate.labels" -}}
-app.kubernetes.io/name: quorate
+{{- define "quorate.name" -}}
+{{ include "quorate.fullname" .root }}-{{ .name }}
+{{- end }}
+
+{{/* Selectors are immutable, so they contain neither commonLabels nor podLabels. */}}
+{{- define "quorate.selector" -}}
+app.kubernetes.io/name: {{ default "quorate" .root.Values.nameOverride | quote }}
 app.kubernetes.io/instance: {{ quote .root.Release.Name }}
 {{- with .name }}
 app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- end }}
+
+{{/* It takes a list of a role and further labels, which take precedence over commonLabels. */}}
+{{- define "quorate.labels" -}}
+{{- $role := first . }}
+{{- $labels := mergeOverwrite (dict) $role.root.Values.commonLabels (default (dict) (last .)) }}
+{{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
+{{- if hasKey $labels . }}
+{{- fail (printf "the label %s is reserved for the chart's selectors" .) }}
+{{- end }}
+{{- end }}
+{{- include "quorate.selector" $role | fromYaml | merge $labels | toYaml }}
+{{- end }}
+
+{{- define "quorate.image" -}}
+{{- $image := .root.Values.image -}}
+image: "{{ required "set image.repository" $image.repository }}
+{{- with $image.digest }}@{{ . }}{{ else }}:{{ default .root.Chart.AppVersion $image.tag }}{{ end }}"
+imagePullPolicy: {{ $image.pullPolicy }}
+{{- end }}
+
+{{/*
+The name of a role's ServiceAccount, or nothing for the namespace's default. A hook runs before Helm
+creates the release's ServiceAccount, so the migration then has its own.
+*/}}
+{{- define "quorate.serviceAccountName" -}}
+{{- $values := .root.Values }}
+{{- if $values.serviceAccount.create }}
+{{- default (include "quorate.fullname" .root) $values.serviceAccount.name }}
+{{- if and (eq (default "" .name) "migration") $values.migration.useHelmHooks }}-migration{{ end }}
+{{- else }}
+{{- $values.serviceAccount.name }}
+{{- end }}
+{{- end }}
+
+{{/* `affinity`, with one more required anti-affinity term for antiAffinityTopologyKey. */}}
+{{- define "quorate.affinity" -}}
+{{- $affinity := deepCopy .root.Values.affinity }}
+{{- with .root.Values.antiAffinityTopologyKey }}
+{{- $selector := dict "matchLabels" (include "quorate.selector" $ | fromYaml) }}
+{{- $rules := default (dict) $affinity.podAntiAffinity }}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $terms := append (default (list) (get $rules $key)) (dict "topologyKey" . "labelSelector" $selector) }}
+{{- $affinity = set $affinity "podAntiAffinity" (set $rules $key $terms) }}
+{{- end }}
+{{- with $affinity }}{{ toYaml . }}{{ end }}
+{{- end }}
+
+{{/*
+It takes a list of containers, and returns them as native sidecars. Unlike ordinary containers, they
+start before the server, stop after it, and do not keep a Job from completing.
+*/}}
+{{- define "quorate.sidecars" -}}
+{{- range . }}
+    - {{ merge (dict "restartPolicy" "Always") . | toJson }}
 {{- end }}
 {{- end }}
 
@@ -44,9 +108,16 @@ before Helm has created anything else.
 {{- define "quorate.podHeader" -}}
 {{- $values := .root.Values -}}
 metadata:
-  labels: {{- include "quorate.labels" . | nindent 4 }}
-  annotations: {{- merge (dict "quorate/config" (default "" .config)) $values.podAnnotations | toYaml | nindent 4 }}
+  {{- if .hook }}
+  name: {{ include "quorate.name" . }}
+  namespace: {{ quote .root.Release.Namespace }}
+  {{- end }}
+  labels: {{- include "quorate.labels" (list . $values.podLabels) | nindent 4 }}
+  annotations: {{- merge (dict "quorate/config" (default "" .config)) (default (dict) .hook) $values.podAnnotations | toYaml | nindent 4 }}
 spec:
+  {{- with include "quorate.serviceAccountName" . }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
   automountServiceAccountToken: false
   # Service links could start with QUORATE_ or ORDERER_, which override the configuration.
   enableServiceLinks: false
@@ -55,13 +126,18 @@ spec:
   imagePullSecrets: {{ toJson $values.imagePullSecrets }}
   nodeSelector: {{ toJson $values.nodeSelector }}
   tolerations: {{ toJson $values.tolerations }}
-  {{- with $values.antiAffinityTopologyKey }}
-  affinity:
-    podAntiAffinity:
-      requiredDuringSchedulingIgnoredDuringExecution:
-        - topologyKey: {{ quote . }}
-          labelSelector:
-            matchLabels: {{- include "quorate.labels" $ | nindent 14 }}
+  {{- with $values.priorityClassName }}
+  priorityClassName: {{ quote . }}
+  {{- end }}
+  {{- with include "quorate.affinity" . }}
+  affinity: {{- nindent 4 . }}
+  {{- end }}
+  {{- with $values.topologySpreadConstraints }}
+  {{- $ownPods := dict "matchLabels" (include "quorate.selector" $ | fromYaml) }}
+  topologySpreadConstraints:
+    {{- range . }}
+    - {{ hasKey . "labelSelector" | ternary . (set (deepCopy .) "labelSelector" $ownPods) | toJson }}
+    {{- end }}
   {{- end }}
   volumes:
     - name: config
@@ -108,8 +184,7 @@ lifecycle:
 {{/* What all containers that run Quorate have in common. It ends with the volume mounts. */}}
 {{- define "quorate.container" -}}
 {{- $values := .root.Values -}}
-image: "{{ required "set image.repository" $values.image.repository }}:{{ default .root.Chart.AppVersion $values.image.tag }}"
-imagePullPolicy: {{ $values.image.pullPolicy }}
+{{ include "quorate.image" . }}
 workingDir: /node
 resources: {{ toJson $values.resources }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -181,7 +256,7 @@ volumeMounts:
     - { name: tmp, emptyDir: {} }
     {{- if .storage }}
     - name: stopped
-      configMap: { name: {{ .root.Release.Name }}-stopped, optional: true }
+      configMap: { name: {{ include "quorate.fullname" .root }}-stopped, optional: true }
     {{- else }}
     - { name: data, emptyDir: {} }
     {{- end }}
@@ -211,11 +286,17 @@ volumeMounts:
     {{- if and $values.network.configMap (has .name (list "node" "worker")) }}
     - { name: network, configMap: { name: {{ quote $values.network.configMap }} } }
     {{- end }}
+    {{- if and $values.extraContainers (not .logs) }}
+    {{- /* A sidecar that mounts this volume must be valid in every pod. */}}
+    - { name: logs, emptyDir: {} }
+    {{- end }}
     {{- range $values.volumes }}
     - {{ toJson . }}
     {{- end }}
+  {{- if or .storage $values.extraContainers }}
+  initContainers: {{- include "quorate.sidecars" $values.extraContainers }}
+  {{- end }}
   {{- if .storage }}
-  initContainers:
     - name: prepare
       command:
         - sh
@@ -251,6 +332,9 @@ volumeMounts:
 
 {{- define "quorate.proxyPod" -}}
 {{- include "quorate.podHeader" . }}
+  {{- with .root.Values.proxy.extraContainers }}
+  initContainers: {{- include "quorate.sidecars" . }}
+  {{- end }}
   containers:
     - name: proxy
       image: {{ quote .root.Values.proxy.image }}

@@ -1,4 +1,5 @@
 {{- if eq .Values.component "network-services" }}
+{{- $fullname := include "quorate.fullname" . }}
 {{- $config := include "quorate.config.network" . }}
 {{- $ports := dict "network" 10000 }}
 
@@ -16,6 +17,6 @@
   "config" $config) }}
 
 {{- include "quorate.service" (dict "root" . "name" "network" "public" true
-  "objectName" .Release.Name
+  "objectName" $fullname
   "ports" $ports) }}
 {{- end }}

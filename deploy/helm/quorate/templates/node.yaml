@@ -1,4 +1,5 @@
 {{- if eq .Values.component "node" }}
+{{- $fullname := include "quorate.fullname" . }}
 {{- $config := include "quorate.config.node" . }}
 {{- $ports := dict "p2p" 10002 "rpc" 10003 "web" 10004 }}
 
@@ -35,29 +36,16 @@ routes the traffic.
 {{- /* Unlike a pod's address, a Service's never changes, so no failover waits for a DNS cache. */}}
 {{- range until (int .Values.node.replicas) }}
 {{- include "quorate.service" (dict "root" $ "name" "node" "index" (add1 .)
-  "objectName" (printf "%s-node-%d" $.Release.Name (add1 .))
+  "objectName" (printf "%s-node-%d" $fullname (add1 .))
   "ports" (merge (dict "operations" 10006) $ports)) }}
 {{- end }}
----
-# The node trusts the PROXY header on its RPC and web ports, so only the proxies may reach them.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-{{ include "quorate.metadata" (dict "root" . "name" "node") }}
-spec:
-  podSelector:
-    matchLabels: {{- include "quorate.labels" (dict "root" . "name" "node") | nindent 6 }}
-  ingress:
-    - ports: [{ port: 10006 }]
-    - from:
-        - podSelector:
-            matchLabels: {{- include "quorate.labels" (dict "root" . "name" "proxy") | nindent 14 }}
 {{- end }}
 
 {{- $frontend := $hasProxy | ternary "proxy" "node" }}
 {{- include "quorate.service" (dict "root" . "name" $frontend "public" true
-  "objectName" .Release.Name
+  "objectName" $fullname
   "ports" (dict "p2p" (splitList ":" .Values.node.p2pAddress | last))) }}
 {{- include "quorate.service" (dict "root" . "name" $frontend
-  "objectName" (printf "%s-rpc" .Release.Name)
+  "objectName" (printf "%s-rpc" $fullname)
   "ports" (omit $ports "p2p")) }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- if eq .Values.component "notary-cluster" }}
+{{- $fullname := include "quorate.fullname" . }}
 {{- $cluster := .Values.notaryCluster }}
 
 {{- /* /readyz also succeeds on a worker that does not sign, so it cannot pace updates. */}}
@@ -39,7 +40,7 @@ only to the pod that has a port with that name.
 */}}
 {{- range until (max $cluster.workers $cluster.orderers | int) }}
 {{- include "quorate.service" (dict "root" $ "index" (add1 .) "public" true
-  "objectName" (printf "%s-%d" $.Release.Name (add1 .))
+  "objectName" (printf "%s-%d" $fullname (add1 .))
   "ports" (dict "p2p" 11002 "ordering" 7050)) }}
 {{- end }}
 {{- end }}

@@ -1,0 +1,1 @@
+../../../prometheus/rules/network-services.yaml

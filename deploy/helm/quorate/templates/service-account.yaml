@@ -1,0 +1,3 @@
+{{- if .Values.serviceAccount.create }}
+{{- include "quorate.serviceAccount" (dict "root" .) }}
+{{- end }}
