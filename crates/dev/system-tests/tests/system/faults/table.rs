@@ -25,6 +25,7 @@ use crate::faults::support::network::Network;
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
 const GUIDE: &str = include_str!("../../../../../../docs/reference/failure-scenarios.md");
+const MONITORING_GUIDE: &str = include_str!("../../../../../../docs/how-to/monitor-a-node.md");
 
 /// A request for health that starts within this time must name the fault.
 const DETECTION_LIMIT: Duration = Duration::from_secs(10);
@@ -324,10 +325,20 @@ async fn check_stuck(node: &LocalNode) -> Result<()> {
     Ok(())
 }
 
+fn liveness_page() -> String {
+    let query = MONITORING_GUIDE.split('`').find(|code| code.starts_with("?exclude="));
+    format!("/healthz{}", query.expect("monitor-a-node.md must have the liveness URL"))
+}
+
+/// The tests that use the URL run only in the full tier.
+#[test]
+fn guide_has_the_liveness_url() {
+    assert!(liveness_page().contains("exclude=database"));
+}
+
 /// Polls the liveness URL that the guide recommends. Returns only if a probe fails.
 async fn probe_liveness(node: &LocalNode) -> Result<()> {
-    let query = GUIDE.split('`').find(|code| code.starts_with("?exclude="));
-    let page = format!("/healthz{}", query.context("the guide has no liveness URL")?);
+    let page = liveness_page();
     loop {
         let (status, body) = node.get(&page).await.with_context(|| node.tail())?;
         ensure!(status == 200, "{} fails its liveness probe: {body}", node.label);
