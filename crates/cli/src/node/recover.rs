@@ -131,12 +131,12 @@ pub(super) async fn run(
         show!("NOT ASKED: {members}");
     }
     print_deposits(&report.deposits, options.dry_run);
-    print_notary_failures(&report.notaries);
+    print_notary_failures(&report.notaries)?;
     if !options.dry_run {
         print_counts(&report);
     }
-    print_signed(&report.signed);
-    print_states(&report, options.dry_run);
+    print_signed(&report.signed)?;
+    print_states(&report, options.dry_run)?;
     print_conclusion(&report, options.dry_run);
     Ok(exit_code(report.is_complete()))
 }
@@ -257,16 +257,17 @@ pub(super) fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) ->
     }
 }
 
-fn print_notary_failures(notaries: &NotaryReport) {
+fn print_notary_failures(notaries: &NotaryReport) -> Result<()> {
     for (notary, totals) in &notaries.retired {
         show!(
             "{notary}: has RETIRED. Move these states to its successor with quorate.ChangeNotary:"
         );
-        print_totals(totals);
+        print_totals(totals)?;
     }
     for (notary, reason) in &notaries.failures {
         show!("{notary}: DID NOT RESPOND as a notary, so its states are unchecked: {reason}");
     }
+    Ok(())
 }
 
 fn print_counts(report: &RecoveryReport) {
@@ -282,15 +283,21 @@ fn print_counts(report: &RecoveryReport) {
     show!("Flows ended with an unknown outcome: {}", report.ended_flows);
 }
 
-fn print_totals(totals: &StateTotals) {
+fn print_totals(totals: &StateTotals) -> Result<()> {
     for line in totals.lines() {
-        show!("  {line}");
+        show!("  {}", line.map_err(RecoveryError::TemporaryDirectory)?);
     }
+    Ok(())
 }
 
-fn print_signed(signed: &OwnSignatureReport) {
+fn print_signed(signed: &OwnSignatureReport) -> Result<()> {
+    if signed.is_damaged {
+        show!(
+            "DAMAGED: a part of an earlier recovery's report is unreadable. Use its printed copy."
+        );
+    }
     if signed.transactions.count == 0 {
-        return;
+        return Ok(());
     }
     show!(
         "The database lacked {} transaction(s) with this node's signature. Unless you have \
@@ -300,45 +307,46 @@ fn print_signed(signed: &OwnSignatureReport) {
     print_examples(&signed.transactions, ToString::to_string);
     if !signed.created.is_empty() {
         show!("They have issued these amounts, and created or changed these other states:");
-        print_totals(&signed.created);
+        print_totals(&signed.created)?;
         if signed.lacks_inputs {
             show!("These amounts may include payments, because some inputs were only in archives.");
         }
     }
+    Ok(())
 }
 
-fn print_states(report: &RecoveryReport, dry_run: bool) {
+fn print_states(report: &RecoveryReport, dry_run: bool) -> Result<()> {
     let notaries = &report.notaries;
     let tense = if dry_run { "WILL BE " } else { "" };
     if !notaries.recoverable.is_empty() {
         show!("The transactions that spent these states will be recovered:");
-        print_totals(&notaries.recoverable);
+        print_totals(&notaries.recoverable)?;
     }
     if notaries.spent_elsewhere.count > 0 {
         show!(
             "{tense}LOST: no member returned the transactions that spent these states, so the vault \
              lacks their outputs, such as change:"
         );
-        print_totals(&notaries.lost);
+        print_totals(&notaries.lost)?;
         print_examples(&notaries.spent_elsewhere, ToString::to_string);
     }
     if !report.lost_with_key.is_empty() {
         show!(
             "{tense}LOST: the key store lacks the secret of the fresh keys that own these states:"
         );
-        print_totals(&report.lost_with_key);
+        print_totals(&report.lost_with_key)?;
     }
     let forgeries = &notaries.forgeries;
     if forgeries.forged > 0 {
         show!("FORGED with a retired notary's key, so these states cannot be spent:");
-        print_totals(&forgeries.forged_totals);
+        print_totals(&forgeries.forged_totals)?;
     }
     if forgeries.movable.count > 0 {
         show!(
             "Forgeries have consumed these genuine states. To get them back, move them to their \
              notary's successor with quorate.ChangeNotary:"
         );
-        print_totals(&forgeries.movable_totals);
+        print_totals(&forgeries.movable_totals)?;
         print_examples(&forgeries.movable, ToString::to_string);
     }
     if !report.held.is_empty() {
@@ -349,6 +357,7 @@ fn print_states(report: &RecoveryReport, dry_run: bool) {
             show!("  {tx}: {description}");
         }
     }
+    Ok(())
 }
 
 /// Prints the result, and only those next steps that can change it.

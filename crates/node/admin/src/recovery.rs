@@ -36,7 +36,6 @@ use quorate_node_flow_runner::deposits::repair;
 use quorate_node_flow_runner::forgeries::TRIGGER_SETTING;
 use quorate_node_network::ledger_queries;
 use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
-use serde::{Deserialize, Serialize};
 
 use self::deposits::DepositRecovery;
 use self::ledger::Ledger;
@@ -164,6 +163,9 @@ impl RecoveryReport {
         if !self.lost_with_key.is_empty() {
             problems.push(format!("the key store lacks the keys of {}", self.lost_with_key));
         }
+        if self.signed.is_damaged {
+            problems.push("the stored report of an earlier recovery is damaged".to_owned());
+        }
         if let Some(first) = self.held.values().next() {
             problems.push(format!("{} transaction(s) are held, such as {first}", self.held.len()));
         }
@@ -227,7 +229,7 @@ impl RecoveryReport {
 /// The transactions with the signature of the node, an account or a fresh key that recoveries have added
 /// since the last acknowledgement. Unless the database was restored, a copy of the node or a thief has
 /// made them.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default)]
 pub struct OwnSignatureReport {
     /// Their IDs.
     pub transactions: Examples<TxId>,
@@ -236,6 +238,8 @@ pub struct OwnSignatureReport {
     pub created: StateTotals,
     /// Whether some inputs were only in archives, so that `created` may include payments.
     pub lacks_inputs: bool,
+    /// Whether a part of an earlier recovery's report cannot be read, so that amounts are missing.
+    pub is_damaged: bool,
 }
 
 /// What the notaries' workers returned of the node's deposits.
@@ -346,7 +350,7 @@ impl ForgeryReport {
 }
 
 /// The number of items of some kind, and the first [`MAX_EXAMPLES`] of them.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Examples<T> {
     /// The number of all items.
     pub count: u64,
@@ -533,7 +537,7 @@ async fn fetch(
     let notaries = notaries::compare(ledger, findings, on_progress).await?;
     // This comes last, so that the comparison does not report the same states.
     Box::pin(lost_keys::remove_states(ledger, on_progress)).await?;
-    let (signed, lost_with_key) = ledger.take_report();
+    let (signed, lost_with_key) = ledger.take_report().await;
     Ok(RecoveryReport {
         ended_flows: 0,
         deposits: deposits.report,

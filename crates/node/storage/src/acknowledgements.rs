@@ -11,8 +11,14 @@ use crate::sql::values;
 /// How long an acknowledgement waits for a lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the name of a part of a setting that is too large for one row.
+pub fn setting_part(setting: &str, part: impl std::fmt::Display) -> String {
+    format!("{setting}#part{part}")
+}
+
 impl Store {
-    /// Sets or deletes settings atomically. This needs no lease, and notifies no instance.
+    /// Sets or deletes settings atomically. This needs no lease, and notifies no instance. The
+    /// [parts](setting_part) of each setting are deleted.
     ///
     /// # Errors
     /// Returns [`Error::Quarantined`] if the database awaits or undergoes a recovery.
@@ -22,8 +28,9 @@ impl Store {
         let mut connection = begin(self, LOCK_TIMEOUT).await?;
         RowLock::Settings.acquire(&mut connection).await?;
         for (name, value) in settings {
-            let sql = "DELETE FROM settings WHERE name = $1";
-            connection.execute(operation, sql, values![*name]).await?;
+            let sql = "DELETE FROM settings WHERE name = $1 OR SUBSTR(name, 1, LENGTH($2)) = $2";
+            let parts = setting_part(name, "");
+            connection.execute(operation, sql, values![*name, parts]).await?;
             if let Some(value) = value {
                 let sql = "INSERT INTO settings (name, value) VALUES ($1, $2)";
                 connection.execute(operation, sql, values![*name, value.as_str()]).await?;

@@ -107,6 +107,7 @@ mod spends;
 mod spent;
 mod sql;
 mod staging;
+mod tally;
 mod timeline;
 mod unit;
 mod vacuum;
@@ -120,6 +121,7 @@ use std::sync::Arc;
 
 use quorate_ledger::schema::MappedSchema;
 
+pub use acknowledgements::setting_part;
 pub use activity::{ACTIVITY_INTERVAL, ACTIVITY_RETENTION, Activity, ActivityStep};
 pub use adhoc_query::AdHocQueryError;
 pub use archive::{
@@ -170,6 +172,7 @@ pub use spends::{
     ReplicaUpdate, Spends,
 };
 pub use spent::{DoubleSpend, SpentState};
+pub use tally::Tally;
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
     NotaryCommit, NotaryEntry, NotaryRepair, Operation, Queued, ReceiveOutcome, Received,

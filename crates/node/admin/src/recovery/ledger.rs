@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_flow::{AttachmentHandle, Audience, Finality, Recording, StatesToRecord};
 use quorate_identity::X500Name;
 use quorate_ledger::{
-    AttachmentId, SignedTransaction, StateAndRef, StateRef, Timestamp, TxId, WireTransaction,
+    AttachmentId, SignedTransaction, StateAndRef, StateRef, TxId, WireTransaction,
 };
 use quorate_node::restore::{self, RecoveryError};
 use quorate_node::{Findings, LEASE_RESOURCE, OfflineNode};
@@ -19,12 +19,12 @@ use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_runtime::tasks::lock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Policy};
 use quorate_storage::{
-    DatabaseUrl, Error, Holding, Operation, Options, Store, StoredTransaction, UnitOfWork, Writer,
-    migrate,
+    DatabaseUrl, Error, Holding, Operation, Options, Store, StoredTransaction, Tally, UnitOfWork,
+    Writer, migrate, setting_part,
 };
 use serde::{Deserialize, Serialize};
 
-use super::totals::Creation;
+use super::totals::Sums;
 use super::{OwnSignatureReport, StateTotals, consent};
 
 pub(super) struct Ledger<'a> {
@@ -38,35 +38,67 @@ pub(super) struct Ledger<'a> {
     keeps_flows: bool,
     /// Set once a lost transaction has shown that the node uses fresh keys.
     hides_history: AtomicBool,
-    /// The recordings with the node's signature that are not committed yet.
-    uncounted: Mutex<BTreeSet<TxId>>,
-    unacknowledged: Mutex<Unacknowledged>,
+    /// The recordings with the node's signature that are not committed yet, each with the states that
+    /// it would add if it were not held.
+    uncounted: Mutex<BTreeMap<TxId, StatesToRecord>>,
+    /// Locked during a commit, so that the parts are stored in order.
+    unacknowledged: tokio::sync::Mutex<Unacknowledged>,
     needed_archives: Mutex<BTreeSet<String>>,
 }
 
-/// The parts of the report that a later run cannot find again.
-#[derive(Serialize, Deserialize)]
+/// What the report must say that a later run cannot find again. It is stored in the parts of
+/// [`Findings::TOTALS_SETTING`].
+#[derive(Default)]
 struct Unacknowledged {
-    /// The start of the first recovery that has added to them, by the database's clock.
-    since: Timestamp,
+    parts: u64,
+    /// The sum of the parts.
     signed: OwnSignatureReport,
+    /// The IDs in the parts.
+    counted: Tally,
+    /// Whether a recovery has marked states whose keys are lost. The vault has those states, so the
+    /// setting only has to exist.
+    has_lost_keys: bool,
     lost_with_key: StateTotals,
 }
 
+/// What one commit has added in the node's name.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Part {
+    transactions: Vec<TxId>,
+    created: Sums,
+    lacks_inputs: bool,
+}
+
 impl Unacknowledged {
-    async fn load(store: &Store) -> Result<Self, Error> {
-        let stored = store.setting(Findings::TOTALS_SETTING).await?;
-        let since = store.recording_time().await?;
-        Ok(stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_else(|| Self {
-            since,
-            signed: OwnSignatureReport::default(),
-            lost_with_key: StateTotals::default(),
-        }))
+    async fn load(store: &Store) -> Result<Self, RecoveryError> {
+        let has_lost_keys = store.setting(Findings::TOTALS_SETTING).await?.is_some();
+        let mut report = Self { has_lost_keys, ..Self::default() };
+        while let Some(text) = store.setting(&report.next_part()).await? {
+            let part = serde_json::from_str(&text);
+            // Failing would keep the node in quarantine, where nothing can be acknowledged.
+            report.signed.is_damaged |= part.is_err();
+            report.add(&part.unwrap_or_default())?;
+        }
+        Ok(report)
     }
 
-    fn add_to(&self, unit: &mut UnitOfWork) {
-        let text = serde_json::to_string(self).expect("a report serialises to JSON");
-        unit.settings.push((Findings::TOTALS_SETTING.to_owned(), Some(text)));
+    fn next_part(&self) -> String {
+        setting_part(Findings::TOTALS_SETTING, self.parts)
+    }
+
+    fn add(&mut self, part: &Part) -> Result<(), RecoveryError> {
+        self.parts += 1;
+        for id in &part.transactions {
+            self.signed.transactions.add(*id);
+            self.counted.add(&id.to_string(), 1, 0).map_err(RecoveryError::TemporaryDirectory)?;
+        }
+        self.signed.lacks_inputs |= part.lacks_inputs;
+        self.signed.created.add_sums(&part.created)
+    }
+
+    fn has_counted(&self, id: TxId) -> Result<bool, RecoveryError> {
+        self.counted.contains(&id.to_string()).map_err(RecoveryError::TemporaryDirectory)
     }
 }
 
@@ -115,8 +147,8 @@ impl<'a> Ledger<'a> {
         node: &'a OfflineNode,
         writer: &'a Writer,
         keeps_flows: bool,
-    ) -> Result<Self, Error> {
-        let unacknowledged = Mutex::new(Unacknowledged::load(&node.prepared.store).await?);
+    ) -> Result<Self, RecoveryError> {
+        let unacknowledged = Unacknowledged::load(&node.prepared.store).await?.into();
         let contracts = node.prepared.contracts(writer, node.peers());
         let forgeries = Box::new(Forgeries::new(
             node.prepared.store.clone(),
@@ -156,7 +188,7 @@ impl<'a> Ledger<'a> {
     ) -> Recording {
         let is_new = is_new(before.map(|it| it.states), states);
         if is_new && consent::has_signed(self.node, &transaction) {
-            lock(&self.uncounted).insert(transaction.id());
+            lock(&self.uncounted).insert(transaction.id(), states);
         }
         let is_hidden = before.is_some() || self.hides_history.load(Ordering::Relaxed);
         Recording { transaction, states, finality, is_hidden }
@@ -168,39 +200,33 @@ impl<'a> Ledger<'a> {
         &self,
         mut unit: UnitOfWork,
     ) -> Result<(), RecoveryError> {
-        let is_own = |it: &&Recording| lock(&self.uncounted).remove(&it.transaction.id());
-        let own = Vec::from_iter(unit.recordings.iter().filter(is_own));
+        let mut report = self.unacknowledged.lock().await;
+        let own = BTreeMap::from_iter(unit.recordings.iter().filter_map(|it| {
+            let id = it.transaction.id();
+            Some((id, (it.transaction.wire(), lock(&self.uncounted).remove(&id)?)))
+        }));
+        let mut part = Part::default();
         if !own.is_empty() {
-            let ids = Vec::from_iter(own.iter().map(|it| it.transaction.id()));
-            let stored = self.transactions(&ids).await?;
+            let ids = Vec::from_iter(own.keys().copied());
             let archived = self.node.prepared.store.tombstones(&ids).await?;
-            let since = lock(&self.unacknowledged).since;
             let batch = BTreeMap::from_iter(
                 unit.recordings.iter().map(|it| (it.transaction.id(), &it.transaction)),
             );
-            let mut unreported = Vec::new();
-            for Recording { transaction, states, .. } in own {
-                let id = transaction.id();
-                let is_unreported = match archived.get(&id) {
-                    Some(before) => is_new(Some(*before), *states),
-                    // A recovery has counted what it has stored as a backchain, or has held.
-                    None => stored.get(&id).is_none_or(|it| it.recorded_at < since),
-                };
-                if is_unreported {
-                    unreported.push((id, self.creation_of(transaction.wire(), &batch).await?));
+            for (id, (wire, states)) in own {
+                if is_new(archived.get(&id).copied(), states) && !report.has_counted(id)? {
+                    part.transactions.push(id);
+                    part.lacks_inputs |=
+                        !self.add_creation(wire, &batch, &mut part.created).await?;
                 }
             }
-            let mut report = lock(&self.unacknowledged);
-            for (id, creation) in unreported {
-                report.signed.transactions.add(id);
-                report.signed.lacks_inputs |= creation.lacks_inputs;
-                report.signed.created.add_creation(creation);
-            }
-            report.add_to(&mut unit);
+        }
+        if !part.transactions.is_empty() {
+            let text = serde_json::to_string(&part).expect("a report serialises to JSON");
+            unit.settings.push((report.next_part(), Some(text)));
         }
         self.note_archived_parents(&unit.recordings).await?;
         self.writer.commit(unit).await?;
-        Ok(())
+        if part.transactions.is_empty() { Ok(()) } else { report.add(&part) }
     }
 
     /// A deposit omits the parents that the node had, and a restore may have undone their import.
@@ -233,15 +259,16 @@ impl<'a> Ledger<'a> {
         lock(&self.needed_archives).clone()
     }
 
-    /// Finds the inputs in `batch` or in the database.
-    async fn creation_of(
+    /// Adds what a transaction has created. Returns whether `batch` or the database had all its inputs.
+    async fn add_creation(
         &self,
         wire: &WireTransaction,
         batch: &BTreeMap<TxId, &SignedTransaction>,
-    ) -> Result<Creation, Error> {
+        sums: &mut Sums,
+    ) -> Result<bool, Error> {
         // It keeps the amounts, but may change the type of the states.
         if wire.is_contract_upgrade() {
-            return Ok(Creation::default());
+            return Ok(true);
         }
         let mut parents = BTreeSet::from_iter(wire.inputs().iter().map(|input| input.tx));
         parents.retain(|id| !batch.contains_key(id));
@@ -251,41 +278,35 @@ impl<'a> Ledger<'a> {
             let parent = in_batch.or_else(|| stored.get(&input.tx).map(|it| &it.transaction))?;
             Some(parent.wire().output(input.index)?.state)
         });
-        Ok(Creation::of(self.node, inputs, wire.outputs()))
+        let mut has_all = true;
+        let inputs = inputs.inspect(|input| has_all &= input.is_some());
+        sums.add_creation(self.node, inputs.flatten(), wire.outputs());
+        Ok(has_all)
     }
 
     /// Marks states whose keys are lost, and adds them to the report in the same commit.
     pub(super) async fn commit_lost(&self, states: Vec<StateAndRef>) -> Result<(), RecoveryError> {
         let references = states.iter().map(|it| it.reference).collect();
         let mut unit = UnitOfWork::of(Operation::MarkKeyLost { states: references, is_lost: true });
-        {
-            let mut report = lock(&self.unacknowledged);
-            states.iter().for_each(|it| report.lost_with_key.add_as_own(self.node, &it.state));
-            report.add_to(&mut unit);
-        }
+        let mut report = self.unacknowledged.lock().await;
+        report.has_lost_keys = true;
+        unit.settings.push((Findings::TOTALS_SETTING.to_owned(), Some(String::new())));
         self.writer.commit(unit).await?;
-        Ok(())
+        states.iter().try_for_each(|it| report.lost_with_key.add_as_own(self.node, &it.state))
     }
 
-    /// Replaces the states with lost keys in the report with all that remain, unless it has none.
-    pub(super) async fn correct_lost(&self, remaining: StateTotals) -> Result<(), RecoveryError> {
-        let mut unit = UnitOfWork::new();
-        {
-            let mut report = lock(&self.unacknowledged);
-            if report.lost_with_key.is_empty() {
-                return Ok(());
-            }
-            report.lost_with_key = remaining;
-            report.add_to(&mut unit);
+    /// Reports the states that are still marked, unless the operator has acknowledged all of them.
+    pub(super) async fn report_marked(&self, marked: StateTotals) {
+        let mut report = self.unacknowledged.lock().await;
+        if report.has_lost_keys {
+            report.lost_with_key = marked;
         }
-        self.writer.commit(unit).await?;
-        Ok(())
     }
 
     /// Returns what this and the unacknowledged recoveries have added in the node's name, and the
     /// states whose keys they have found to be lost.
-    pub(super) fn take_report(&self) -> (OwnSignatureReport, StateTotals) {
-        let mut report = lock(&self.unacknowledged);
+    pub(super) async fn take_report(&self) -> (OwnSignatureReport, StateTotals) {
+        let mut report = self.unacknowledged.lock().await;
         (std::mem::take(&mut report.signed), std::mem::take(&mut report.lost_with_key))
     }
 

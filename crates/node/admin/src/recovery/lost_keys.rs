@@ -61,13 +61,16 @@ async fn clear_marks(ledger: &Ledger<'_>) -> Result<(), RecoveryError> {
     let mut after = None;
     loop {
         let page = store.states_with_lost_keys(after, MARKED_PER_PAGE).await?;
-        let Some(last) = page.last() else { return ledger.correct_lost(remaining).await };
+        let Some(last) = page.last() else {
+            ledger.report_marked(remaining).await;
+            return Ok(());
+        };
         after = Some(*last);
         let mut states = Vec::new();
         for (reference, state) in store.states(&page).await? {
             match relevance.is_relevant(&state.participants) {
                 true => states.push(reference),
-                false => remaining.add_as_own(node, &state),
+                false => remaining.add_as_own(node, &state)?,
             }
         }
         if !states.is_empty() {

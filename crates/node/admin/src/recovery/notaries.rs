@@ -149,7 +149,7 @@ impl Comparison<'_> {
             inputs.retain(|input| stored.is_final && !self.forged.contains(&input.tx));
             for page in inputs.chunks(TRANSACTIONS_PER_PAGE as usize) {
                 for (input, state) in store.states(page).await? {
-                    self.report_if_movable(input, &state).await;
+                    self.report_if_movable(input, &state).await?;
                 }
             }
         }
@@ -204,7 +204,7 @@ impl Comparison<'_> {
                 let spent = network.notary_histories().consumers(former, &[reference]).await;
                 if spent.is_ok_and(|spent| spent.is_empty()) {
                     unspent.insert(reference);
-                    self.report_if_movable(reference, &state).await;
+                    self.report_if_movable(reference, &state).await?;
                 }
             }
         }
@@ -213,15 +213,20 @@ impl Comparison<'_> {
     }
 
     /// Reports a consumed state of this node if its notary has retired, and no notary has spent it.
-    async fn report_if_movable(&mut self, reference: StateRef, state: &TransactionState) {
+    async fn report_if_movable(
+        &mut self,
+        reference: StateRef,
+        state: &TransactionState,
+    ) -> Result<(), RecoveryError> {
         let is_retired = self.network().parameters().former_notary(&state.notary).is_some();
         if is_retired
             && restore::relevance(self.node).is_relevant(&state.participants)
             && self.consumers(&state.notary, &[reference]).await.is_empty()
         {
             self.report.forgeries.movable.add(reference);
-            self.report.forgeries.movable_totals.add(self.node, state);
+            self.report.forgeries.movable_totals.add(self.node, state)?;
         }
+        Ok(())
     }
 
     /// Reports and returns those of the node's `states` whose consumer a dry run has fetched.
@@ -401,7 +406,7 @@ async fn sum(
 ) -> Result<(), RecoveryError> {
     for page in states.chunks(TRANSACTIONS_PER_PAGE as usize) {
         for state in store.states(page).await?.values() {
-            totals.add(node, state);
+            totals.add(node, state)?;
         }
     }
     Ok(())

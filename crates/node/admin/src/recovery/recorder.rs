@@ -125,10 +125,10 @@ impl<'a> Recorder<'a> {
         let needs_consent = !was_accepted && (!is_final || states > StatesToRecord::None);
         let objection = needs_consent
             .then(|| consent::objection(self.ledger.node, self.approved, &transaction));
-        let (added, states) = match objection.flatten() {
+        let added = match objection.flatten() {
             Some(objection) if !is_final => return Ok(Ok(Added::Held(objection))),
-            Some(objection) => (Added::Held(objection), StatesToRecord::None),
-            None => (Added::Recorded { is_final }, states),
+            Some(objection) => Added::Held(objection),
+            None => Added::Recorded { is_final },
         };
         for attachment in attachments {
             // Mark the batch as full to force a commit. The next transaction may name the same
@@ -148,7 +148,12 @@ impl<'a> Recorder<'a> {
             self.batch.abandoned.push(transaction.id());
         }
         self.batch_bytes += transaction.encoded_len();
-        self.batch.recordings.push(self.ledger.recording(transaction, states, finality, before));
+        // The report counts a held transaction too, so its states are removed only now.
+        let mut recording = self.ledger.recording(transaction, states, finality, before);
+        if matches!(added, Added::Held(_)) {
+            recording.states = StatesToRecord::None;
+        }
+        self.batch.recordings.push(recording);
         Ok(Ok(added))
     }
 

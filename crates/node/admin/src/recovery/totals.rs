@@ -5,21 +5,22 @@ use std::fmt;
 
 use quorate_flow::Holding;
 use quorate_ledger::{TransactionState, WireTransaction};
+use quorate_node::restore::RecoveryError;
 use quorate_node::{OfflineNode, restore};
-use serde::{Deserialize, Serialize};
-
-/// The maximum number of kinds that are summed. States of further kinds are only counted.
-const MAX_KINDS: usize = 1_000;
+use quorate_storage::Tally;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The maximum length of a text that another member can influence, in characters.
 const MAX_TEXT_CHARS: usize = 1_000;
 
 /// The number and the amount of states, for each type, unit and issuer.
-#[derive(Debug, Default, Serialize, Deserialize)]
+///
+/// A thief or another member can invent any number of kinds, and a limit would let them hide the one
+/// that matters. So the sums are in a temporary file. `Display` shows only the first few.
+#[derive(Debug, Default)]
 pub struct StateTotals {
-    /// Sorted by kind.
-    kinds: Vec<(Kind, (u64, i128))>,
-    others: u64,
+    /// The keys are kinds in JSON.
+    tally: Tally,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,104 +31,135 @@ struct Kind {
     asset: Option<(String, u8)>,
 }
 
+impl Kind {
+    fn describe(&self, count: u64, quantity: i128) -> String {
+        let observed = if self.is_observed { " observed" } else { "" };
+        let mut line = format!("{count}{observed} state(s) of type {}", self.state_type);
+        if let Some((unit, decimals)) = &self.asset {
+            line += &format!(": {} {unit}", Holding::format_quantity(quantity, *decimals));
+        }
+        printable(&line)
+    }
+}
+
 impl StateTotals {
     /// Returns whether there are no states.
     pub fn is_empty(&self) -> bool {
-        self.kinds.is_empty()
+        self.tally.is_empty()
     }
 
-    /// Describes each kind, such as `2 state(s) of type cash.Cash.State: 10.00 GBP issued by …`.
-    pub fn lines(&self) -> Vec<String> {
-        let describe = |(kind, (count, quantity)): &(Kind, (u64, i128))| {
-            let observed = if kind.is_observed { " observed" } else { "" };
-            let mut line = format!("{count}{observed} state(s) of type {}", kind.state_type);
-            if let Some((unit, decimals)) = &kind.asset {
-                line += &format!(": {} {unit}", Holding::format_quantity(*quantity, *decimals));
-            }
-            printable(&line)
-        };
-        let others = (self.others > 0).then(|| format!("{} state(s) of other kinds", self.others));
-        self.kinds.iter().map(describe).chain(others).collect()
+    /// Describes every kind, such as `2 state(s) of type cash.Cash.State: 10.00 GBP issued by …`.
+    /// An item is an error if the temporary file cannot be read.
+    pub fn lines(&self) -> impl Iterator<Item = std::io::Result<String>> {
+        self.tally.iter().map(|entry| {
+            let (key, count, quantity) = entry?;
+            Ok(serde_json::from_str::<Kind>(&key)?.describe(count, quantity))
+        })
     }
 
-    pub(super) fn add(&mut self, node: &OfflineNode, state: &TransactionState) {
+    pub(super) fn add(
+        &mut self,
+        node: &OfflineNode,
+        state: &TransactionState,
+    ) -> Result<(), RecoveryError> {
         let is_observed = !restore::relevance(node).is_relevant(&state.participants);
-        self.add_as(node, state, is_observed);
+        let (kind, quantity) = classify(node, state);
+        self.add_kind(&Kind { is_observed, ..kind }, 1, quantity)
     }
 
     /// Like [`Self::add`], but does not mark other parties' states as observed.
-    pub(super) fn add_as_own(&mut self, node: &OfflineNode, state: &TransactionState) {
-        self.add_as(node, state, false);
-    }
-
-    fn add_as(&mut self, node: &OfflineNode, state: &TransactionState, is_observed: bool) {
+    pub(super) fn add_as_own(
+        &mut self,
+        node: &OfflineNode,
+        state: &TransactionState,
+    ) -> Result<(), RecoveryError> {
         let (kind, quantity) = classify(node, state);
-        self.add_kind(Kind { is_observed, ..kind }, 1, quantity);
+        self.add_kind(&kind, 1, quantity)
     }
 
-    /// Adds what a transaction has created.
-    pub(super) fn add_creation(&mut self, creation: Creation) {
-        for (kind, (count, quantity)) in creation.kinds {
+    pub(super) fn add_sums(&mut self, sums: &Sums) -> Result<(), RecoveryError> {
+        sums.0.iter().try_for_each(|(kind, total)| self.add_kind(kind, total.0, total.1))
+    }
+
+    fn add_kind(&mut self, kind: &Kind, count: u64, quantity: i128) -> Result<(), RecoveryError> {
+        let key = serde_json::to_string(kind).expect("a kind serialises to JSON");
+        self.tally.add(&key, count, quantity).map_err(RecoveryError::TemporaryDirectory)
+    }
+}
+
+impl fmt::Display for StateTotals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines = self.lines().map(|line| line.unwrap_or_else(|error| format!("({error})")));
+        let text = summarise(lines);
+        f.write_str(&text)?;
+        if text.ends_with('…') {
+            f.write_str(" (SHORTENED: `quorate node recover --dry-run` lists every kind)")?;
+        }
+        Ok(())
+    }
+}
+
+/// The count and the quantity of each kind, for transactions that are in memory anyway.
+#[derive(Default)]
+pub(super) struct Sums(BTreeMap<Kind, (u64, i128)>);
+
+impl Sums {
+    /// Adds what one transaction has created: the amount by which its outputs of each asset exceed its
+    /// inputs, and all its states that are not fungible. The commands do not matter, because only the
+    /// contract knows which of them issue.
+    pub(super) fn add_creation(
+        &mut self,
+        node: &OfflineNode,
+        inputs: impl Iterator<Item = TransactionState>,
+        outputs: &[TransactionState],
+    ) {
+        let inputs = inputs.map(|state| classify(node, &state));
+        self.add_surplus(inputs, outputs.iter().map(|state| classify(node, state)));
+    }
+
+    fn add_surplus(
+        &mut self,
+        inputs: impl IntoIterator<Item = (Kind, i128)>,
+        outputs: impl IntoIterator<Item = (Kind, i128)>,
+    ) {
+        let mut net = Self::from_iter(outputs).0;
+        for (kind, quantity) in inputs {
+            net.entry(kind).and_modify(|total| total.1 -= quantity);
+        }
+        for (kind, (count, quantity)) in net {
             if kind.asset.is_none() || quantity > 0 {
-                self.add_kind(kind, count, quantity);
+                self.add(kind, count, quantity);
             }
         }
     }
 
-    fn add_kind(&mut self, kind: Kind, count: u64, quantity: i128) {
-        let index = match self.kinds.binary_search_by(|(other, _)| other.cmp(&kind)) {
-            Ok(index) => index,
-            Err(_) if self.kinds.len() >= MAX_KINDS => {
-                self.others += count;
-                return;
-            }
-            Err(index) => {
-                self.kinds.insert(index, (kind, (0, 0)));
-                index
-            }
-        };
-        let total = &mut self.kinds[index].1;
+    fn add(&mut self, kind: Kind, count: u64, quantity: i128) {
+        let total = self.0.entry(kind).or_default();
         total.0 += count;
         total.1 += quantity;
     }
 }
 
-/// What one transaction has created: the amount by which its outputs of each asset exceed its inputs,
-/// and all its states that are not fungible. The commands do not matter, because only the contract
-/// knows which of them issue.
-#[derive(Default)]
-pub(super) struct Creation {
-    kinds: BTreeMap<Kind, (u64, i128)>,
-    /// Whether an input was not found, and so was not subtracted.
-    pub(super) lacks_inputs: bool,
+// JSON allows only strings as the keys of a map.
+impl Serialize for Sums {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(&self.0)
+    }
 }
 
-impl Creation {
-    pub(super) fn of(
-        node: &OfflineNode,
-        inputs: impl Iterator<Item = Option<TransactionState>>,
-        outputs: &[TransactionState],
-    ) -> Self {
-        let inputs = Vec::from_iter(inputs.map(|state| Some(classify(node, &state?))));
-        let lacks_inputs = inputs.contains(&None);
-        let outputs = outputs.iter().map(|state| classify(node, state));
-        Self { lacks_inputs, ..Self::net(inputs.into_iter().flatten(), outputs) }
+impl<'de> Deserialize<'de> for Sums {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self(Vec::deserialize(deserializer)?.into_iter().collect()))
     }
+}
 
-    fn net(
-        inputs: impl IntoIterator<Item = (Kind, i128)>,
-        outputs: impl IntoIterator<Item = (Kind, i128)>,
-    ) -> Self {
-        let mut creation = Self::default();
-        for (kind, quantity) in outputs {
-            let total = creation.kinds.entry(kind).or_default();
-            total.0 += 1;
-            total.1 += quantity;
+impl FromIterator<(Kind, i128)> for Sums {
+    fn from_iter<I: IntoIterator<Item = (Kind, i128)>>(states: I) -> Self {
+        let mut sums = Self::default();
+        for (kind, quantity) in states {
+            sums.add(kind, 1, quantity);
         }
-        for (kind, quantity) in inputs {
-            creation.kinds.entry(kind).and_modify(|total| total.1 -= quantity);
-        }
-        creation
+        sums
     }
 }
 
@@ -140,12 +172,6 @@ fn classify(node: &OfflineNode, state: &TransactionState) -> (Kind, i128) {
         asset: holding.as_ref().map(|it| (describe_unit(node, it), it.decimals)),
     };
     (kind, holding.map_or(0, |it| i128::from(it.quantity)))
-}
-
-impl fmt::Display for StateTotals {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&printable(&self.lines().join(" and ")))
-    }
 }
 
 /// Names the issuer by its key, because the name in a state may be forged.
@@ -171,14 +197,25 @@ pub(super) fn own_outputs<'a>(
 
 /// Describes what a transaction would give this node, followed by the `reason` why it does not.
 pub(super) fn describe_refusal(node: &OfflineNode, wire: &WireTransaction, reason: &str) -> String {
-    let mut totals = StateTotals::default();
-    for state in own_outputs(node, wire) {
-        totals.add(node, state);
-    }
-    match totals.is_empty() {
+    let sums = Sums::from_iter(own_outputs(node, wire).into_iter().map(|it| classify(node, it)));
+    let lines = sums.0.iter().map(|(kind, total)| kind.describe(total.0, total.1));
+    match sums.0.is_empty() {
         true => printable(reason),
-        false => format!("{totals} ({})", printable(reason)),
+        false => format!("{} ({})", summarise(lines), printable(reason)),
     }
+}
+
+/// Joins as many lines as fit in a short text, which ends with `…` if there are more.
+fn summarise(lines: impl Iterator<Item = String>) -> String {
+    let mut text = String::new();
+    for line in lines {
+        text += if text.is_empty() { "" } else { " and " };
+        text += &line;
+        if text.chars().count() > MAX_TEXT_CHARS {
+            break;
+        }
+    }
+    printable(&text)
 }
 
 fn printable(text: &str) -> String {
@@ -208,12 +245,15 @@ mod tests {
             state(Some("EUR"), 3),
             state(None, 0),
         ];
-        let mut totals = StateTotals::default();
-        totals.add_creation(Creation::net(inputs, outputs));
+        let mut sums = Sums::default();
+        sums.add_surplus(inputs, outputs);
         // A redemption does not hide an issuance in another transaction.
-        totals.add_creation(Creation::net([state(Some("USD"), 9)], [state(Some("USD"), 1)]));
+        sums.add_surplus([state(Some("USD"), 9)], [state(Some("USD"), 1)]);
+        let mut totals = StateTotals::default();
+        let stored = serde_json::to_string(&sums).unwrap();
+        totals.add_sums(&serde_json::from_str(&stored).unwrap()).unwrap();
         let expected =
-            ["1 state(s) of type T", "1 state(s) of type T: 3 EUR", "1 state(s) of type T: 7 USD"];
-        assert_eq!(totals.lines(), expected);
+            ["1 state(s) of type T: 3 EUR", "1 state(s) of type T: 7 USD", "1 state(s) of type T"];
+        assert_eq!(Vec::from_iter(totals.lines().map(Result::unwrap)), expected);
     }
 }

@@ -164,6 +164,13 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     for id in [forged.id(), issuance.id()] {
         assert_contains(&report.held[&id], "a thief may have made it");
     }
+    // As if an accomplice's payment had brought the issuance as its backchain, before any recovery.
+    edit_database(&world, "PartyA", "DELETE FROM settings WHERE name LIKE 'recoveryTotals%'").await;
+    for _ in 0..2 {
+        let again = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+        let report = recover(&world, "PartyA", again).await;
+        assert_contains(&report.signed.created, "1 state(s) of type cash.Cash.State: 100.00 GBP");
+    }
     let accepted = [issuance.id()].into();
     let accepting = RecoveryOptions { fetch_only: true, accepted, ..RecoveryOptions::default() };
     assert_eq!(
@@ -185,6 +192,56 @@ async fn parcels_of_a_thief_neither_block_a_recovery_nor_use_the_quota() {
     quorate_testkit::directory::copy(&old, &certificates).unwrap();
     let error = world.try_start("PartyA").await.err().unwrap();
     assert_contains(&error, "has replaced this instance's identity key");
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thief_cannot_hide_an_issuance_among_invented_kinds() {
+    const KINDS: usize = 1_200;
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    issue(&a.client().await, "100").await;
+    stop_all([a, notary]).await;
+
+    let directory = world.directory("PartyA");
+    let stolen = keys_in(&directory).legal_identity().key().pair().unwrap().clone();
+    let old_key = DepositKey::from_key_pair(&stolen);
+    let genuine = deposited(&world, &old_key).await.remove(0);
+    let cash = genuine.wire().outputs()[0].clone();
+    let invented = (0..KINDS)
+        .map(|index| TransactionState { state_type: format!("a.T{index}"), ..cash.clone() });
+    let wire = invented
+        .chain([cash.clone()])
+        .fold(TransactionBuilder::new(cash.notary.clone()), TransactionBuilder::add_output)
+        .add_command(genuine.wire().commands()[0].clone())
+        .parameters(*genuine.wire().parameters().unwrap())
+        .build([1; 32])
+        .unwrap();
+    let forged = SignedTransaction::unsigned(wire).sign(&stolen).unwrap();
+    let item = Item::Transaction(Deposit::new(&forged, StatesToRecord::OnlyRelevant));
+    let mut plaintext = canonical::encode(&Frontier::default());
+    plaintext.extend(canonical::encode(&Piece::Whole(canonical::encode(&item))));
+    let parcel = old_key.seal(&plaintext);
+    plant(&world, &parcel, parcel.len() as u64).await;
+
+    let notary = world.start("Notary").await;
+    let again = || RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
+    // The second recovery has only what the first has stored.
+    for options in [RecoveryOptions::default(), again()] {
+        let report = recover(&world, "PartyA", options).await;
+        let lines = Vec::from_iter(report.signed.created.lines().map(Result::unwrap));
+        assert_eq!(lines.len(), KINDS + 1, "{report:?}");
+        assert_contains(&lines[KINDS], "1 state(s) of type cash.Cash.State: 100.00 GBP");
+        assert_contains(&report.signed.created, "SHORTENED");
+    }
+    let damage = "UPDATE settings SET value = '{' WHERE name LIKE 'recoveryTotals#%'";
+    edit_database(&world, "PartyA", damage).await;
+    let report = recover(&world, "PartyA", again()).await;
+    assert!(report.signed.is_damaged && !report.is_complete(), "{report:?}");
+    notary_recovery::command(&world, "PartyA", acknowledge::recovery).await.unwrap();
+    let left = "SELECT name FROM settings WHERE name LIKE 'recoveryTotals%'";
+    assert_eq!(rows(&world, "PartyA", left).await, Vec::<String>::new());
+    assert!(recover(&world, "PartyA", again()).await.signed.created.is_empty());
     notary.stop().await;
 }
 

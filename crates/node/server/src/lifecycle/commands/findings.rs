@@ -74,8 +74,8 @@ pub struct ForgeryExtent {
 }
 
 impl Findings {
-    /// The setting with the totals of states that recoveries have reported. A recovery writes it with
-    /// each batch, and the acknowledgement deletes it.
+    /// The setting with the totals of states that recoveries have reported. A recovery adds a
+    /// [part](quorate_storage::setting_part) with each batch, and the acknowledgement deletes them all.
     pub const TOTALS_SETTING: &str = "recoveryTotals";
 
     /// Reads the findings. Unreadable lists count as empty, so that everything is reported again.
