@@ -183,6 +183,7 @@ mod tests {
             ("100.505", "GBP", "GBP has 2 decimals"),
             ("1.5", "JPY", "JPY has 0 decimals"),
             ("1234567890123.4567", "CLF", "in quotes"),
+            ("1000000000000000.01", "GBP", "in quotes"),
             ("\"92233720368547758.08\"", "GBP", "larger than"),
             ("1e300", "GBP", "positive"),
             ("1", "gbp", "three letters"),

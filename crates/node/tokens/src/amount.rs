@@ -245,11 +245,13 @@ impl<'de> Deserialize<'de> for Decimal {
             fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Decimal, E> {
                 // This yields the shortest text that round-trips, which is what the client wrote.
                 let text = number.to_string();
-                let digits = text.trim_matches(|c: char| c == '0' || c == '.').bytes();
+                let decimal = self.visit_str(&text)?;
+                // Zeros before the point count, because rounding may have removed a fraction after them.
+                let digits = text.trim_start_matches(['0', '.']).bytes();
                 if digits.filter(u8::is_ascii_digit).count() > MAX_FLOAT_DIGITS {
                     return Err(E::custom(AmountError::Inexact(text)));
                 }
-                self.visit_str(&text)
+                Ok(decimal)
             }
         }
 
