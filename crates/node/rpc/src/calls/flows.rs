@@ -137,6 +137,16 @@ impl Client {
     /// Waits up to `timeout` for a flow to finish, across failovers, and returns its result.
     /// Returns an error with the reason if the flow fails or is killed.
     pub async fn flow_result(&self, key: FlowKey, timeout: Duration) -> Result<Value, ClientError> {
+        self.wait_for_result(key, timeout, Ok).await
+    }
+
+    /// Like [`Self::flow_result`], but passes each status through `check`.
+    async fn wait_for_result(
+        &self,
+        key: FlowKey,
+        timeout: Duration,
+        check: impl Fn(FlowStatus) -> Result<FlowStatus, ClientError>,
+    ) -> Result<Value, ClientError> {
         let method = Method::FlowStatus.name();
         let started = Instant::now();
         let deadline = started + timeout;
@@ -153,7 +163,7 @@ impl Client {
                 idempotent: true,
             };
             let request = status_request(key.clone(), wait);
-            let status = self.flow_status_call(call, request).await?;
+            let status = check(self.flow_status_call(call, request).await?)?;
             if status.state.is_finished() {
                 return into_result(status);
             }
@@ -275,16 +285,24 @@ impl RunningFlow {
         }
     }
 
+    /// A client id can be used again after a restore or its removal.
+    fn check_is_same(&self, status: FlowStatus) -> Result<FlowStatus, ClientError> {
+        if status.flow_id == *self.id() {
+            return Ok(status);
+        }
+        Err(ClientError::FlowReplaced { flow_id: self.id().clone(), other: status.flow_id })
+    }
+
     /// Returns the current status of the flow.
     pub async fn status(&self) -> Result<FlowStatus, ClientError> {
-        self.client.flow_status(self.key(), Duration::ZERO).await
+        self.check_is_same(self.client.flow_status(self.key(), Duration::ZERO).await?)
     }
 
     /// Waits up to `timeout` for the flow's result. If the flow has a client id, the result is
     /// available even if the flow finished on another instance or while the client was
     /// disconnected.
     pub async fn result(&self, timeout: Duration) -> Result<Value, ClientError> {
-        self.client.flow_result(self.key(), timeout).await
+        self.client.wait_for_result(self.key(), timeout, |it| self.check_is_same(it)).await
     }
 
     /// Removes the flow's client id and stored result from the node. Call this after processing the

@@ -57,6 +57,14 @@ pub enum ClientError {
         /// The connection error or timeout that caused the response to be lost.
         reason: String,
     },
+    /// The node has lost or forgotten the flow, and another flow has its client id.
+    #[error("the outcome of flow {flow_id} is unknown: its client id now belongs to flow {other}")]
+    FlowReplaced {
+        /// The flow that the client has started.
+        flow_id: FlowId,
+        /// The flow that has the client id now.
+        other: FlowId,
+    },
     /// The client cannot decode the node's response.
     #[error(
         "{method}: cannot decode the node's response; check that the client and the node \

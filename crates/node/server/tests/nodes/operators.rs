@@ -71,6 +71,8 @@ async fn client_id_identifies_one_flow_until_removed() {
     let new_flow = start().await.unwrap();
     assert!(*new_flow.id() != flow && !new_flow.handle().reattached);
     new_flow.result(TIMEOUT).await.unwrap();
+    let stale = again.result(TIMEOUT).await;
+    assert!(matches!(stale, Err(quorate_rpc::ClientError::FlowReplaced { .. })), "{stale:?}");
     // The id of a running flow cannot be removed.
     let id = ClientId::new("two").unwrap();
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 60_000 }));
