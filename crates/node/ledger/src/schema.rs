@@ -443,7 +443,10 @@ impl MappedSchema {
         self.check_identifier(schema)?;
         self.check_identifier(self.table)?;
         // PostgreSQL would create a table `pg_class`, and then resolve the name to its own catalog.
+        // The prefix `quorate_` is for the tables and indexes that later releases add.
+        let is_built_in = ["quorate_accounts", "quorate_key_links"].contains(&self.table);
         if schema == "quorate"
+            || (self.table.split('_').next() == Some("quorate") && !is_built_in)
             || self.table.starts_with("pg_")
             || NODE_RELATIONS.contains(&self.table)
         {
@@ -871,7 +874,7 @@ mod tests {
         vault.name = "vault";
         vault.table = "vault";
         assert!(matches!(vault.describe(), Err(SchemaError::Reserved { .. })));
-        for name in ["vault_states", "vault_pool", "pg_class"] {
+        for name in ["vault_states", "vault_pool", "pg_class", "quorate_later"] {
             let mut node = schema(vec![table()]);
             node.name = name;
             node.table = name;

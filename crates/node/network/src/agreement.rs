@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use quorate_identity::{SecureHash, UnixTime, X500Name};
 use quorate_ledger::DecodeError;
-use quorate_ledger::network::{SignedNetworkParameters, SignedParametersUpdate};
+use quorate_ledger::limits::PLATFORM_VERSION;
+use quorate_ledger::network::{NetworkError, SignedNetworkParameters, SignedParametersUpdate};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{CommitError, Error as StoreError, Store, UnitOfWork, Writer};
@@ -139,6 +140,27 @@ pub async fn accepted_hash(store: &Store) -> Result<Option<SecureHash>, StoreErr
     Ok(stored.and_then(|hash| hash.parse().ok()))
 }
 
+/// Returns the accepted parameters that an instance of the node has last put into effect.
+pub(crate) async fn stored_parameters(
+    store: &Store,
+) -> Result<Option<SignedNetworkParameters>, StoreError> {
+    let stored = store.setting(AGREEMENT_SETTING).await?;
+    Ok(stored.and_then(|it| serde_json::from_str::<StoredAgreement>(&it).ok()?.current))
+}
+
+/// Decodes parameters that were verified earlier, unless they need a later release.
+pub(crate) fn usable(
+    signed: &SignedNetworkParameters,
+) -> Result<Arc<VerifiedParameters>, NetworkError> {
+    let parameters = signed.unverified()?;
+    let required = parameters.minimum_platform_version;
+    if required > PLATFORM_VERSION {
+        return Err(NetworkError::PlatformVersion { required });
+    }
+    let signed = signed.clone();
+    Ok(Arc::new(VerifiedParameters { signed, parameters }))
+}
+
 /// Applies the accepted network parameters in the database to the network map. Cheap to clone.
 #[derive(Clone)]
 pub struct AgreementFollower {
@@ -184,6 +206,10 @@ impl AgreementFollower {
         let Some(agreed) = &state.current else {
             return;
         };
+        // The process soon exits: see `crate::platform_version`.
+        if agreed.parameters.minimum_platform_version > PLATFORM_VERSION {
+            return;
+        }
         let epoch = agreed.parameters.epoch;
         self.agreed.send_if_modified(|known| {
             let changed = known.as_ref() != Some(agreed);

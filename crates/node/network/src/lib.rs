@@ -4,7 +4,8 @@
 //! `quorate-node-flow-runner` and `quorate-notary`.
 //!
 //! * The network [`map`] lists the members and parameters, and is where CRLs enter the node.
-//!   [`agreement`] tracks which proposed parameters the operator has accepted.
+//!   [`agreement`] tracks which proposed parameters the operator has accepted, and
+//!   [`platform_version`] whether this release can use them.
 //! * [`map_service`] polls the network map service, caches its map and publishes the node info.
 //!   [`services`] locates that service and the [`doorman`], with which a node registers.
 //! * [`notary_history`] holds the final histories of retired notaries.
@@ -34,6 +35,7 @@ pub mod notary_evidence;
 pub mod notary_history;
 pub mod notary_queries;
 pub mod peer_queries;
+pub mod platform_version;
 #[cfg(any(test, feature = "fuzzing"))]
 mod query_samples;
 pub mod router;

@@ -33,6 +33,7 @@ use quorate_storage::{CommitError, Store, Writer};
 use tokio::sync::watch;
 
 pub use self::cache::clearing_unit;
+pub(crate) use self::cache::stored_parameters;
 pub use self::follower::MapFollower;
 use super::map::{
     AddKeySuccessionsError, AddressConflict, MapListing, NetworkSnapshot, VerifiedParameters,

@@ -33,14 +33,14 @@ pub enum NodeError {
     Keys(#[from] quorate_node_keys::NodeKeysError),
     /// One of the node's certificates has expired since the process started.
     #[error(
-        "a certificate of this node expired at {0}, so peers reject it; run `quorate node \
-         renew-certificates`, or `quorate node initial-registration --renew` for the node CA"
+        "a certificate of this node expired at {0}, so peers reject it; run `quorate keys \
+         renew`, or `quorate keys renew --node-ca` for the node CA"
     )]
     CertificateExpired(UnixTime),
     /// A CRL lists one of the node's certificates, or that of a CA above it.
     #[error(
         "this node's certificate is revoked, so peers refuse it; ask the network's operator \
-         whether it may register again with `quorate node initial-registration --replace-keys`, \
+         whether it may register again with `quorate keys replace`, \
          unless another instance has the new certificates already"
     )]
     CertificateRevoked,
@@ -73,6 +73,9 @@ pub enum NodeError {
     /// The node has no cached network map, and the service provides no usable one.
     #[error("cannot load the network map; check networkServices, and that the service is running")]
     MapService(#[source] MapServiceError),
+    /// Another instance has put network parameters into effect that need a later release.
+    #[error("this release cannot use the network parameters that the node has adopted")]
+    UnsupportedParameters(#[source] quorate_ledger::network::NetworkError),
     /// The database cannot be opened or read.
     #[error("cannot use the database")]
     Store(#[from] StoreError),
@@ -262,7 +265,7 @@ pub enum NodeError {
     NotaryHasStates,
     /// The notary has retired, or has been migrated to a notary cluster.
     #[error(
-        "`quorate notary retire` or `quorate notary migrate` has permanently sealed this notary's \
+        "`quorate notary retire` or `quorate notary seal` has permanently sealed this notary's \
          spent states, so this node never signs again; after a migration, start the workers of the \
          notary cluster instead"
     )]
@@ -270,7 +273,7 @@ pub enum NodeError {
     /// A worker of a database notary is configured for a cluster that lacks its spent states.
     #[error(
         "this node has been a worker of a database notary, so a cluster without its spent states \
-         would allow double spends; run `quorate notary migrate` with the previous node.conf, and \
+         would allow double spends; run `quorate notary seal` with the previous node.conf, and \
          set notary.ordering.initialDigest"
     )]
     NotaryNotMigrated,
@@ -278,7 +281,7 @@ pub enum NodeError {
     #[error(
         "notary.ordering.initialDigest is missing, so this worker may lack earlier spent states \
          and sign double spends; copy the setting from another worker, or use the digest that \
-         `quorate notary migrate` printed. Only if the notary's key was created for this cluster, \
+         `quorate notary seal` printed. Only if the notary's key was created for this cluster, \
          set it to \"{}\"",
         quorate_identity::SecureHash::ZERO
     )]
@@ -417,7 +420,9 @@ impl NodeError {
             Self::MapService(MapServiceError::Http(
                 HttpError::Request(..) | HttpError::Status(..),
             )) => FailureReason::transient("network-map"),
-            Self::NetworkMap(_) | Self::MapService(_) => FailureReason::permanent("network-map"),
+            Self::NetworkMap(_) | Self::MapService(_) | Self::UnsupportedParameters(_) => {
+                FailureReason::permanent("network-map")
+            }
             Self::Store(error) | Self::Renewal(error) => FailureReason::from_store_error(error),
             Self::Quarantined { .. } | Self::NotaryStore(StoreError::Quarantined { .. }) => {
                 FailureReason::QUARANTINED

@@ -68,8 +68,8 @@ pub enum DumpError {
     },
     /// A newer release has migrated the database to this version of the core schema.
     #[error(
-        "a newer release has migrated the database to version {0} of the schema; make the backup \
-         with that release"
+        "a newer release has migrated the database to version {0} of the schema; use that release \
+         to make or restore a backup"
     )]
     NewerSchema(u64),
     /// A table's columns differ from those that the migrations create.
@@ -139,17 +139,19 @@ impl Store {
         progress: impl Fn(u64, u64),
     ) -> Result<(), DumpError> {
         migrate::check_current(self).await?;
-        // This release may run after a compatible migration. Its dump would have the old version
-        // and the new columns, so no release could restore it into an empty database.
-        let version = migrate::newest_core_version(self).await?;
-        if version > migrate::CORE_VERSION {
-            return Err(DumpError::NewerSchema(version));
-        }
+        self.check_not_newer().await?;
         // Like a migration, a dump must not be subject to the statement timeout.
         let mut connection = self.database().connect(ConnectionPurpose::Migrate).await?;
         let dumped = dump(&mut connection, output, progress).await;
         connection.close().await;
         dumped
+    }
+
+    /// This release may run after a compatible migration, but knows only some of its tables and columns.
+    /// No release could restore its dump, and its restore would leave rows in the new tables.
+    async fn check_not_newer(&self) -> Result<(), DumpError> {
+        let version = migrate::newest_core_version(self).await?;
+        if version > migrate::CORE_VERSION { Err(DumpError::NewerSchema(version)) } else { Ok(()) }
     }
 
     /// Replaces the content of the database with the dump in `input`, releases all leases, and
@@ -181,6 +183,7 @@ impl Store {
             if migrate::check_current(self).await.is_err() {
                 migrate::execute(self).await?;
             }
+            self.check_not_newer().await?;
             connection.begin().await.context(RESTORING)?;
             allow_slow_stream(&mut connection, RESTORING).await?;
             if self.engine() == Engine::Postgres {

@@ -48,6 +48,13 @@ impl Record {
     }
 }
 
+/// Returns the parameters that an instance of the node has last put into effect.
+pub(crate) async fn stored_parameters(
+    store: &Store,
+) -> Result<Option<SignedNetworkParameters>, StoreError> {
+    Ok(Record::read(store).await?.parameters)
+}
+
 fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("strings and maps of strings serialise to JSON")
 }

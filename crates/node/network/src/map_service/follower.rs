@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use quorate_identity::{Crl, SecureHash, X500Name};
 use quorate_ledger::canonical;
-use quorate_ledger::limits::{MAX_NETWORK_MAP_BYTES, PLATFORM_VERSION};
+use quorate_ledger::limits::MAX_NETWORK_MAP_BYTES;
 use quorate_ledger::network::{
-    NetworkError, NetworkMapContent, ParametersUpdate, SignedNetworkMap, SignedNetworkParameters,
-    SignedNodeInfo,
+    NetworkMapContent, ParametersUpdate, SignedNetworkMap, SignedNodeInfo,
 };
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Metrics, Tasks};
@@ -20,7 +19,7 @@ use super::cache::{self, Record};
 use super::members::Members;
 use super::receipts::Receipts;
 use super::{HeldMap, MapContext, MapService, MapServiceError, MapState, REQUEST_TIMEOUT, report};
-use crate::agreement::accepted_hash;
+use crate::agreement::{accepted_hash, usable};
 use crate::map::{MapHandle, MapListing, ParametersProposal, VerifiedParameters};
 use crate::metrics::MapMetrics;
 use crate::notary_history::HistoryService;
@@ -312,17 +311,6 @@ async fn add_stored(members: &mut Members, infos: Vec<(X500Name, SignedNodeInfo)
         let _ = members.add(&name, signed);
         tokio::task::yield_now().await;
     }
-}
-
-/// Decodes parameters that a map's signature has covered, unless they need a later release.
-fn usable(signed: &SignedNetworkParameters) -> Result<Arc<VerifiedParameters>, NetworkError> {
-    let parameters = signed.unverified()?;
-    let required = parameters.minimum_platform_version;
-    if required > PLATFORM_VERSION {
-        return Err(NetworkError::PlatformVersion { required });
-    }
-    let signed = signed.clone();
-    Ok(Arc::new(VerifiedParameters { signed, parameters }))
 }
 
 /// Returns what the operator can accept: the network's parameters if the node missed their flag

@@ -30,6 +30,7 @@ use quorate_storage::lease::Holder;
 use super::certificates::Certificates;
 use super::control::{NodeControl, RESTORE_MARKER};
 use super::databases::connections::follow_promotions;
+use super::membership::compatibility::{check_parameters, exit_on_unsupported_parameters};
 use super::notary::SharedNotaryDatabase;
 use super::placement::reach::ReachMonitor;
 use super::prepared::{
@@ -199,6 +200,7 @@ impl Node {
             // The network map receives the same CRLs below, and logs any error.
             let _ = keys.trust().add_crl(crl, UnixTime(clock.now_seconds()));
         }
+        check_parameters(&store).await?;
         let mut follower = None;
         if let Some(services) = &configuration.network_services {
             let addresses =
@@ -245,6 +247,7 @@ impl Node {
         agreement.apply(&accepted).await;
         let follow = agreement.clone().follow(tasks.shutdown().clone());
         tasks.spawn("accepted network parameters", follow);
+        exit_on_unsupported_parameters(&store, &clock, &tasks);
 
         let map_service = match follower {
             Some(follower) => Some(follower.start(map_handle.clone(), &tasks).await),

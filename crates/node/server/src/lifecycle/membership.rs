@@ -418,12 +418,12 @@ impl Membership {
         for Member { lease, expires_in } in members {
             // An instance in another mode may renew less often than this one's lease lasts.
             let is_live = !expires_in.is_zero() || lease.is_valid_for_holder();
-            if is_live
-                && !self.is_own(lease)
-                && let Some(other) = Profile::of(lease)
-            {
-                let ours = &self.profile.compatibility;
-                ours.check(&other.compatibility, &lease.holder.instance())?;
+            if is_live && !self.is_own(lease) && !lease.profile.is_empty() {
+                let (ours, instance) = (&self.profile.compatibility, lease.holder.instance());
+                match Profile::of(lease) {
+                    Some(other) => ours.check(&other.compatibility, &instance)?,
+                    None => return Err(ours.mismatch_with_unreadable(instance)),
+                }
             }
         }
         Ok(migrate::check_current(&self.store).await.map(drop)?)

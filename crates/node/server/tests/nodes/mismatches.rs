@@ -3,14 +3,19 @@
 use std::sync::Arc;
 
 use quorate_flow::{App, FlowRegistry};
+use quorate_identity::CertificateAuthority;
 use quorate_ledger::Contract;
+use quorate_ledger::network::SignedNetworkParameters;
 use quorate_ledger::schema::{MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_node::NodeError;
 use quorate_node_config::Mode;
+use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, lease, migrate};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use rstest::rstest;
+use serde_json::json;
 
 use crate::deposits::wait_for_warning;
 use crate::ledger_recovery::edit_database;
@@ -201,6 +206,44 @@ async fn running_instance_refills_table_after_instance_without_it_has_left() {
     assert_eq!(store.vault_query(&query).await.unwrap().total, Some(600));
     store.close().await;
     stop_all([new, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_refuses_to_run_beside_one_with_an_unreadable_profile() {
+    let world = hot_hot_network().await;
+    let apps = world.apps("PartyA");
+    let later = start(&world, 0, &apps, "1.2.0").await.unwrap();
+    let keep = "CREATE TRIGGER later AFTER UPDATE ON leases WHEN new.profile <> '{}'
+        BEGIN UPDATE leases SET profile = '{}'; END;
+        UPDATE leases SET profile = '{}'";
+    edit_database(&world, "PartyA", keep).await;
+    let error = start(&world, 1, &apps, "1.0.0").await.err().unwrap();
+    assert_contains(&error, "a release whose profile this one cannot read");
+    later.stop().await;
+}
+
+/// An upgraded instance has accepted the parameters, while this one was still running.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_stops_if_the_node_adopts_a_later_platform_version(
+    #[values("agreedNetworkParameters", "networkMap")] setting: &str,
+) {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    let node = world.start("PartyA").await;
+    let file = std::fs::read(world.directory("PartyA").join("network-parameters")).unwrap();
+    let mut parameters = SignedNetworkParameters::decode(&file).unwrap().unverified().unwrap();
+    parameters.epoch += 1;
+    parameters.minimum_platform_version = 99;
+    let ca = CertificateAuthority::development();
+    let signed = SignedNetworkParameters::sign(&parameters, ca.network_map()).unwrap();
+    let value = json!({ "current": signed, "parameters": signed, "nodes": {} });
+    let sql = format!("REPLACE INTO settings (name, value) VALUES ('{setting}', '{value}')");
+    edit_database(&world, "PartyA", &sql).await;
+
+    let failure = node.stopped().await.unwrap();
+    assert_contains(&error_chain(&*failure), "requires platform version 99");
+    let refusal = world.try_start("PartyA").await.err().unwrap();
+    assert!(matches!(refusal, NodeError::UnsupportedParameters(_)), "{refusal}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -152,6 +152,8 @@ mod tests {
         let store = Store::connect(url.parse().unwrap(), Vec::new()).await;
         let store = store.unwrap();
         execute(&store).await.unwrap();
+        let mut backup = Vec::new();
+        store.dump(&mut backup, |_, _| {}).await.unwrap();
         let policy = Policy::Exclusive {
             update_interval: Duration::from_secs(20),
             wait_interval: Duration::from_secs(40),
@@ -173,6 +175,14 @@ mod tests {
         assert!(matches!(refused, Error::Schema(error) if error == expected));
 
         lease::release(&store, &fence).await.unwrap();
+        let conditions = crate::RestoreConditions {
+            owner_setting: "owner",
+            owner: "us",
+            lease_timeout: RUNNING_TIME,
+            overwrite: true,
+        };
+        let restored = store.restore(&mut backup.as_slice(), conditions, "restored").await;
+        assert!(matches!(restored, Err(crate::DumpError::NewerSchema(_))), "{restored:?}");
         apply(&store, version, CORE_VERSION + 1).await.unwrap();
         let refused = check_current(&store).await.unwrap_err();
         assert!(matches!(refused, Error::Schema(SchemaError::Newer { .. })));

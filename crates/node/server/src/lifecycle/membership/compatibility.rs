@@ -12,11 +12,19 @@ use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_node_config::CordappsConfiguration;
 use quorate_node_keys::describe_identity;
+use quorate_node_network::platform_version::{
+    unsupported_parameters, wait_for_unsupported_parameters,
+};
+use quorate_runtime::{Clock, Tasks};
+use quorate_storage::Store;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::error::NodeError;
 use crate::lifecycle::prepared::PreparedNode;
+
+const UPGRADE_STEPWISE: &str =
+    "upgrade by one minor release at a time, or stop all instances first";
 
 /// What the instances of a node must agree on. Other releases read it, so a new field needs a
 /// default.
@@ -32,6 +40,22 @@ pub(crate) struct Compatibility {
     apps: BTreeMap<String, u32>,
     /// The number of migrations of each application schema.
     schemas: BTreeMap<String, usize>,
+}
+
+/// Checks that this release can use the network parameters that the node has adopted.
+pub(crate) async fn check_parameters(store: &Store) -> Result<(), NodeError> {
+    let unsupported = unsupported_parameters(store).await?;
+    unsupported.map_or(Ok(()), |error| Err(NodeError::UnsupportedParameters(error)))
+}
+
+/// Spawns the task that ends the process when [`check_parameters`] would fail.
+pub(crate) fn exit_on_unsupported_parameters(store: &Store, clock: &Clock, tasks: &Tasks) {
+    let (store, clock, shutdown) = (store.clone(), clock.clone(), tasks.shutdown().clone());
+    tasks.spawn("platform version", async move {
+        if let Some(error) = shutdown.run(wait_for_unsupported_parameters(&store, &clock)).await {
+            shutdown.root().fail(Arc::new(NodeError::UnsupportedParameters(error)));
+        }
+    });
 }
 
 fn count_versions(schemas: &[MappedSchema]) -> BTreeMap<String, usize> {
@@ -62,6 +86,17 @@ impl Compatibility {
             notary,
             apps: built_in.map(|app| (app.name().to_owned(), app.version())).collect(),
             schemas: count_versions(&applications.schemas),
+        }
+    }
+
+    /// Returns the error for an instance whose profile cannot be decoded. Adjacent releases can read each
+    /// other's profiles.
+    pub(crate) fn mismatch_with_unreadable(&self, instance: String) -> NodeError {
+        NodeError::InstanceMismatch {
+            ours: format!("runs the release {}", self.release),
+            instance,
+            theirs: "runs a release whose profile this one cannot read".to_owned(),
+            remedy: UPGRADE_STEPWISE,
         }
     }
 
@@ -96,8 +131,7 @@ impl Compatibility {
             return differ(describe, "use the same notary settings and keys");
         }
         if !are_adjacent(&self.release, &other.release) {
-            let remedy = "upgrade by one minor release at a time, or stop all instances first";
-            return differ(|it| format!("runs the release {}", it.release), remedy);
+            return differ(|it| format!("runs the release {}", it.release), UPGRADE_STEPWISE);
         }
         if !self.upgrades(other) && !other.upgrades(self) {
             let remedy = "install the same applications, or stop all instances to change them";

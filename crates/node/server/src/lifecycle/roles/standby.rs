@@ -21,6 +21,7 @@ use super::takeover::{Decision, LeaseState, Observation, Takeover};
 use crate::error::{FailureReason, NodeError};
 use crate::lifecycle::control::Promotion;
 use crate::lifecycle::databases::replication::ReplicationCheck;
+use crate::lifecycle::membership::compatibility::check_parameters;
 use crate::lifecycle::membership::copies::{self, Standing};
 use crate::lifecycle::membership::{Membership, Profile};
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -245,6 +246,7 @@ impl<'a> Standby<'a> {
             self.check_databases().await?;
         }
         self.membership.check_compatible(&members).await?;
+        check_parameters(&self.prepared.store).await?;
         if self.membership.check_genuine(self.prepared).await? == Standing::Unchecked {
             return Ok(Poll::BackingOff);
         }
