@@ -162,9 +162,16 @@ impl Compiler {
                 ModuleKind::Flow => "--cfg=quorate_module=\"flow\"",
             })
             .args(flags)
-            .env("CARGO_INCREMENTAL", "0")
-            .env("CARGO_ENCODED_RUSTFLAGS", self.remap_flags(target_directory)?);
-        read_module(&output(&mut cargo)?)
+            .env("CARGO_INCREMENTAL", "0");
+        let mut remapping = self.remap_flags(target_directory)?;
+        loop {
+            let messages = output(cargo.env("CARGO_ENCODED_RUSTFLAGS", &remapping))?;
+            // The first download from a registry creates its directory, which was then not remapped.
+            let used = std::mem::replace(&mut remapping, self.remap_flags(target_directory)?);
+            if used == remapping {
+                return read_module(&messages);
+            }
+        }
     }
 
     /// Returns the flags that keep this machine's directories out of panic locations, which are part
@@ -178,7 +185,7 @@ impl Compiler {
             None => env::home_dir().unwrap_or_default().join(".cargo"),
         };
         let remap = |from: &Path, to: &str| format!("--remap-path-prefix={}={to}", from.display());
-        let flags = [
+        let mut flags = vec![
             remap(&cargo_home, "/cargo"),
             remap(target_directory, "/target"),
             // The path that rustc uses if the `rust-src` component is not installed.
@@ -187,6 +194,12 @@ impl Compiler {
                 &format!("/rustc/{}", commit.unwrap_or_default()),
             ),
         ];
+        // These directories are named after hosts, so a mirror would change the module's hash. The last
+        // matching flag applies.
+        let registries = std::fs::read_dir(cargo_home.join("registry/src")).into_iter().flatten();
+        let mut registries = Vec::from_iter(registries.flatten().map(|entry| entry.path()));
+        registries.sort();
+        flags.extend(registries.iter().map(|directory| remap(directory, "/registry")));
         Ok(flags.join("\x1f"))
     }
 
