@@ -213,7 +213,7 @@ impl Postgres {
         initdb.current_dir(self.dir.path()).stdin(Stdio::null());
         initdb.arg("-D").arg(self.data_dir());
         initdb.args(["-U", USER, "-A", "trust", "-E", "UTF8", "--locale=C"]);
-        initdb.args(["--no-sync", "--no-instructions", "--wal-segsize=4"]);
+        initdb.args(["--no-sync", "--wal-segsize=4"]);
         check_output("initdb", initdb.output()).map(drop)
     }
 
@@ -511,8 +511,17 @@ fn check_output(program: &str, output: io::Result<Output>) -> Result<String, Pos
 }
 
 /// Finds the directory that contains `initdb`, `postgres` and `psql`. Searches Debian's
-/// installations (newest first), then `pg_config --bindir`, then `PATH`.
+/// installations (newest first), then `pg_config --bindir`, then `PATH`. If `TEST_POSTGRES_BIN` is
+/// set, only that directory is searched.
 fn find_binaries() -> Result<PathBuf, PostgresError> {
+    let has_all_binaries = |path: &&PathBuf| {
+        ["initdb", "postgres", "psql"].iter().all(|name| path.join(name).is_file())
+    };
+    if let Some(dir) = std::env::var_os("TEST_POSTGRES_BIN").map(PathBuf::from) {
+        let searched = format!("{} (TEST_POSTGRES_BIN)", dir.display());
+        let found = Some(&dir).filter(has_all_binaries).cloned();
+        return found.ok_or(PostgresError::NotInstalled { searched });
+    }
     let mut candidates: Vec<(u32, PathBuf)> = fs::read_dir("/usr/lib/postgresql")
         .into_iter()
         .flatten()
@@ -529,9 +538,6 @@ fn find_binaries() -> Result<PathBuf, PostgresError> {
     }
     let search_path = std::env::var_os("PATH").unwrap_or_default();
     dirs.extend(std::env::split_paths(&search_path));
-    let has_all_binaries = |path: &&PathBuf| {
-        ["initdb", "postgres", "psql"].iter().all(|name| path.join(name).is_file())
-    };
     dirs.iter().find(has_all_binaries).cloned().ok_or_else(|| PostgresError::NotInstalled {
         searched: format!(
             "/usr/lib/postgresql/*/bin, pg_config --bindir and PATH ({} directories)",

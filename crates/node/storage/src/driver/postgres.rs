@@ -34,6 +34,9 @@ use super::{STATEMENT_CACHE, Value};
 use crate::error::{DriverError, SqlResult};
 use crate::options::ServerAddress;
 
+/// The oldest major version of PostgreSQL with `gen_random_uuid`. `scripts/test-postgres` tests it.
+const OLDEST_VERSION: u32 = 13;
+
 /// The settings of a login that are the same for all servers of a database.
 pub(crate) struct Login {
     pub(crate) database: String,
@@ -162,6 +165,9 @@ impl PostgresSession {
         // The server's rejection of an empty password is clearer than the driver's error.
         config.password(login.password.as_ref().map_or("", |password| password.expose()));
         let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(login_error)?;
+        if let Some(version) = connection.parameter("server_version") {
+            check_version(version)?;
+        }
         let socket = Socket { connection: Some(Box::new(connection)), failure: None };
         Ok(Self { client, socket, cork, statements: LruCache::new(STATEMENT_CACHE) })
     }
@@ -330,6 +336,18 @@ impl From<tokio_postgres::Error> for DriverError {
     }
 }
 
+/// Rejects a server whose `server_version`, such as `11.5 (Debian 11.5-1)`, is too old.
+fn check_version(version: &str) -> SqlResult<()> {
+    let major = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+    if major.parse::<u32>().is_ok_and(|major| major < OLDEST_VERSION) {
+        return Err(DriverError::Settings(format!(
+            "the server runs PostgreSQL {version}, but Quorate needs PostgreSQL {OLDEST_VERSION} \
+             or later"
+        )));
+    }
+    Ok(())
+}
+
 /// The driver also uses I/O errors for a failed SCRAM exchange, and for a failed lookup of the
 /// operating system's user name.
 fn login_error(error: tokio_postgres::Error) -> DriverError {
@@ -397,4 +415,21 @@ impl ToSql for Parameter {
     }
 
     to_sql_checked!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_server_is_rejected_permanently() {
+        for version in ["9.6.9", "11.5 (Debian 11.5-1)", "12beta1", "12.22"] {
+            let error = check_version(version).unwrap_err();
+            assert!(error.to_string().ends_with("needs PostgreSQL 13 or later"), "{error}");
+            assert!(!error.is_unavailable());
+        }
+        for version in ["13.0", "15.14 (Debian 15.14-0+deb12u1)", "19devel"] {
+            check_version(version).unwrap();
+        }
+    }
 }

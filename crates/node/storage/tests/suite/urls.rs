@@ -62,7 +62,9 @@ fn tls_server(method: &str) -> (Postgres, PathBuf) {
     for setting in ["ssl = on", "ssl_ca_file = 'ca.crt'"] {
         server.psql("postgres", &format!("ALTER SYSTEM SET {setting}")).unwrap();
     }
-    server.psql("postgres", &format!("ALTER ROLE {USER} PASSWORD 'secret'")).unwrap();
+    // The default of PostgreSQL 13 is MD5.
+    let scram = "SET password_encryption = 'scram-sha-256'";
+    server.psql("postgres", &format!("{scram}; ALTER ROLE {USER} PASSWORD 'secret'")).unwrap();
     server.stop().unwrap();
     let rule = format!("hostssl all all 127.0.0.1/32 {method}\n");
     fs::write(data.join("pg_hba.conf"), rule).unwrap();
@@ -88,7 +90,7 @@ async fn sslrootcert_replaces_the_system_cas() {
         ("password=secret&sslmode=require", None),
         ("password=secret&sslrootcert=ca.crt", None),
         ("password=secret&sslrootcert=other-ca.crt", Some("UnknownIssuer")),
-        ("password=secret&sslmode=disable", Some("no encryption")),
+        ("password=secret&sslmode=disable", Some("no pg_hba.conf entry")),
         ("password=wrong", Some("password authentication failed")),
         ("", Some("password authentication failed")),
     ] {
